@@ -68,6 +68,8 @@ pub struct FormatError(pub(crate) &'static str);
 impl FormatError {
     /// The row of a collection's element is malformed.
     pub(crate) const ELEMENT: Self = Self("element");
+    /// A fragment of a long string is malformed or missing.
+    pub(crate) const FRAGMENT: Self = Self("fragment");
 }
 
 /// Makes a client's argument fit for an error message.

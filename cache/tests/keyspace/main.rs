@@ -9,6 +9,7 @@ mod complexity;
 mod costs;
 mod differential;
 mod durable;
+mod fragments;
 #[cfg(feature = "replicated")]
 mod gate;
 mod grammar;

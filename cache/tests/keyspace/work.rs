@@ -11,7 +11,7 @@ const WORK_MAX: u64 = 10_000_000;
 const REFUSED: &str = "--cache-work-max";
 
 /// Runs `command` with `count` repetitions of `part`, in which `#` stands for a number.
-fn fill(replica: &mut Replica, command: &str, part: &str, count: usize) {
+pub(crate) fn fill(replica: &mut Replica, command: &str, part: &str, count: usize) {
     for first in (0..count).step_by(500) {
         let parts: String = (first..count.min(first + 500)).map(|n| part.replace('#', &n.to_string())).collect();
         assert!(!replica.run(&format!("{command}{parts}")).starts_with('-'));
@@ -36,7 +36,7 @@ fn transaction(commands: &str) -> Batch {
 }
 
 /// Does what a member does in the background.
-fn free(replica: &mut Replica) {
+pub(crate) fn free(replica: &mut Replica) {
     let mut dead = DeadRows::default();
     replica.flush();
     replica.state.take_garbage().into_iter().for_each(|garbage| dead.append(garbage.free()));
@@ -46,7 +46,7 @@ fn free(replica: &mut Replica) {
 }
 
 /// Applies a batch with this budget for one turn, and answers a long read from the rows.
-fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, bool) {
+pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, bool) {
     let mut run = Run::new(batch, STAMP, true).with_read_budget(Budget(budget));
     assert!(replica.state.resume(&mut run, &mut Budget(budget)), "the entry takes more than one turn");
     let read = match run.finish() {

@@ -10,7 +10,7 @@
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
 //! 6. A key with a time to live expires after that time, neither early nor late. Half of the keys have a time of day.
 //!
-//! Writes also pop random members of a set. The world compares the digests.
+//! Writes also count in two distant places of a long string, whose rows are saved separately. They pop random members of a set. The world compares the digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -166,7 +166,8 @@ impl Client {
         let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {{t}}{token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
-            "INCR counter\nRPUSH list {token}\nSET {{t}}{token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
+            "INCR counter\nRPUSH list {token}\nSET {{t}}{token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n\
+             BITFIELD long INCRBY u32 #1100 1 INCRBY u32 #100 1\n"
         ));
         let query = |query: Query| Call::Read { group, query: query.erase(), linearizable: true };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
@@ -254,8 +255,9 @@ impl History {
 
     /// Returns the token's position.
     fn check_write(&mut self, client: &Client, replies: &Replies) -> Result<u64, &'static str> {
-        let [counter, len, _, _] = numbers(replies)[..] else { return Err("malformed replies") };
+        let [counter, len, _, _, far, near] = numbers(replies)[..] else { return Err("malformed replies") };
         require(counter == len, "a transaction ran in part")?;
+        require(far == len && near == len, "a long string has lost a change")?;
         require(len > client.len_min, "an earlier write is lost")?;
         self.place(client.token, Some(len)).map(|()| len)
     }

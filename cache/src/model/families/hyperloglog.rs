@@ -49,8 +49,13 @@ pub(crate) fn pfadd(cx: &mut Context, args: Args) -> Result {
     }
     raised.sort_by_key(|&(index, rank)| (index, std::cmp::Reverse(rank)));
     raised.dedup_by_key(|(index, _)| *index);
-    let string = if let Counter::Dense(body) = counter { encode_dense(body, &raised) } else { encode(&raised) };
-    store(&mut cx.db, key, &string);
+    if let Counter::Dense(body) = counter {
+        // The length stays, and a write in place saves only the parts that differ.
+        let string = encode_dense(body, &raised);
+        cx.db.write_at(key, 0, &string);
+    } else {
+        store(&mut cx.db, key, &encode(&raised));
+    }
     Ok(())
 }
 

@@ -100,7 +100,7 @@ impl Accounting {
 
     /// Records a new key. A blocked command may be waiting for it.
     pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
-        self.changed(db, entry, Footprint::default());
+        self.stored(db, entry, Footprint::default());
         if let Some(Value::List(_) | Value::SortedSet(_) | Value::Stream(_)) = entry.value() {
             self.mark_ready(db, entry);
         }
@@ -109,6 +109,9 @@ impl Accounting {
     /// Notes that a key loses its value. Clients that wait in a consumer group of that stream must learn that the group
     /// is gone.
     pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
+        if self.journal.is_some() {
+            self.garbage.add_fragments(db, entry);
+        }
         if let Some(outflow) = &mut self.outflow {
             outflow.value_replaced(db, entry);
         }
@@ -124,6 +127,14 @@ impl Accounting {
     pub(super) fn mark_key_ready(&mut self, db: u8, key: &[u8]) {
         if let Some(ready) = &mut self.ready {
             ready.add(db, key);
+        }
+    }
+
+    /// Like [`Self::changed`], for an entry whose whole value is new.
+    pub(super) fn stored(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
+        self.changed(db, entry, before);
+        if let Some(journal) = &mut self.journal {
+            journal.value_stored(db, entry);
         }
     }
 

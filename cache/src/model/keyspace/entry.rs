@@ -172,7 +172,22 @@ impl Entry {
 
     /// The id that names the rows of a collection's elements. It is 0 for a string.
     pub(super) fn id(&self) -> u64 {
-        if let Body::Boxed(boxed) = &self.body { boxed.label.id() } else { 0 }
+        match &self.body {
+            Body::Boxed(boxed) if !matches!(boxed.value, Value::String(_)) => boxed.label.id(),
+            _ => 0,
+        }
+    }
+
+    /// Whether this is a long string that is saved in many small rows (`fragments.rs`).
+    pub(super) fn is_split(&self) -> bool {
+        matches!(&self.body, Body::Boxed(boxed) if matches!(boxed.value, Value::String(_)) && boxed.label.id() == SPLIT)
+    }
+
+    /// Marks a long string as [split](Self::is_split), until another value replaces it.
+    pub(super) fn split(&mut self) {
+        if let Body::Boxed(boxed) = &mut self.body {
+            boxed.label.set_id(SPLIT);
+        }
     }
 
     pub(super) fn value_mut(&mut self) -> Option<&mut Value> {
@@ -230,6 +245,11 @@ impl Entry {
                 let deadline = boxed.label.deadline();
                 Self::with_value(key, boxed.value, id, deadline)
             }
+            // The end of a trial renames a key back, and the entry must then agree with its rows again.
+            _ if self.is_split() => {
+                let value = Value::String(self.string().unwrap_or_default().to_vec());
+                Self::with_value(key, value, SPLIT, self.deadline())
+            }
             _ => Self::with_string(key, self.string().unwrap_or_default(), self.deadline()),
         }
     }
@@ -275,6 +295,8 @@ impl Expiring for Entry {
 }
 
 const PACKED_STRING_MAX: usize = 4096;
+/// A string needs no collection id, so its label has this number there if it is split, and otherwise 0.
+const SPLIT: u64 = 1;
 /// The memory of an entry's place in a table that is four fifths full, and its share of the holes that growth leaves.
 const SLOT_OVERHEAD: usize = 44;
 const BOXED_OVERHEAD: usize = 48;

@@ -1,17 +1,19 @@
 //! Deleted values and databases of the durable class, whose memory and rows are freed later.
 //!
-//! The *durable class* is the replicated databases. They are saved as *rows*: one for each key, and one for each
-//! element of a collection. The store runs `Garbage::free` on another thread, and then deletes a slice of the rows in
-//! each *flush*, its periodic write to disk.
+//! The *durable class* is the replicated databases. They are saved as *rows*: one for each key, each element of a
+//! collection, and each *fragment* of a long string. The store runs `Garbage::free` on another thread, and then deletes
+//! a slice of the rows in each *flush*, its periodic write to disk.
 //!
 //! A deletion only makes rows *dead*, which takes constant time:
 //!
 //! 1. An element's row is dead if no key has its collection's id. An id is never used again.
 //! 2. A key's row is dead if its version is not above the one at which its database was last emptied.
+//! 3. A fragment's row is dead unless its key has a long string with that many fragments.
 //!
 //! Loading skips dead rows and lists them for deletion. Replicas may therefore delete them at different times.
 
 use super::entry::Entry;
+use super::fragments::{Division, fragment_prefix, fragment_row};
 use super::journal::{element_row, key_row};
 use crate::model::deadlines::Index;
 use crate::model::table::{Item, Table};
@@ -24,6 +26,8 @@ pub struct Garbage {
     pub(super) collections: Vec<(u64, Value)>,
     /// Emptied databases, each with its number and its index of deadlines.
     pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
+    /// Long strings that have left their keys, each as the prefix and the number of its fragments.
+    strings: Vec<(Vec<u8>, u32)>,
     /// The keys of dead rows that loading has found.
     rows: Vec<Vec<u8>>,
     /// An estimate of the memory of all this.
@@ -37,12 +41,18 @@ pub struct DeadRows(Vec<Vec<Vec<u8>>>);
 impl Garbage {
     /// Frees the memory, and returns the keys of its rows. O(elements), so it belongs on another thread.
     pub fn free(self) -> DeadRows {
-        let Self { collections, databases, mut rows, .. } = self;
+        let Self { collections, databases, strings, mut rows, .. } = self;
         let list = |rows: &mut Vec<_>, id, value: Option<&Value>| {
             if let Some(collection) = value.and_then(Value::collection) {
                 collection.rows(&mut |row| rows.push(element_row(id, &row.name)));
             }
         };
+        let list_fragments = |rows: &mut Vec<_>, prefix: &[u8], count: u32| {
+            rows.extend((0..count).map(|number| fragment_row(prefix, number)));
+        };
+        for (prefix, count) in strings {
+            list_fragments(&mut rows, &prefix, count);
+        }
         for (id, value) in collections {
             list(&mut rows, id, Some(&value));
         }
@@ -52,11 +62,23 @@ impl Garbage {
             for entry in table.into_items() {
                 rows.push(key_row(db, entry.name()));
                 list(&mut rows, entry.id(), entry.value());
+                if let Some(division) = Division::of(&entry) {
+                    list_fragments(&mut rows, &fragment_prefix(db, entry.name()), division.count());
+                }
             }
         }
         // A flush that deletes neighbours writes few pages.
         rows.sort_unstable();
         DeadRows(if rows.is_empty() { Vec::new() } else { vec![rows] })
+    }
+
+    /// Adds the rows of the entry's fragments, if it has a long string. A later string of that key may use some again.
+    #[inline]
+    pub(super) fn add_fragments(&mut self, db: u8, entry: &Entry) {
+        let Some(division) = Division::of(entry) else { return };
+        let prefix = fragment_prefix(db, entry.name());
+        self.bytes += u64::from(division.count()) * (prefix.len() as u64 + 64);
+        self.strings.push((prefix, division.count()));
     }
 
     /// Adds a dead row that loading has found, by its key in the state file.

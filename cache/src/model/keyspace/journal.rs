@@ -2,7 +2,7 @@
 //!
 //! A row is encoded when it changes, while its entry is in the processor's cache. Taking the rows then does not pause
 //! the clients. Such rows repeat for a hot key, so there are two exceptions, which are encoded once, when they are taken:
-//! long strings, and everything after [`BYTES_MAX`].
+//! long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed *fragments* are (`fragments.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::entry::Entry;
+use super::fragments::{ChangedBytes, is_long};
 use super::record::Record;
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
@@ -25,6 +26,8 @@ pub(super) struct Journal {
     arena: BytesMut,
     record: Record,
     pub(super) keys: BTreeSet<(u8, Vec<u8>)>,
+    /// By database and key.
+    pub(super) strings: BTreeMap<(u8, Vec<u8>), ChangedBytes>,
     /// By collection id and row name.
     pub(super) elements: BTreeMap<(u64, Vec<u8>), Option<Vec<u8>>>,
     /// Collections with a higher id have no rows outside `elements`.
@@ -62,6 +65,27 @@ impl Journal {
         self.push(key, value);
     }
 
+    /// Notes that a key has got a new value, in addition to [`Self::key_changed`].
+    #[inline]
+    pub(super) fn value_stored(&mut self, db: u8, entry: &Entry) {
+        if matches!(entry.value(), Some(Value::String(string)) if is_long(string.len())) {
+            self.changed_bytes(db, entry).add_all();
+        }
+    }
+
+    /// Call it before `bytes` are written into a string at `offset`, in addition to [`Self::key_changed`].
+    pub(super) fn overwriting(&mut self, db: u8, entry: &mut Entry, offset: usize, bytes: &[u8]) {
+        let string = entry.string().unwrap_or_default();
+        if entry.is_split() {
+            self.changed_bytes(db, entry).add_write(string, offset, bytes);
+        } else if is_long(string.len()) {
+            self.changed_bytes(db, entry).add_all();
+            entry.split();
+        } else if is_long(offset + bytes.len()) {
+            self.changed_bytes(db, entry).add_all();
+        }
+    }
+
     pub(super) fn element_changed(&mut self, id: u64, row: Row) {
         self.chain(&row.name);
         if let Some(value) = &row.value {
@@ -93,6 +117,10 @@ impl Journal {
         self.digest = Hasher(self.digest).long(bytes.split_at(bytes.len().saturating_sub(256)).1);
     }
 
+    fn changed_bytes(&mut self, db: u8, entry: &Entry) -> &mut ChangedBytes {
+        self.strings.entry((db, entry.name().to_vec())).or_default()
+    }
+
     fn push(&mut self, key: Bytes, value: Option<Bytes>) {
         self.bytes += 2 * size_of::<Bytes>() + key.len() + value.as_ref().map_or(0, Bytes::len);
         self.rows.push((key, value));
@@ -117,7 +145,7 @@ pub(crate) fn key_row(db: u8, key: &[u8]) -> Vec<u8> {
     [&[KEY, db], key].concat()
 }
 
-pub(crate) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {
+pub(super) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {
     [[ELEMENT].as_slice(), &id.to_be_bytes(), name].concat()
 }
 
@@ -133,3 +161,4 @@ pub(super) const HEADER: u8 = 0;
 pub(super) const TOMBSTONE: u8 = 1;
 pub(super) const KEY: u8 = 2;
 pub(super) const ELEMENT: u8 = 3;
+pub(super) const FRAGMENT: u8 = 4;

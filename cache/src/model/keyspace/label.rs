@@ -45,6 +45,10 @@ impl Label {
         u64::from_le_bytes([a, b, c, d, e, f, g, 0])
     }
 
+    pub(super) fn set_id(&mut self, id: u64) {
+        *self = Self::new(self.key(), id, self.deadline());
+    }
+
     pub(super) fn deadline(&self) -> Option<u64> {
         let Self::Expiring { key_and_deadline, .. } = self else { return None };
         key_and_deadline.last_chunk().copied().map(u64::from_le_bytes)

@@ -1,11 +1,12 @@
 //! A key's [`Record`]: the form in which its entry is saved in a row, or sent to another keyspace.
 //!
-//! A *row* is a key and a value in the member's state file. A record has the whole value of a string. The elements of a
-//! collection have rows of their own, under its `id`.
+//! A *row* is a key and a value in the member's state file. The elements of a collection have rows of their own, under
+//! its `id`. So have the bytes of a long string (`fragments.rs`), but a record that is sent has the whole string.
 
 use prost::Message;
 
 use super::entry::{Entry, Key};
+use super::fragments::is_long;
 use super::marks::VERSION_MAX;
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
@@ -30,6 +31,12 @@ pub(super) struct Record {
     /// In a hash, the counter that numbers its fields in the order of their insertion.
     #[prost(uint64, tag = "6")]
     pub(super) sequence: u64,
+    /// The length of a string whose bytes are saved in fragments, or else 0.
+    #[prost(uint32, tag = "7")]
+    pub(super) long_len: u32,
+    /// Whether those fragments are many small ones.
+    #[prost(bool, tag = "8")]
+    pub(super) is_split: bool,
 }
 
 impl Record {
@@ -37,6 +44,16 @@ impl Record {
         let mut record = Self::default();
         record.set_to(entry);
         record
+    }
+
+    /// Returns the record for the row of the key. It leaves the bytes of a long string to the fragments.
+    pub(super) fn saved(entry: &Entry) -> Self {
+        let len = entry.string().map_or(0, <[u8]>::len);
+        if !is_long(len) {
+            return Self::of(entry);
+        }
+        let (version, deadline) = (entry.version(), entry.deadline());
+        Self { version, deadline, long_len: len as u32, is_split: entry.is_split(), ..Self::outline(entry) }
     }
 
     /// Like [`Self::of`], without the value of a string and without the deadline.

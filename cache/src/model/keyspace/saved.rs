@@ -6,25 +6,29 @@
 //!
 //! A *digest* is a hash over the effects of all commands so far. It shows when two replicas have diverged.
 //!
-//! There are four kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
-//! keys, a [`Record`] for each key, and a row for each element of a collection. An element's row names its collection
-//! by an *id*, which is never used again. `docs/internals/formats-cache.md` describes the bytes.
+//! There are five kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
+//! keys, a [`Record`] for each key, a row for each element of a collection, and the *fragments* of long strings. An
+//! element's row names its collection by an *id*, which is never used again.
+//! `docs/internals/formats-cache.md` describes the bytes.
 //!
-//! Deleting a collection or emptying a database leaves its rows on disk for a while. Such rows are *dead*. Loading
+//! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are *dead*. Loading
 //! skips them, and the *garbage* lists them for deletion by later flushes.
 //!
 //! `TABLES` counts the clients' databases and two hidden ones. Each is one hash table.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry::Occupied;
 use std::mem;
+use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::accounting::Footprint;
 use super::entry::Entry;
+use super::fragments::{Division, PartialString, fragment_prefix, fragment_row, split_fragment_row};
 use super::garbage::DeadRows;
-use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
+use super::journal::{ELEMENT, FRAGMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
 use super::record::Record;
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
@@ -77,6 +81,8 @@ pub(crate) struct RowLoader {
     state: Option<(Keyspace, u64)>,
     /// Collections that wait for their elements, by id.
     collections: BTreeMap<u64, (u8, Entry)>,
+    /// Long strings that wait for their fragments, by the prefix of those rows.
+    strings: BTreeMap<Vec<u8>, PartialString>,
 }
 
 impl Keyspace {
@@ -106,13 +112,16 @@ impl Keyspace {
         let Some(journal) = &mut self.accounting.journal else { return };
         // A little garbage is freed right here, and its rows are deleted in this flush. More of it is left to another
         // thread.
+        let mut fragments = Vec::new();
         if self.accounting.garbage.is_small() {
             for row in mem::take(&mut self.accounting.garbage).free().into_keys() {
                 if let [KEY, db, key @ ..] = row.as_slice() {
                     // The key may exist again, so it is looked up below.
                     journal.keys.insert((*db, key.to_vec()));
+                } else if row.starts_with(&[FRAGMENT]) {
+                    fragments.push(row);
                 } else {
-                    let (id, name) = split_element_row(&row).expect("garbage has two kinds of rows");
+                    let (id, name) = split_element_row(&row).expect("garbage has three kinds of rows");
                     journal.put(id, Row { name: name.to_vec(), value: None });
                 }
             }
@@ -134,6 +143,11 @@ impl Keyspace {
         for (key, value) in journal.rows {
             take(key, value);
         }
+        for ((db, key), changed) in journal.strings {
+            if let Some(entry) = self.stored(db, &key) {
+                changed.take_rows(db, entry, &mut take);
+            }
+        }
         let mut put = |key: Vec<u8>, value: Option<Vec<u8>>| take(key.into(), value.map(Bytes::from));
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
@@ -142,18 +156,27 @@ impl Keyspace {
         }
         for (db, key) in journal.keys {
             let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
-            put(key_row(db, &key), entry.map(|entry| Record::of(entry).encode_to_vec()));
+            put(key_row(db, &key), entry.map(|entry| Record::saved(entry).encode_to_vec()));
         }
         for ((id, name), value) in journal.elements {
             put(element_row(id, &name), value);
         }
+        for row in fragments.into_iter().filter(|row| !self.is_used_again(row)) {
+            put(row, None);
+        }
     }
 
-    /// Takes the dead rows to delete in one flush. It leaves out a key that exists again, whose new row has replaced
-    /// the dead one.
+    /// Takes the dead rows to delete in one flush. It leaves out those that a new row has replaced.
     pub(crate) fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
-        let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(*db, key).is_some());
-        rows.take_slice().into_keys().filter(move |row| !is_live(row))
+        rows.take_slice().into_keys().filter(move |row| !self.is_used_again(row))
+    }
+
+    /// Whether a row that was dead belongs to a later value of its key.
+    fn is_used_again(&self, row: &[u8]) -> bool {
+        if let Some((db, key, number)) = split_fragment_row(row) {
+            return self.stored(db, key).and_then(Division::of).is_some_and(|division| number < division.count());
+        }
+        matches!(row, [KEY, db, key @ ..] if self.stored(*db, key).is_some())
     }
 
     pub(crate) fn figures(&self) -> Figures {
@@ -206,13 +229,15 @@ impl RowLoader {
                 keyspace.accounting.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
             }
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
-                let entry =
-                    Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
+                let record = Record::decode(value).map_err(|_| FormatError("record"))?;
+                let entry = record.to_entry(keyspace.hasher, name)?;
                 // The row is dead if the key was written before its database was last emptied. Versions start at 1,
                 // and `cleared_at` is 0 for a database that was never emptied.
                 let is_dead = (1..=keyspace.accounting.cleared_at[*db]).contains(&entry.version());
                 if is_dead {
                     keyspace.accounting.garbage.add_row(key);
+                } else if record.long_len > 0 {
+                    self.strings.insert(fragment_prefix(*db, name), PartialString::new(name, record)?);
                 } else if entry.collection().is_none() {
                     keyspace.restore(*db, entry)?;
                 } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {
@@ -226,6 +251,23 @@ impl RowLoader {
                     // No live key has this id, although it was given out. So the collection was deleted.
                     None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
+                }
+            }
+            ([FRAGMENT, 0..TABLES, ..], Some((keyspace, _))) => {
+                let (db, name, number) = split_fragment_row(key).ok_or(FormatError("row key"))?;
+                let Occupied(mut partial) = self.strings.entry(fragment_prefix(db, name)) else {
+                    // The key has no long string, or a shorter one that is complete already.
+                    keyspace.accounting.garbage.add_row(key);
+                    return Ok(());
+                };
+                let is_complete = partial.get_mut().add(number, value)?;
+                if is_complete {
+                    let record = partial.remove().into_record();
+                    let mut entry = record.to_entry(keyspace.hasher, name)?;
+                    if record.is_split {
+                        entry.split();
+                    }
+                    keyspace.restore(db, entry)?;
                 }
             }
             _ => return Err(FormatError("row key")),
@@ -247,13 +289,18 @@ impl RowLoader {
         Ok(true)
     }
 
-    /// The collections that wait for their elements.
-    pub(crate) fn collection_ids(&self) -> Vec<u64> {
-        self.collections.keys().copied().collect()
+    /// The ranges of rows with the elements and fragments that the keys so far wait for, in ascending order.
+    pub(crate) fn awaited_rows(&self) -> Vec<Range<Vec<u8>>> {
+        let elements = self.collections.keys().map(|id| element_row(*id, b"")..element_row(id.saturating_add(1), b""));
+        let fragments = self.strings.keys().map(|prefix| fragment_row(prefix, 0)..fragment_row(prefix, u32::MAX));
+        elements.chain(fragments).collect()
     }
 
     /// Returns the keyspace and its clock, or `None` if there were no rows.
     pub(crate) fn finish(mut self) -> Result<Option<(Keyspace, u64)>, FormatError> {
+        if !self.strings.is_empty() {
+            return Err(FormatError::FRAGMENT);
+        }
         if let Some((keyspace, _)) = &mut self.state {
             for (db, entry) in self.collections.into_values() {
                 validate(db, &entry)?;

@@ -255,7 +255,7 @@ impl View<'_> {
                 accounting.vacated(self.number, entry);
                 accounting.discarded(entry);
                 entry.set_string(string, deadline);
-                accounting.changed(self.number, entry, before);
+                accounting.stored(self.number, entry, before);
             }
             Err(place) => {
                 self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline).used_at(self.now_ms))
@@ -276,6 +276,9 @@ impl View<'_> {
                 }
                 if let Some(undo) = &mut accounting.undo {
                     undo.overwriting(self.number, &databases[self.number][place], offset, bytes.len());
+                }
+                if let Some(journal) = &mut accounting.journal {
+                    journal.overwriting(self.number, &mut databases[self.number][place], offset, bytes);
                 }
                 self.modify(place, |entry| entry.write_at(offset, bytes));
             }

@@ -17,7 +17,7 @@ use super::steps::STATE;
 use super::{Batch, Budget, Durable, Loader, LockedKeys, Replies, Run, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
-use crate::model::keyspace::{Figures, Watch, element_row, key_row};
+use crate::model::keyspace::{Figures, Watch, key_row};
 
 /// What a read must know about a replica besides its rows. It is valid for the rows taken at the same time.
 #[derive(Clone, Debug)]
@@ -124,9 +124,9 @@ impl Needs {
             }
         }
 
-        // Each element of a collection has a row of its own, under the collection's ID.
-        for id in loader.keys.collection_ids() {
-            load(&element_row(id, b""), &element_row(id.saturating_add(1), b""), &mut loader)?;
+        // The elements of a collection and the bytes of a long string have rows of their own.
+        for rows in loader.keys.awaited_rows() {
+            load(&rows.start, &rows.end, &mut loader)?;
         }
         loader.finish()
     }

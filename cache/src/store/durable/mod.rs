@@ -375,7 +375,7 @@ impl Loader {
     /// Returns the replica, which is empty if there were no rows.
     ///
     /// # Errors
-    /// If a collection has no elements.
+    /// If a collection has no elements, or a long string lacks a fragment.
     pub fn finish(self) -> Result<Durable, FormatError> {
         let Some((keyspace, clock_ms)) = self.keys.finish()? else { return Ok(Durable::default()) };
         Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.slots))

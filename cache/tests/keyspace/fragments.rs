@@ -1,0 +1,227 @@
+//! Long strings in the durable class: their rows follow the size of a change, and always load as the same string.
+
+use triune_cache::Batch;
+use triune_cache::testing::{Draft, Loader};
+use triune_sim::Rng;
+
+use crate::durable::{Replica, STAMP, batch};
+use crate::work::{apply_within, fill, free};
+use crate::{loans, seeds};
+
+const FRAGMENT: u8 = 4;
+const KEYS: [&str; 3] = ["a", "b", "a-key-that-is-so-long-that-it-gets-larger-fragments"];
+
+fn command(rng: &mut Rng) -> String {
+    let [key, other] = [(); 2].map(|()| *rng.pick(&KEYS).unwrap());
+    let len = [1, 256, 4_096, 9_000][rng.below(4) as usize] - rng.below(2);
+    let text = String::from_iter((0..=len).map(|_| ['x', 'y'][usize::from(rng.below(300) == 0)]));
+    match rng.below(16) {
+        0 | 1 => format!("SET {key} {text}"),
+        2 | 3 => format!("APPEND {key} {text}"),
+        4..7 => format!("SETRANGE {key} {} {text}", rng.below(10_000)),
+        7..10 => format!("SETBIT {key} {} 1", rng.below(100_000)),
+        10 => format!("EXPIRE {key} 100"),
+        11 => format!("RENAME {key} {other}"),
+        12 => format!("COPY {key} {other} REPLACE"),
+        13 => format!("DEL {key}"),
+        14 => format!("SINTERSTORE {key} set"),
+        _ => "SWAPDB 8 9".to_owned(),
+    }
+}
+
+fn contents(replica: &mut Replica) -> String {
+    let reads = KEYS.map(|key| format!("GET {key};PTTL {key}")).join(";");
+    replica.run(&format!("{reads};SELECT 9;{reads}"))
+}
+
+fn fragment_bytes(replica: &Replica) -> usize {
+    replica.rows.iter().filter(|(key, _)| key[0] == FRAGMENT).map(|(_, value)| value.len()).sum()
+}
+
+/// Returns the size of the rows that the commands change.
+fn flushed_bytes(replica: &mut Replica, commands: &str) -> usize {
+    replica.flush();
+    replica.run(commands);
+    let mut bytes = 0;
+    replica.state.take_rows(|key, value| bytes += key.len() + value.map_or(0, |value| value.len()));
+    bytes
+}
+
+#[test]
+fn long_strings_survive_restarts_and_undone_scripts_and_leave_no_rows_behind() {
+    for seed in seeds(4) {
+        let mut rng = Rng::new(seed);
+        let mut steady = Replica::default();
+        let mut busy = Replica::default();
+        steady.run("SADD set member");
+        busy.run("SADD set member");
+        for step in 0..400 {
+            let next = command(&mut rng);
+            assert_eq!(busy.run(&next), steady.run(&next), "seed {seed}, step {step}");
+            steady.flush();
+            match rng.below(8) {
+                0 => busy.restart(),
+                1 | 2 => drop(busy.flush()),
+                3 => {
+                    let mut draft = Draft::new(&busy.state.lend(1), STAMP.now_ms, 1, 0).unwrap();
+                    for _ in 0..4 {
+                        loans::run(&mut draft, &command(&mut rng)).unwrap();
+                    }
+                    busy.state.reclaim();
+                }
+                _ => {}
+            }
+            assert!(contents(&mut busy) == contents(&mut steady), "seed {seed}, step {step}");
+        }
+        busy.flush();
+        steady.flush();
+        assert!(busy.rows == steady.rows, "seed {seed}: the rows differ");
+        busy.run("FLUSHALL");
+        busy.flush();
+        assert_eq!(fragment_bytes(&busy), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn dead_fragments_do_not_enter_a_later_string_of_their_key() {
+    for removal in ["DEL s", "FLUSHDB"] {
+        for restarts in [false, true] {
+            let mut replica = Replica::default();
+            fill(&mut replica, "MSET", " k# v", 5_000);
+            replica.run("SETRANGE s 4000000 x; SETRANGE s 5000 old; SETRANGE s 9000 old");
+            replica.flush();
+            replica.run(removal);
+            replica.run("SETRANGE s 6000 x; SETRANGE s 0 new");
+            if restarts {
+                replica.restart();
+                assert!(fragment_bytes(&replica) > 3_000_000, "the dead rows were loaded");
+            }
+            replica.run("SETRANGE s 9999 x");
+            free(&mut replica);
+            assert_eq!(fragment_bytes(&replica), 10_000, "{removal}");
+            replica.restart();
+            let reply = replica.run("GET s");
+            assert!(reply.starts_with("$10000 new") && !reply.contains("old"), "{removal}");
+        }
+    }
+}
+
+#[test]
+fn a_small_change_to_a_long_string_writes_few_bytes() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE whole 1000000 x; SETRANGE split 1000000 x; SETBIT split 0 1");
+    fill(&mut replica, "PFADD counter", " e#", 5_000);
+    replica.run("PFADD counter a b c d e f g h");
+    for commands in [
+        "EXPIRE whole 100",
+        "GETEX split PX 5000",
+        "SETBIT split 4000000 1",
+        "BITFIELD split INCRBY u8 #70000 1",
+        "SETRANGE split 1000 text",
+        "APPEND split text",
+        "PFADD counter i j",
+    ] {
+        let digest = replica.state.digest();
+        let bytes = flushed_bytes(&mut replica, commands);
+        assert_ne!(replica.state.digest(), digest, "{commands} has changed nothing");
+        assert!(bytes < 700, "{commands}: {bytes} bytes");
+    }
+}
+
+#[test]
+fn a_missing_fragment_is_reported() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE s 5000 x; SETBIT s 0 1");
+    replica.flush();
+    for missing in replica.rows.keys().filter(|key| key[0] == FRAGMENT) {
+        let mut loader = Loader::default();
+        let mut rows = replica.rows.iter().filter(|(key, _)| *key != missing);
+        let added = rows.try_for_each(|(key, value)| loader.add(key, value));
+        assert!(added.and_then(|()| loader.finish()).is_err());
+    }
+}
+
+#[test]
+fn a_long_read_loads_the_fragments_of_its_strings() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE whole 999999 x; SETRANGE split 999999 y; SETBIT split 7 1; SETRANGE other 9999 z");
+    let read = Batch { multi: true, ..batch("GET whole; GET split; KEYS *") };
+    let expected = replica.state.apply(&read, STAMP, true);
+    assert!(apply_within(&mut replica, read, 20_000) == (expected, true));
+}
+
+/// Counts what the rows cost in sorted runs, with their merges.
+#[cfg(feature = "replicated")]
+mod written {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use triune_storage::{LsmConfig, LsmStore, MemStore, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+
+    use super::*;
+    use crate::request;
+
+    const TABLE: Table = Table(8);
+
+    #[derive(Debug, Default)]
+    struct Metered {
+        rows: MemStore,
+        written: AtomicUsize,
+    }
+
+    impl OrderedStore for Metered {
+        fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+            self.rows.view()
+        }
+
+        fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+            let sizes = batch.ops.iter().filter_map(|(_, key, value)| Some(key.len() + value.as_ref()?.len()));
+            self.written.fetch_add(sizes.sum(), Relaxed);
+            self.rows.commit(batch)
+        }
+    }
+
+    fn open() -> LsmStore<Metered> {
+        LsmStore::open(Metered::default(), [TABLE].into(), LsmConfig::default()).unwrap()
+    }
+
+    /// Flushes, finishes the merges, and returns the bytes written.
+    fn flush(replica: &mut Replica, store: &LsmStore<Metered>) -> usize {
+        let mut rows = StoreBatch::default();
+        replica.state.take_rows(|key, value| rows.ops.push((TABLE, key, value)));
+        store.commit(rows).unwrap();
+        while store.merge_step() {}
+        store.inner().written.swap(0, Relaxed)
+    }
+
+    #[test]
+    fn a_changed_bit_of_a_large_bitmap_costs_less_than_2_kb() {
+        let (mut replica, store, mut rng) = (Replica::default(), open(), Rng::new(1));
+        for bitmap in 0..8 {
+            replica.run(&format!("SETBIT bitmap:{bitmap} 8388607 1; SETBIT bitmap:{bitmap} 0 1"));
+        }
+        flush(&mut replica, &store);
+        // These are enough flushes for a merge of all runs.
+        let mut bytes = 0;
+        for _ in 0..300 {
+            let commands = (0..200).map(|_| format!("SETBIT bitmap:{} {} 1", rng.below(8), rng.below(8 << 20)));
+            replica.run(&Vec::from_iter(commands).join(";"));
+            bytes += flush(&mut replica, &store);
+        }
+        assert!(bytes < 300 * 200 * 2_000, "{bytes} bytes");
+    }
+
+    #[test]
+    fn a_value_of_16_kib_is_written_about_once() {
+        let (mut replica, store, mut rng) = (Replica::default(), open(), Rng::new(1));
+        let mut logged = 0;
+        let mut bytes = 0;
+        for _ in 0..64 {
+            let set = |_| request(&[b"SET".to_vec(), format!("key:{}", rng.below(4_000)).into(), vec![7; 16 << 10]]);
+            let commands = Vec::from_iter((0..64).map(set)).concat();
+            logged += commands.len();
+            replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, false);
+            bytes += flush(&mut replica, &store);
+        }
+        assert!(bytes < logged * 9 / 8, "{bytes} bytes for {logged} in the log");
+    }
+}

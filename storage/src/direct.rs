@@ -1,5 +1,5 @@
 //! Direct I/O: transfers between a file and this process that bypass the page cache.
-//! `FileDisk` uses it for large bulk reads and writes.
+//! `FileDisk` uses it for large bulk reads and writes, and for the small writes of the log.
 //!
 //! The offset, the length and the buffer's address must be multiples of the device's block size. A read is widened to
 //! whole blocks. A write leaves its partial first and last block to the page cache, so it changes no other byte.
@@ -82,6 +82,36 @@ impl<'a> DirectFile<'a> {
     }
 }
 
+/// A descriptor for many direct writes of whole blocks, with the buffer in which they are aligned.
+#[derive(Debug)]
+pub(crate) struct BlockFile {
+    direct: File,
+    buffer: Vec<u8>,
+}
+
+impl BlockFile {
+    /// Opens the file of `cached` a second time. Returns `None` if it cannot be accessed directly in such blocks.
+    pub(crate) fn open(cached: &File) -> Option<Self> {
+        let is_written = true;
+        let file = DirectFile::open(cached, is_written)?;
+        // Only a transfer shows whether the device accepts the alignment.
+        file.read(BLOCK_BYTES as u64, BLOCK_BYTES).ok()?;
+        Some(Self { direct: file.direct, buffer: Vec::new() })
+    }
+
+    /// Writes `parts` one after the other at `offset`. They must begin and end on the boundary of a block.
+    pub(crate) fn write(&mut self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
+        self.buffer.clear();
+        self.buffer.reserve(BLOCK_BYTES + parts.iter().map(|part| part.len()).sum::<usize>());
+        let padding = self.buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+        self.buffer.resize(padding, 0);
+        for part in parts {
+            self.buffer.extend_from_slice(part);
+        }
+        self.direct.write_all_at(self.buffer.split_at(padding).1, offset)
+    }
+}
+
 /// A cursor over the bytes of several slices.
 struct Gather<'a> {
     current: &'a [u8],
@@ -120,7 +150,7 @@ const O_DIRECT: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed
 #[cfg(not(target_os = "linux"))]
 const O_DIRECT: Option<i32> = None;
 
-const BLOCK_BYTES: usize = 4 << 10;
+const BLOCK_BYTES: usize = crate::PAGE_BYTES;
 /// The size of one direct write. It is bounded because a sync of the log may have to wait for it.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 

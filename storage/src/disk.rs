@@ -103,6 +103,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         read_to_bytes(self, offset, len)
     }
 
+    /// Opens a second way to write the file, which bypasses the page cache. `None` if the disk has none.
+    fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {
+        None
+    }
+
     /// Sets the length; new bytes read as zero.
     ///
     /// # Errors
@@ -131,6 +136,18 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// After an error the caller must not rely on any byte that was not durable before.
     fn sync(&self) -> Result<(), DiskError>;
 }
+
+/// Writes whole pages of a file past the page cache. They are readable at once, and durable after [`DiskFile::sync`].
+pub trait DirectWriter: Send + Sync + fmt::Debug {
+    /// Writes `parts` one after the other at `offset`. That and their total length are multiples of [`PAGE_BYTES`].
+    ///
+    /// # Errors
+    /// As [`DiskFile::write_at`].
+    fn write_at(&mut self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError>;
+}
+
+/// The unit of a [`DirectWriter`]. Many devices accept less, but must then read the rest of such a page first.
+pub const PAGE_BYTES: usize = 4 << 10;
 
 /// Reads up to `len` bytes at `offset` into a new buffer.
 pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: usize) -> Result<Bytes, DiskError> {

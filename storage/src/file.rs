@@ -1,7 +1,7 @@
 //! [`FileDisk`], the real disk: files below one directory, owned by one process at a time.
 //!
 //! `fallocate` reserves space, `pwritev` writes a batch without copying it, and `fdatasync` makes it durable. `flock` on
-//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Large bulk transfers use `direct.rs`.
+//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Direct I/O is in `direct.rs`.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, IFlags};
 
-use crate::direct::DirectFile;
+use crate::direct::{BlockFile, DirectFile};
 use crate::disk::read_to_bytes;
 use crate::headroom::Headroom;
-use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
+use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
 /// A data directory on the real disk, locked until this value is dropped.
 #[derive(Debug)]
@@ -99,7 +99,8 @@ impl FileDisk {
         }
     }
 
-    /// Sets whether large bulk transfers bypass the page cache. By default they do, if the file system can.
+    /// Sets whether large bulk transfers bypass the page cache, and whether files have a [`DirectWriter`]. By default both
+    /// hold, if the file system has direct I/O.
     #[must_use]
     pub fn with_direct_io(self, uses_direct_io: bool) -> Self {
         Self { uses_direct_io, ..self }
@@ -282,6 +283,13 @@ impl DiskFile for OpenFile {
         read_to_bytes(self, offset, len)
     }
 
+    fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {
+        if !self.uses_direct_io || self.mode == OpenMode::Read {
+            return None;
+        }
+        Some(Box::new(DirectPages { file: BlockFile::open(&self.file)?, path: self.path.clone() }))
+    }
+
     fn set_len(&self, len: u64) -> Result<(), DiskError> {
         self.file.set_len(len).map_err(|e| self.error("set length", &e))
     }
@@ -333,6 +341,18 @@ fn sync_file_range(file: &File, offset: u64, len: u64) -> io::Result<()> {
     }
     let status = sync_file_range(file.as_raw_fd(), offset as i64, len as i64, WRITE_AND_WAIT);
     if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[derive(Debug)]
+struct DirectPages {
+    file: BlockFile,
+    path: String,
+}
+
+impl DirectWriter for DirectPages {
+    fn write_at(&mut self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        self.file.write(offset, parts).map_err(|e| disk_error(&self.path, "write", &e))
+    }
 }
 
 /// Whether an attempt to reserve the first `len` bytes of a file would fail, and leave the `free` space in its holes.

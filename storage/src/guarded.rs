@@ -7,7 +7,7 @@ use std::{fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::{DiskError, DiskFile};
+use crate::{DirectWriter, DiskError, DiskFile};
 
 /// The operations that a [`GuardedFile`] intercepts. Both are forwarded by default.
 pub(crate) trait Guard: Send + Sync {
@@ -55,6 +55,10 @@ impl<G: Guard> DiskFile for GuardedFile<G> {
 
     fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
         self.file.read_bulk_at(offset, len)
+    }
+
+    fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {
+        self.file.open_direct()
     }
 
     fn set_len(&self, len: u64) -> Result<(), DiskError> {

@@ -80,7 +80,7 @@ mod store_mem;
 mod testdir;
 mod wal;
 
-pub use disk::{Disk, DiskError, DiskFile, DiskSpace, OpenMode};
+pub use disk::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, PAGE_BYTES};
 pub use entry::{Entry, Run, StreamBatch};
 #[cfg(feature = "file")]
 pub use file::{FileDisk, LockError};

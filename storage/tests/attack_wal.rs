@@ -28,6 +28,16 @@ fn open(disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
     Wal::open(Arc::new(disk.clone()), "wal", config())
 }
 
+/// Opens the log of a history. Half of these write whole pages, in segments with room for zeros ahead.
+fn open_for(seed: u64, disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
+    let config = match seed % 4 {
+        1 => WalConfig { whole_pages: true, ..config() },
+        3 => WalConfig { whole_pages: true, segment_bytes: 4 * SEGMENT_BYTES + 512, ..config() },
+        _ => config(),
+    };
+    Wal::open(Arc::new(disk.clone()), "wal", config)
+}
+
 fn blank(seed: u64) -> SimDisk {
     SimDisk::new(&Rng::new(seed))
 }
@@ -149,7 +159,7 @@ struct Tally {
 impl Bench {
     fn new(seed: u64) -> Self {
         let disk = blank(seed);
-        let (wal, _) = open(&disk).unwrap();
+        let (wal, _) = open_for(seed, &disk).unwrap();
         Self { seed, disk, wal: Some(wal), pictures: vec![Picture::new()], now: Picture::new(), pins: Vec::new() }
     }
 
@@ -197,7 +207,7 @@ impl Bench {
         self.wal = None;
         self.pins.clear();
         let (wal, found) = loop {
-            match open(&self.disk) {
+            match open_for(self.seed, &self.disk) {
                 Ok(opened) => break opened,
                 Err(OpenError::Disk(_)) => {
                     tally.failed_opens += 1;
@@ -374,7 +384,7 @@ fn history(seed: u64, tally: &mut Tally) {
             // The next opening dies half-way, and the power with it.
             let op = [DiskOp::Write, DiskOp::Sync, DiskOp::SyncDir][rng.below(3) as usize];
             bench.disk.fail_nth(op, 1 + rng.below(4));
-            if open(&bench.disk).is_err() && rng.coin() {
+            if open_for(seed, &bench.disk).is_err() && rng.coin() {
                 bench.disk.crash(&mut rng);
             } else {
                 bench.disk.kill();

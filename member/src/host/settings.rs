@@ -83,7 +83,7 @@ crate::settings! {
         disk: DiskMode = disk_mode, local("storage.disk", "disk", "real").named("DISK");
         /// Size of a log segment; one extra segment is reserved for when the disk is full
         segment_bytes: u64 = segment_size, local("storage.segment_bytes", "storage-segment-bytes", "8MiB");
-        /// Bypass the page cache for large writes and reads of records
+        /// Bypass the page cache for small writes of the log, and for large writes and reads of records
         direct_io: bool = boolean, local("storage.direct_io", "storage-direct-io", "true");
         /// Time within which deleted data leaves the state files and the queue's files, which are rewritten for that
         purge_interval_s: u32 = positive, local("storage.purge_interval_s", "storage-purge-interval-s", "86400");

@@ -30,13 +30,14 @@
 //! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that each
 //!    purge finds the entries from before the previous one released.
 //!
-//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, and `pool`
-//! recycles files.
+//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, `pool`
+//! recycles files, and `pages` shapes the writes for a fast sync.
 
 mod format;
 mod index;
 #[cfg(feature = "testing")]
 mod inspect;
+mod pages;
 mod pool;
 mod reader;
 mod recovery;
@@ -55,6 +56,7 @@ use self::format::{
 use self::index::{LogIndex, Segment, Slot, StreamLog};
 #[cfg(feature = "testing")]
 pub use self::inspect::{Location, Pin, Section};
+use self::pages::PageWriter;
 use self::pool::Pool;
 pub use self::reader::WalReader;
 use self::recovery::Replay;
@@ -77,6 +79,8 @@ pub struct Wal {
     segment: Option<Arc<Segment>>,
     /// The offset in `segment` at which the next batch goes.
     position: u64,
+    /// Writes the batches after the checkpoint of `segment`, if [`WalConfig::whole_pages`] is set.
+    pages: Option<PageWriter>,
     /// The highest segment number so far.
     last_segment: u64,
     /// The last two segments that a purge has ended before they were full, the older one first.
@@ -215,6 +219,9 @@ impl Wal {
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
 
+        // Nothing records whether the last segment's file has been written before.
+        let is_reused = false;
+        wal.open_pages(is_reused)?;
         wal.write_open_marker()?;
         wal.pool.fill_reserve()?;
         Ok((wal, recovered))
@@ -254,6 +261,7 @@ impl Wal {
             pool,
             segment: end.map(|end| Arc::clone(&end.segment)),
             position: end.map_or(0, |end| end.position),
+            pages: None,
             last_segment: replay.last_segment,
             ended_early: [0; 2],
             next_seq: replay.seq + 1,
@@ -581,6 +589,7 @@ impl Wal {
 
         let mut buf = std::mem::take(&mut self.buf);
         let mut slots = std::mem::take(&mut self.slots);
+        let mut pages = self.pages.take();
         buf.clear();
         slots.clear();
         header.encode(segment.salt, &mut buf);
@@ -603,8 +612,10 @@ impl Wal {
         CommitFrame { crc, seq: header.seq, watermark: header.watermark, total: header.total }
             .encode(segment.salt, &mut buf);
 
-        let written = write_parts(segment, position, &buf, &large_pieces);
+        // A checkpoint goes to the next segment, which `pages` does not write yet.
+        let written = write_parts(segment, position, pages.as_mut().filter(|_| !content.tables), &buf, &large_pieces);
         drop(large_pieces);
+        self.pages = pages;
         self.buf = buf;
         self.slots = slots;
         written.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
@@ -743,6 +754,7 @@ impl Wal {
             return Err(WalError::TooLarge { bytes: size, bytes_max: SEGMENT_BYTES_MAX });
         }
 
+        let is_reused = self.pool.has_spare(size);
         let taken = self.pool.take(size, may_use_reserve);
         let (path, file) = taken.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
 
@@ -761,6 +773,14 @@ impl Wal {
         self.released.clear();
         self.shared.write().segments.insert(seq, Arc::clone(&segment));
         self.segment = Some(segment);
+        self.open_pages(is_reused).map_err(|error| poison(&mut self.poisoned, error))
+    }
+
+    /// Lets `pages` continue the current segment. `is_reused` says that its file has served as a segment before.
+    fn open_pages(&mut self, is_reused: bool) -> Result<(), DiskError> {
+        if let Some(segment) = self.segment.as_ref().filter(|_| self.config.whole_pages) {
+            self.pages = Some(PageWriter::open(Arc::clone(&segment.file), segment.size, self.position, is_reused)?);
+        }
         Ok(())
     }
 
@@ -832,9 +852,19 @@ fn piece(bytes: &Bytes, offset: u32) -> Piece {
 }
 
 /// Writes `buf` in one call, with each of `large_pieces` inserted at its offset in `buf`.
-fn write_parts(segment: &Segment, position: u64, buf: &[u8], large_pieces: &[(usize, &[u8])]) -> Result<(), DiskError> {
+fn write_parts(
+    segment: &Segment,
+    position: u64,
+    pages: Option<&mut PageWriter>,
+    buf: &[u8],
+    large_pieces: &[(usize, &[u8])],
+) -> Result<(), DiskError> {
+    debug_assert!(pages.as_ref().is_none_or(|pages| pages.position() == position));
     if large_pieces.is_empty() {
-        return segment.file.write_at(position, buf);
+        return match pages {
+            Some(pages) => pages.append(&[buf]),
+            None => segment.file.write_at(position, buf),
+        };
     }
     let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * large_pieces.len() + 1);
     let mut from = 0;
@@ -846,7 +876,10 @@ fn write_parts(segment: &Segment, position: u64, buf: &[u8], large_pieces: &[(us
         from = *at;
     }
     parts.push(buf.get(from..).unwrap_or_default());
-    segment.file.write_vectored_at(position, &parts)
+    match pages {
+        Some(pages) => pages.append(&parts),
+        None => segment.file.write_vectored_at(position, &parts),
+    }
 }
 
 fn validate(config: &WalConfig) -> Result<(), OpenError> {

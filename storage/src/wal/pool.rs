@@ -80,6 +80,11 @@ impl Pool {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
 
+    /// Whether [`Self::take`] would return a spare.
+    pub(super) const fn has_spare(&self, size: u64) -> bool {
+        size == self.segment_bytes && !self.spares.is_empty()
+    }
+
     /// Returns a file of `size` bytes and its temporary path: a spare, a new file, or on a full disk the reserve.
     pub(super) fn take(&mut self, size: u64, may_use_reserve: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes

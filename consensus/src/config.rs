@@ -55,6 +55,13 @@ pub struct Config {
     /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
     /// must monitor nodes with [`crate::heartbeat`].
     pub sleep_after: u32,
+    /// A leader begins to batch its messages after this many commits in a row that new entries have followed within
+    /// `batch_delay`. A commit index then waits for the next append, and a follower that the quorum does not need gets
+    /// several entries at once. 0, the default, disables this. If it is enabled, the embedder should report forwarded
+    /// proposals with [`crate::Input::Waiting`].
+    pub batch_after: u32,
+    /// The longest time for which `batch_after` delays a message. Default 2 ms.
+    pub batch_delay: Nanos,
     /// How reads are served. Default [`ReadMode::ReadIndex`].
     pub read: ReadMode,
     /// Zab: transactions in one epoch before the next begins; ZooKeeper's counter has 32 bits. Default 2³² − 1.
@@ -119,6 +126,8 @@ impl Config {
             keep_entries: 10_000,
             keep_bytes: 512 << 20,
             sleep_after: 0,
+            batch_after: 0,
+            batch_delay: Nanos::from_millis(2),
             read: ReadMode::ReadIndex,
             zxid_counter_max: u32::MAX as u64,
             drift_ppm: 10_000,

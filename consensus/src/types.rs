@@ -177,6 +177,8 @@ pub enum Input<M> {
     Timeout,
     /// Commands to replicate, in this order.
     Propose(Vec<Proposal>),
+    /// A peer has forwarded proposals and waits for their commit, so the leader does not batch its messages to it.
+    Waiting { peer: NodeId },
     /// Linearizable reads to confirm. Any replica accepts them.
     Read(Vec<ReadId>),
     /// An administrative request.

@@ -90,6 +90,7 @@ fn with_message_type<M>(input: Input<Infallible>) -> Input<M> {
         Input::Message { msg, .. } => match msg {},
         Input::Timeout => Input::Timeout,
         Input::Propose(batch) => Input::Propose(batch),
+        Input::Waiting { peer } => Input::Waiting { peer },
         Input::Read(ids) => Input::Read(ids),
         Input::Admin { id, op } => Input::Admin { id, op },
         Input::Persisted(seq) => Input::Persisted(seq),

@@ -8,6 +8,7 @@
 //! | `log`, `configs` | the epochs of all entries, the recent entries, and the configurations among them |
 //! | `io` | what a step must make durable, and which write covers which index |
 //! | `progress` | what a leader knows of a peer's log, and flow control towards that peer |
+//! | `batching` | when a message to a peer may wait for the next one |
 //! | `append_outcome` | append responses and their effect on `progress` |
 //! | `uncommitted` | the limit on bytes that are proposed and not yet committed |
 //! | `apply` | passing committed entries to the state machine |
@@ -29,6 +30,7 @@
 #[cfg(any(feature = "raft", feature = "paxos"))]
 mod append_outcome;
 mod apply;
+mod batching;
 mod bugs;
 mod configs;
 pub(crate) mod explain;
@@ -54,6 +56,7 @@ mod wire;
 #[cfg(any(feature = "raft", feature = "paxos"))]
 pub use append_outcome::{AppendOutcome, PeerDetail};
 pub(crate) use apply::{Applying, Fetched};
+pub(crate) use batching::LogEnds;
 pub(crate) use bugs::has_bug;
 pub(crate) use configs::{ConfigStack, release};
 pub use force::Forced;

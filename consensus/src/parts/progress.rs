@@ -26,8 +26,12 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
 use super::StateHash;
-use super::{Fetches, Log, RoundId, Rounds, SendContext, cost};
+use super::batching::{Batching, Unsent};
+use super::{Fetches, Log, LogEnds, RoundId, Rounds, SendContext, cost};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMeta};
+
+/// An append of this size gains nothing from a delay, because its bytes cost far more than its frame.
+const LARGE_APPEND_BYTES: usize = 256 << 10;
 
 /// How the leader sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -83,6 +87,7 @@ pub(crate) struct Progress {
     pub(crate) fetch: Option<FetchId>,
     /// The last commit index sent to the peer.
     pub(crate) commit_sent: Index,
+    pub(crate) batching: Batching,
     /// The snapshot transfer in progress.
     pub(crate) sending: Option<Sending>,
     /// `Some` from when the peer needs a snapshot until it has been sent the end of the log. Counts the snapshot
@@ -106,6 +111,7 @@ impl Progress {
             no_vote_until: Nanos::ZERO,
             fetch: None,
             commit_sent: Index::ZERO,
+            batching: Batching::default(),
             sending: None,
             catch_up_snapshots: None,
         }
@@ -134,9 +140,30 @@ impl Progress {
         }
     }
 
+    /// Returns whether the peer's next entries and commit index wait for a later step. A leader calls it in each step.
+    pub(crate) fn hold_back(&mut self, ends: LogEnds, now: Nanos, cfg: &Config) -> bool {
+        if cfg.batch_after == 0 {
+            return false;
+        }
+        self.batching.observe(ends, self.matched, now, cfg);
+        // The commit of a configuration can end the leadership or remove the peer, so no later step may follow.
+        let knows_config = self.commit_sent >= ends.config;
+        let unsent = if self.state != State::Replicate || !knows_config {
+            None
+        } else if self.next <= ends.last && self.may_send(cfg) {
+            Some(Unsent::Entries)
+        } else {
+            (self.commit_sent < ends.commit).then_some(Unsent::Commit)
+        };
+        self.batching.hold(unsent, now, cfg)
+    }
+
     /// Notes that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Nanos) {
         debug_assert!(last >= self.next, "an append without entries is not counted");
+        if bytes >= LARGE_APPEND_BYTES {
+            self.batching.interrupt();
+        }
         match self.state {
             State::Probe => self.probed_at = Some(now),
             State::Replicate => {
@@ -361,6 +388,7 @@ impl Progress {
             no_vote_until,
             fetch,
             commit_sent,
+            batching: _, // affects only timing
             sending,
             catch_up_snapshots,
         } = self;

@@ -23,7 +23,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
-use crate::parts::{Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse};
+use crate::parts::{LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
 /// The state that only a leader has. It is dropped when its ballot ends.
@@ -209,6 +209,18 @@ impl Paxos {
         }
     }
 
+    /// Stops batching for a peer whose clients wait for the commit index.
+    pub(super) fn on_waiting(&mut self, node: NodeId) {
+        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
+            peer.batching.interrupt();
+        }
+    }
+
+    /// When the first message that waits for a batch is due.
+    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
+        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.batching.deadline()).min()
+    }
+
     /// Puts an entry at the end of the log and into this step's write.
     pub(super) fn append(&mut self, entry: Entry) {
         self.batch.entries.push(entry.clone());
@@ -237,7 +249,11 @@ impl Paxos {
         let synced = *synced;
         let mut fetches = std::mem::take(&mut self.fetches);
         let send_context = self.send_context();
+        let ends = LogEnds { last, commit: self.decided, config: self.configs.latest().0 };
         for (&node, peer) in peers.iter_mut() {
+            if peer.hold_back(ends, self.now, &self.cfg) {
+                continue;
+            }
             if peer.next <= last {
                 let probe = false;
                 let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, probe);

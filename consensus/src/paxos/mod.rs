@@ -284,6 +284,7 @@ impl Protocol for Paxos {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
+            Input::Waiting { peer } => self.on_waiting(peer),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
             Input::Admin { id, op: AdminOp::Campaign } => {
@@ -320,7 +321,7 @@ impl Protocol for Paxos {
         let election_round = Some(self.connectivity.at());
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
         let reads = self.reads.deadline(self.cfg.election_max);
-        [election_round, heartbeat, self.transfer.deadline(), reads, self.read_index_deadline()]
+        [election_round, heartbeat, self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
             .into_iter()
             .flatten()
             .min()

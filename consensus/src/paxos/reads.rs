@@ -83,6 +83,7 @@ impl Paxos {
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Leader {
+            self.on_waiting(from);
             self.reads.push_remote(from, ctx, self.now);
             self.drive_reads(out);
         }

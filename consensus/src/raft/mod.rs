@@ -269,6 +269,7 @@ impl Protocol for Raft {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
+            Input::Waiting { peer } => self.on_waiting(peer),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
@@ -299,7 +300,7 @@ impl Protocol for Raft {
         };
         let transfer = self.transfer.deadline();
         let reads = self.reads.deadline(self.cfg.election_max);
-        [role, transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
+        [role, self.batch_deadline(), transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
     }
 
     fn is_asleep(&self) -> bool {

@@ -92,6 +92,7 @@ impl Raft {
             return;
         }
         self.note_active();
+        self.on_waiting(from);
         self.reads.push_remote(from, ctx, self.now);
         self.drive_reads(out);
     }

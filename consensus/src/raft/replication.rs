@@ -14,7 +14,9 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release};
+use crate::parts::{
+    AppendOutcome, Fetched, LogEnds, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release,
+};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
 
 // The leader.
@@ -46,6 +48,18 @@ impl Raft {
         self.advance_commit(out);
     }
 
+    /// Stops batching for a peer whose clients wait for the commit index.
+    pub(super) fn on_waiting(&mut self, node: NodeId) {
+        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
+            peer.batching.interrupt();
+        }
+    }
+
+    /// When the first message that waits for a batch is due.
+    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
+        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.batching.deadline()).min()
+    }
+
     /// Puts an entry at the end of the log and into this step's write.
     pub(super) fn append(&mut self, entry: Entry) {
         self.batch.entries.push(entry.clone());
@@ -73,7 +87,11 @@ impl Raft {
         let base = self.log.base().index;
         let mut fetches = std::mem::take(&mut self.fetches);
         let send_context = self.send_context();
+        let ends = LogEnds { last: self.log.last().index, commit: self.commit, config: self.configs.latest().0 };
         for (&node, peer) in peers.iter_mut() {
+            if peer.hold_back(ends, self.now, &self.cfg) {
+                continue;
+            }
             if peer.next <= self.log.last().index {
                 let append = |peer: &mut Progress, prev, entries| self.append_msg(node, peer, prev, entries);
                 peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);

@@ -75,6 +75,7 @@ impl Raft {
             && lead.change.is_none()
             && !self.config().is_joint()
             && self.reads.is_empty()
+            && self.batch_deadline().is_none()
             && !self.transfer.is_under_way()
             && lead.peers.values().all(needs_nothing)
     }

@@ -52,9 +52,13 @@ impl Setup {
         let queue_frames_max = one_of(rng, &[4_096, 4_096, 8]);
         let net = NetConfig { queue_frames_max, ..swarm.net_config(sessions) };
         let uses_codec = rng.below(4) == 0;
-        // This number is not used. Without the draw, the seeds that tests pin would give other runs.
-        rng.below(4);
+        let batches = rng.below(4) == 0;
         let mut config = draw_config(rng, plan);
+        if batches {
+            // The clients are far slower than real ones. With these values, the leader still batches most of the time.
+            config.batch_after = 1;
+            config.batch_delay = Nanos::from_millis(40);
+        }
         S::draw(&mut config, |n| rng.below(n));
         let quorums = if S::QUORUMS { draw_quorums(rng, voters) } else { QuorumSystem::default() };
         Self {

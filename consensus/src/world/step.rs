@@ -249,6 +249,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
         Input::Message { .. } => "message",
         Input::Timeout => "timeout",
         Input::Propose(_) => "propose",
+        Input::Waiting { .. } => "waiting",
         Input::Read(_) => "read",
         Input::Admin { .. } => "admin",
         Input::Persisted(_) => "persisted",

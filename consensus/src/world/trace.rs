@@ -75,6 +75,7 @@ pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static
             (Some(*peer), format!("{session:?} {}", if *up { "begins" } else { "ends" }))
         }
         Input::Propose(proposals) => (None, format!("{} commands", proposals.len())),
+        Input::Waiting { peer } => (Some(*peer), String::new()),
         Input::Read(ids) => (None, format!("{ids:?}")),
         Input::Admin { op, .. } => (None, format!("{op:?}")),
         Input::Persisted(seq) => (None, format!("{seq:?}")),

@@ -39,7 +39,7 @@ use super::observer::inform;
 use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{Progress, SendContext, ServesReads, State, has_bug, refuse};
+use crate::parts::{LogEnds, Progress, SendContext, ServesReads, State, has_bug, refuse};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
 // The leader.
@@ -92,6 +92,18 @@ impl Zab {
         usize::try_from(left).unwrap_or(usize::MAX)
     }
 
+    /// Stops batching for a peer whose clients wait for the commit index.
+    pub(super) fn on_waiting(&mut self, node: NodeId) {
+        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
+            peer.progress.batching.interrupt();
+        }
+    }
+
+    /// When the first message that waits for a batch is due.
+    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
+        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.progress.batching.deadline()).min()
+    }
+
     /// Puts an entry at the end of the history and into this step's write.
     pub(super) fn append(&mut self, entry: Entry) {
         self.batch.entries.push(entry.clone());
@@ -116,9 +128,11 @@ impl Zab {
         let Leader { peers, snapshots, epoch, phase, .. } = &mut *lead;
         let epoch = *epoch;
         let established = *phase == Phase::Broadcast;
+        let ends = LogEnds { last: self.log.last().index, commit: self.commit, config: self.configs.latest().0 };
         for (&node, peer) in peers.iter_mut() {
             self.drive_diff(node, peer, epoch, out);
-            if peer.announced && established {
+            let is_held_back = peer.progress.hold_back(ends, self.now, &self.cfg);
+            if peer.announced && established && !is_held_back {
                 self.broadcast_to(node, peer, epoch, out);
             }
             if peer.announced && peer.progress.state == State::Snapshot {

@@ -254,6 +254,7 @@ impl Protocol for Zab {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
+            Input::Waiting { peer } => self.on_waiting(peer),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
@@ -283,7 +284,10 @@ impl Protocol for Zab {
             None => self.timer.at(),
         };
         let reads = self.reads.deadline(self.cfg.election_max);
-        [Some(role), self.transfer.deadline(), reads, self.read_index_deadline()].into_iter().flatten().min()
+        [Some(role), self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn lease(&self) -> Option<Nanos> {

@@ -88,6 +88,7 @@ impl Zab {
     /// Queues a follower's request for a read index.
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<ZabMsg>) {
         if self.role == Role::Leader {
+            self.on_waiting(from);
             self.reads.push_remote(from, ctx, self.now);
             self.drive_reads(out);
         }

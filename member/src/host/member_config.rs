@@ -47,6 +47,7 @@ pub(super) fn member_config(
         keep_entries: consensus.snapshot_entries,
         keep_bytes: data_dir::log_share(&*host.disk, settings).keep_bytes,
         snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
+        batch_after: BATCH_AFTER,
         read: consensus.read,
         drift_ppm: consensus.drift_ppm,
         cache_bytes_max: settings.memory.buffer_bytes(defaults.cache_bytes_max),
@@ -101,3 +102,7 @@ fn version_max() -> ClusterVersion {
     }
     ClusterVersion::NEWEST
 }
+
+/// A client that writes only after a follower has seen its last write looks busy too. One in this many of its writes
+/// then waits for the whole delay.
+const BATCH_AFTER: u32 = 16;

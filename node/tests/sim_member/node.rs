@@ -199,6 +199,9 @@ impl Node {
         replica.keep_bytes = 32 << 10;
         replica.snapshot_bytes_per_s = 128 << 10;
         replica.chunk_bytes_max = 4 << 10;
+        // The clients are far slower than real ones, so a leader batches sooner and for longer.
+        replica.batch_after = (boot % 5) as u32;
+        replica.batch_delay = Nanos::from_millis(10);
         // The read mode and vote delay vary between members and between starts.
         if !boot.is_multiple_of(3) {
             replica.read = ReadMode::Lease;

@@ -34,6 +34,8 @@ pub(super) struct Proposals {
     pub(super) last_stamp_ms: u64,
     batch: Vec<Proposal>,
     batch_bytes: usize,
+    /// The peers that have sent a command of `batch`.
+    forwarders: Vec<NodeId>,
     pub(super) reads: Vec<ReadId>,
     /// The sender of each proposal from ID `resolved + 1` on. `None` for one that is resolved out of order.
     senders: VecDeque<Option<Sender>>,
@@ -119,6 +121,9 @@ impl Order {
         proposals.batch_bytes += command.bytes();
         let id = proposals.add_sender(Sender { from, id, prepared_in });
         proposals.batch.push(Proposal { id, head: head.freeze(), sections: command.sections });
+        if let Some(peer) = from.filter(|peer| !proposals.forwarders.contains(peer)) {
+            proposals.forwarders.push(peer);
+        }
         self.gathered.insert(group);
         if proposals.batch.len() >= BATCH_MAX || proposals.batch_bytes >= BATCH_BYTES_MAX {
             self.submit(turn, group);
@@ -131,8 +136,12 @@ impl Order {
         proposals.batch_bytes = 0;
         let batch = std::mem::take(&mut proposals.batch);
         let reads = std::mem::take(&mut proposals.reads);
+        let forwarders = std::mem::take(&mut proposals.forwarders);
         if !batch.is_empty() {
             self.input(turn, group, Input::Propose(batch));
+        }
+        for disk in forwarders {
+            self.input_about(turn, group, disk, |peer| Input::Waiting { peer });
         }
         if !reads.is_empty() {
             self.input(turn, group, Input::Read(reads));

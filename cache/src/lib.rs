@@ -91,7 +91,7 @@ pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stat
 pub(crate) use model::number::parse_int;
 pub use model::publication::Publication;
 pub(crate) use model::resp::Parser;
-pub use model::resp::{Protocol, Writer, encode_request};
+pub use model::resp::{Protocol, Splices, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
 pub use model::{local, partition};
 pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadyKey, Replies, Section, Speculation};

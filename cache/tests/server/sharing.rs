@@ -2,7 +2,7 @@
 
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, Stamp};
-use triune_cache::{Batch, End, Replies};
+use triune_cache::{Batch, Budget, End, Replies, Splices};
 
 use crate::cluster::{Cluster, Conn};
 
@@ -165,4 +165,58 @@ fn a_pipeline_that_writes_and_reads_fields_has_its_own_entry() {
         busy.send(commands);
         let [_] = busy.requests();
     }
+}
+
+/// The reply to a `GET` of a string of 20,000 bytes that ends with `last`, as `Cluster::output` shows it.
+fn large_reply(last: char) -> String {
+    format!("$20000 {}{last}", "\0".repeat(19_999))
+}
+
+/// Takes the output, and returns it with the number of its bytes that are not copies.
+fn spliced_output(cluster: &mut Cluster, conn: Conn) -> (String, usize) {
+    let (mut buffer, mut splices) = (Vec::new(), Splices::default());
+    cluster.nodes[0].server.take_spliced_output(conn.1, &mut buffer, &mut splices);
+    let text = String::from_utf8(splices.flatten(buffer)).unwrap();
+    (text.replace("\r\n", " ").trim_end().to_owned(), splices.bytes())
+}
+
+#[test]
+fn a_shared_read_copies_no_large_string_and_a_later_write_does_not_change_its_replies() {
+    let mut busy = Busy::new("SETRANGE a 19999 a;SETRANGE b 19999 b");
+    busy.run(busy.ahead.clone());
+    busy.send("GET ahead");
+    [busy.ahead] = busy.requests();
+    let conns = ["GET a;EXISTS a;GET b", "GET c", "GET b", "CLIENT REPLY SKIP;GET a;PING"].map(|it| busy.send(it));
+    let (call, batch) = busy.release();
+    let replies = busy.state.read(&batch, 1, &mut { Budget::UNLIMITED }).unwrap();
+    busy.answer(call, DurableResult::Replies(replies));
+    busy.send("SETRANGE b 19999 x");
+    let [write] = busy.requests();
+    busy.run(write);
+
+    let [a, b] = ['a', 'b'].map(large_reply);
+    let expected = [(format!("{a} :1 {b}"), 40_000), ("$-1".into(), 0), (b, 20_000), ("+PONG".into(), 0)];
+    assert!(conns.map(|conn| spliced_output(&mut busy.cluster, conn)) == expected);
+}
+
+#[test]
+fn the_owner_copies_no_large_string_but_counts_it_and_stops_at_a_full_output() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.check(conn, "SETRANGE a 19999 a", ":20000");
+    cluster.send(conn, "GET a;SETRANGE a 19999 b;GET a;GET a;GET a;GET a");
+    assert!(cluster.usage(0).clients >= 80_000);
+    let [a, b] = ['a', 'b'].map(large_reply);
+    assert!(spliced_output(&mut cluster, conn) == (format!("{a} :20000 {b} {b} {b}"), 80_000));
+}
+
+#[test]
+fn a_large_string_waits_like_any_reply_if_the_lease_ends_meanwhile() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.check(conn, "SETRANGE a 19999 a", ":20000");
+    cluster.nodes[0].clock.revoke_after_read.set(true);
+    cluster.check(conn, "GET a", "");
+    cluster.grant_lease(0, triune_transport::Nanos::MAX);
+    assert!(cluster.output(conn) == large_reply('a'));
 }

@@ -428,6 +428,7 @@ impl Clients {
         } else {
             sizes.truncate(reply.ends.len());
             conn.output.extend_from_slice(&reply.bytes);
+            conn.splices.append(start, mem::take(&mut conn.pending.splices));
         }
 
         self.record_pipeline(conn, sizes.len(), reply);

@@ -16,7 +16,7 @@ use super::progress::{PendingCommand, Progress, UnknownWrites};
 use crate::memory::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
-use crate::{Batch, Class, Classes, Command, Parser, Protocol, Writer};
+use crate::{Batch, Class, Classes, Command, Parser, Protocol, Splices, Writer};
 
 /// One client of this member.
 #[derive(Debug)]
@@ -45,6 +45,8 @@ pub(crate) struct Connection {
     pub(super) pending: PendingCommand,
     pub(super) unknown_writes: UnknownWrites,
     pub(super) output: Vec<u8>,
+    /// The large strings that `output` leaves out. They count as its memory, because they can outlive their keys.
+    pub(super) splices: Splices,
     /// The size of the buffer that the embedder is writing.
     pub(super) unsent_bytes: usize,
     /// This connection's part of [`MemoryUsage::clients`](crate::api::server::MemoryUsage::clients).
@@ -135,6 +137,7 @@ impl Connection {
             pending: PendingCommand::default(),
             unknown_writes: UnknownWrites::default(),
             output: Vec::new(),
+            splices: Splices::default(),
             unsent_bytes: 0,
             counted_bytes: 0,
             flow: Flow::Open,
@@ -202,6 +205,23 @@ impl Connection {
 
     pub(super) fn reply(&mut self) -> Writer<'_> {
         Writer::new(&mut self.output, self.protocol)
+    }
+
+    /// Like [`Self::reply`], but a large string is not copied.
+    pub(super) fn reply_with_splices(&mut self) -> Writer<'_> {
+        Writer::new(&mut self.output, self.protocol).with_splices(Some(&mut self.splices))
+    }
+
+    /// The size of the output as the client gets it.
+    pub(super) fn output_bytes(&self) -> usize {
+        self.output.len() + self.splices.bytes()
+    }
+
+    /// Removes the replies from the offset `start` of `output` on, and returns them.
+    pub(super) fn split_output(&mut self, start: usize) -> Vec<u8> {
+        let splices = self.splices.slice(start..self.output.len());
+        self.splices.truncate(start);
+        splices.flatten(self.output.split_off(start))
     }
 
     /// Whether the client is limited to a few commands, because RESP2 cannot tell a reply from a message.

@@ -48,7 +48,7 @@ impl Clients {
         while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
             // A full output stops only new commands. One that has already waited goes on: it may be withholding the
             // output, as `SUBSCRIBE` does, and the output would then never drain.
-            if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
+            if conn.output_bytes() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
                 conn.flow = Flow::Resume;
                 break;
             }
@@ -120,7 +120,7 @@ impl Clients {
         // A *quick* command is a short string command. It is only counted, not timed by itself. With 0, none is quick.
         let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
-            && conn.output.len() < OUTPUT_PAUSE_BYTES
+            && conn.output_bytes() < OUTPUT_PAUSE_BYTES
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
             && let Ok(group) = locate(&self.router.layout.map, command, &request)
@@ -143,7 +143,7 @@ impl Clients {
             }
 
             let call = Call { command, args: &request, db: conn.db, now_ms: self.router.time.unix_ms, in_multi: false };
-            if !owner.run_in_place(&self.router.time, call, &mut conn.reply()) {
+            if !owner.run_in_place(&self.router.time, call, &mut conn.reply_with_splices()) {
                 break;
             }
 
@@ -175,7 +175,7 @@ impl Clients {
 
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
         let caller = (self.router.settings.node, call);
-        let reply = Reply::single(conn.output.split_off(output_start));
+        let reply = Reply::single(conn.split_output(output_start));
         self.router.with_owner(group, |owner, _| owner.reply(caller, reply));
         0
     }
@@ -317,7 +317,13 @@ impl Clients {
         conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
         let flags = (class == Class::Durable).then_some(pipeline.flags);
         let no_work_limit = conn.no_work_limit;
-        self.ask(conn, class, Batch { flags, no_work_limit, ..conn.batch(pipeline.commands) }, writes)?;
+        let accepts_splices = class == Class::Durable && !writes;
+        self.ask(
+            conn,
+            class,
+            Batch { flags, no_work_limit, accepts_splices, ..conn.batch(pipeline.commands) },
+            writes,
+        )?;
         Ok(())
     }
 

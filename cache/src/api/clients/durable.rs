@@ -46,11 +46,12 @@ impl Clients {
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
             let reply = match result {
-                DurableResult::Replies(Replies { bytes, ends, end, .. }) => match end {
+                DurableResult::Replies(Replies { bytes, ends, splices, end, .. }) => match end {
                     End::Complete => {
                         if let Some(blocking) = &mut conn.pending.blocking {
                             blocking.is_answered = !ends.is_empty();
                         }
+                        conn.pending.splices = splices;
                         let ends = ends.into_iter().map(|end| end as u64).collect();
                         Reply { bytes: bytes.into(), ends, ..Reply::default() }
                     }

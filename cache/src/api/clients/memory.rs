@@ -19,11 +19,11 @@ use bytes::BytesMut;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Progress;
-use crate::Parser;
 use crate::memory::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
 use crate::memory::owner::Owner;
 use crate::memory::router::EVICTED_PART;
 use crate::store::txn::Watched;
+use crate::{Parser, Splices};
 
 impl Clients {
     #[inline]
@@ -106,7 +106,8 @@ impl Connection {
         let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
         let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
-        let output = self.output.capacity() + self.pending.messages.capacity() + self.unsent_bytes;
+        let output =
+            self.output.capacity() + self.splices.bytes() + self.pending.messages.capacity() + self.unsent_bytes;
         input + copy + output + queued + watches + self.subscriptions.bytes
     }
 
@@ -128,6 +129,7 @@ impl Connection {
         self.trim_input();
         self.unwatch();
         self.output = Vec::new();
+        self.splices = Splices::default();
         self.unsent_bytes = 0;
         self.multi = None;
     }

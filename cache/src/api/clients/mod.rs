@@ -50,6 +50,7 @@ use self::progress::Progress;
 use self::scripts::KnownScripts;
 use self::sharing::Sharing;
 use self::tracking::Tracking;
+use crate::Splices;
 use crate::memory::messages::{
     Assignment, Capacities, Client, Clock, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
 };
@@ -165,7 +166,7 @@ impl Clients {
     }
 
     /// Moves the connection's output into `buffer` if that is empty, and returns what the embedder must do next.
-    pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
+    pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>, splices: &mut Splices) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
         // Either the embedder is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for
@@ -176,8 +177,9 @@ impl Clients {
         }
 
         *buffer = mem::take(&mut conn.output);
-        self.counters.output_bytes += buffer.len() as u64;
-        conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() };
+        *splices = mem::take(&mut conn.splices);
+        self.counters.output_bytes += (buffer.len() + splices.bytes()) as u64;
+        conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() + splices.bytes() };
         conn.recount(&mut self.client_bytes);
         if conn.flow == Flow::Open { open } else { conn.flow }
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
 use crate::memory::messages::{Reply, Report, UserResult};
-use crate::{Batch, Class, Command};
+use crate::{Batch, Class, Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +66,8 @@ pub(crate) struct PendingCommand {
     pub(super) generation: Option<u64>,
     /// The input sizes of the commands in the call, if their replies go straight to the client.
     pub(super) pipeline: Vec<usize>,
+    /// The large strings of the replies to `pipeline`, on their way from the log's result to the output.
+    pub(super) splices: Splices,
     /// The results of earlier calls. The group is set if the command asks several.
     pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
     /// Set while the command asks one of several groups.

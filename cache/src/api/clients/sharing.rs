@@ -298,8 +298,10 @@ fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
     let (before, own) = all.ends.split_at_checked(first)?;
     let start = before.last().copied().unwrap_or(0);
     let own = own.get(..count).unwrap_or(own);
-    let bytes = all.bytes.get(start..*own.last()?)?.to_vec();
-    Some(Replies { bytes, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
+    let range = start..*own.last()?;
+    let bytes = all.bytes.get(range.clone())?.to_vec();
+    let splices = all.splices.slice(range);
+    Some(Replies { bytes, splices, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
 }
 
 /// The most bytes of commands in one batch. A larger command travels alone.

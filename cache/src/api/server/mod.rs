@@ -39,7 +39,7 @@ use crate::memory::owner::Owner;
 pub use crate::memory::owner::{Effect, Question, Round, ScriptHost};
 use crate::memory::router::Router;
 use crate::memory::transfer::Transfers;
-use crate::{EventClasses, Stats};
+use crate::{EventClasses, Splices, Stats};
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
 ///
@@ -77,7 +77,15 @@ impl Server {
     ///
     /// The buffer counts against `maxmemory` until the next call, or until [`output_sent`](Self::output_sent).
     pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
-        self.clients.take_output(id, buffer)
+        let mut splices = Splices::default();
+        let flow = self.take_spliced_output(id, buffer, &mut splices);
+        *buffer = splices.flatten(std::mem::take(buffer));
+        flow
+    }
+
+    /// Like [`take_output`](Self::take_output), but leaves large strings in `splices` instead of copying them.
+    pub fn take_spliced_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>, splices: &mut Splices) -> Flow {
+        self.clients.take_output(id, buffer, splices)
     }
 
     /// Reports that the embedder has written and freed the buffer from [`take_output`](Self::take_output).

@@ -10,7 +10,7 @@
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -24,6 +24,7 @@ use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use super::users::UserFeed;
+use crate::Splices;
 use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
 use crate::memory::messages::Mode;
 
@@ -144,6 +145,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stre
         place: &client.place,
         stream,
         output: Vec::new(),
+        splices: Splices::default(),
         written: 0,
         input_began: false,
         input_ended: false,
@@ -160,7 +162,9 @@ struct Connection<'a, S> {
     place: &'a Place,
     stream: S,
     output: Vec<u8>,
-    /// How much of `output` the stream has taken.
+    /// The large strings that `output` leaves out.
+    splices: Splices,
+    /// How much of `output` and its splices the stream has taken.
     written: usize,
     input_began: bool,
     input_ended: bool,
@@ -175,7 +179,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
 
         let had_unsent_output = !self.output.is_empty();
-        let flow = self.redis.server.borrow_mut().take_output(self.id, &mut self.output);
+        let flow = self.redis.server.borrow_mut().take_spliced_output(self.id, &mut self.output, &mut self.splices);
         if flow == Flow::Abort {
             return Poll::Ready(Ok(()));
         }
@@ -201,8 +205,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
+        while self.written < self.output.len() + self.splices.bytes() {
+            match ready!(self.poll_write_some(cx))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => self.written += count,
             }
@@ -211,10 +215,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         self.written = 0;
         let had_buffer = self.output.capacity() > 0;
         self.output = Vec::new();
+        self.splices = Splices::default();
         if had_buffer {
             self.redis.server.borrow_mut().output_sent(self.id);
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Offers the stream what it has not taken yet, and returns how many bytes it takes.
+    fn poll_write_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let stream = Pin::new(&mut self.stream);
+        if self.splices.bytes() == 0 {
+            return stream.poll_write(cx, self.output.split_at(self.written).1);
+        }
+        let mut slices: Vec<_> = self.splices.chunks(&self.output).map(IoSlice::new).collect();
+        let mut rest = slices.as_mut_slice();
+        IoSlice::advance_slices(&mut rest, self.written);
+        stream.poll_write_vectored(cx, rest)
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

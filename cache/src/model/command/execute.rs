@@ -69,12 +69,10 @@ impl Keyspace {
         // the first command after that. This has nothing to do with loading bound keys.
         self.loaded_at_ms.get_or_insert(call.now_ms);
         let start = out.buffer.len();
-        let protocol = out.protocol();
-        let replies = Writer::new(out.buffer, protocol);
         let mut cx = Context {
             rng: self.rng,
             db: self.view(call.db, call.now_ms, if call.command.is_write() { Access::Write } else { Access::Read }),
-            out: replies,
+            out: out.reborrow(),
             command: call.command.kind(),
             may_block: !call.in_multi,
             outcome: Outcome::Done,

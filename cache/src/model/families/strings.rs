@@ -15,10 +15,15 @@ use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, Keyspace};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Writer};
+use crate::model::value::Value;
 
 pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
-    cx.out.optional(cx.db.string(key)?);
+    let entry = cx.db.entry(key);
+    match entry.and_then(Entry::value) {
+        Some(Value::String(string)) => cx.out.shared_bulk(string),
+        _ => cx.out.optional(entry.map(Entry::string).transpose()?),
+    }
     Ok(())
 }
 

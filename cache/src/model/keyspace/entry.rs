@@ -7,6 +7,7 @@
 //! In replicated databases, keys are also saved to disk as *rows*: one for the key, and one for each element.
 
 use std::mem;
+use std::sync::Arc;
 
 use super::defragmentation::BLOCK_BYTES_MAX;
 use super::label::Label;
@@ -54,7 +55,7 @@ impl Entry {
         // A key above 255 bytes or a long string is boxed, with 0 as its unused collection id. The form depends only
         // on the lengths, so that `bytes` is the same after a restart.
         let (Ok(key_len), 0..=PACKED_STRING_MAX) = (u8::try_from(key.name.len()), string.len()) else {
-            return Self::with_value(key, Value::String(string.to_vec()), 0, deadline);
+            return Self::with_value(key, Value::String(string.to_vec().into()), 0, deadline);
         };
         let trailer = deadline.map(u64::to_le_bytes);
         let body = Body::Packed([key.name, string, trailer.as_slice().as_flattened()].concat().into());
@@ -142,12 +143,13 @@ impl Entry {
         self.usage.hits()
     }
 
-    /// The allocation that holds a string, for defragmentation. `None` if it is empty or too large to be worth moving.
+    /// The allocation that holds a string, for defragmentation. `None` if it is empty, shared, or too large to be worth
+    /// moving.
     #[inline]
     pub(super) fn block(&self) -> Option<&[u8]> {
         let block: &[u8] = match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => bytes,
-            (_, Some(Value::String(string))) => string,
+            (_, Some(Value::String(string))) if Arc::strong_count(string) == 1 => string,
             _ => return None,
         };
         (1..=BLOCK_BYTES_MAX).contains(&block.len()).then_some(block)
@@ -163,7 +165,7 @@ impl Entry {
             Body::Boxed(boxed) => match &mut boxed.value {
                 Value::String(string) => {
                     let copy = copy(string);
-                    mem::replace(string, copy)
+                    mem::replace(Arc::make_mut(string), copy)
                 }
                 _ => Vec::new(),
             },
@@ -197,7 +199,7 @@ impl Entry {
     /// Takes the value if it is a collection, and leaves an empty string.
     pub(super) fn take_collection(&mut self) -> Option<Value> {
         let value = self.value_mut().filter(|value| value.collection().is_some())?;
-        Some(mem::replace(value, Value::String(Vec::new())))
+        Some(mem::replace(value, Value::String(Arc::default())))
     }
 
     /// Replaces the value by a string. A packed string of the same length is overwritten in place.
@@ -224,7 +226,7 @@ impl Entry {
             string.split_at_mut(offset).1.split_at_mut(bytes.len()).0.copy_from_slice(bytes);
         };
         if let Some(Value::String(string)) = self.value_mut() {
-            return write(string);
+            return write(Arc::make_mut(string));
         }
         let mut string = self.string().unwrap_or_default().to_vec();
         write(&mut string);
@@ -247,7 +249,7 @@ impl Entry {
             }
             // The end of a trial renames a key back, and the entry must then agree with its rows again.
             _ if self.is_split() => {
-                let value = Value::String(self.string().unwrap_or_default().to_vec());
+                let value = Value::String(self.string().unwrap_or_default().to_vec().into());
                 Self::with_value(key, value, SPLIT, self.deadline())
             }
             _ => Self::with_string(key, self.string().unwrap_or_default(), self.deadline()),

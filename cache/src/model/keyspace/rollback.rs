@@ -3,6 +3,7 @@
 //! `FLUSHDB` and `SWAPDB` on trial are here too, because they move whole tables just as their reversal does.
 
 use std::mem;
+use std::sync::Arc;
 
 use super::Keyspace;
 use super::accounting::Footprint;
@@ -101,6 +102,7 @@ impl Keyspace {
             Content::Bytes { offset, bytes, len } => {
                 entry.write_at(offset, &bytes);
                 if let Some(Value::String(string)) = entry.value_mut() {
+                    let string = Arc::make_mut(string);
                     string.truncate(len);
                     string.shrink_to(2 * len);
                 }

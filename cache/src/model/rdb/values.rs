@@ -104,7 +104,7 @@ impl Decoder<'_> {
         };
         require(tag <= last_tag)?;
         let (type_name, packing) = match tag {
-            STRING => return Ok(Value::String(self.string()?.into_owned())),
+            STRING => return Ok(Value::String(self.string()?.into_owned().into())),
             OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => {
                 return self.stream(tag, target).map(Box::new).map(Value::Stream);
             }

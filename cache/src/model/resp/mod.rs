@@ -1,12 +1,15 @@
 //! The Redis serialization protocol, versions 2 and 3, as a server needs it: requests in, replies out.
 //!
 //! `parser.rs` reads requests, `inline.rs` splits those that are typed by hand, and `writer.rs` writes replies.
+//! `splices.rs` lets them share large strings with the keyspace.
 
 pub(crate) mod inline;
 mod parser;
+mod splices;
 mod writer;
 
 pub use parser::{Parser, ProtocolError, Request};
+pub use splices::Splices;
 pub use writer::{Protocol, Writer, encode_request};
 
 /// Redis' `proto-max-bulk-len`.

@@ -3,6 +3,9 @@
 //! A reply is a type byte, a line, and for strings and aggregates what that line announces. The caller writes the
 //! header of an aggregate and then its elements; the writer does not count them.
 
+use std::sync::Arc;
+
+use super::Splices;
 use crate::model::number::{Digits, with_float_text};
 
 /// The protocol version of a connection.
@@ -19,13 +22,25 @@ pub enum Protocol {
 #[derive(Debug)]
 pub struct Writer<'a> {
     pub(crate) buffer: &'a mut Vec<u8>,
+    /// `None` if the replies must be complete in `buffer`.
+    splices: Option<&'a mut Splices>,
     protocol: Protocol,
 }
 
 impl<'a> Writer<'a> {
     /// Creates a writer that appends to what `buffer` already has.
     pub fn new(buffer: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { buffer, protocol }
+        Self { buffer, splices: None, protocol }
+    }
+
+    /// Lets the writer put large strings into `splices` instead of copying them, if that is `Some`.
+    pub(crate) fn with_splices(self, splices: Option<&'a mut Splices>) -> Self {
+        Self { splices, ..self }
+    }
+
+    /// Returns a writer that continues this one for a while.
+    pub(crate) fn reborrow(&mut self) -> Writer<'_> {
+        Writer { buffer: self.buffer, splices: self.splices.as_deref_mut(), protocol: self.protocol }
     }
 
     /// Returns the version, for replies whose structure differs between the two.
@@ -71,6 +86,17 @@ impl<'a> Writer<'a> {
         self.buffer.reserve(bytes.len() + 16);
         self.header(b'$', bytes.len());
         self.raw(bytes);
+        self.raw(b"\r\n");
+    }
+
+    /// Writes a binary string, without a copy if it is large and the writer has splices. It must be the whole reply,
+    /// because an error that replaces a partial reply does not remove splices.
+    pub(crate) fn shared_bulk(&mut self, string: &Arc<Vec<u8>>) {
+        let Some(splices) = self.splices.as_deref_mut().filter(|_| string.len() >= SHARED_BYTES_MIN) else {
+            return self.bulk(string);
+        };
+        Writer::new(self.buffer, self.protocol).header(b'$', string.len());
+        splices.push(self.buffer.len(), Arc::clone(string));
         self.raw(b"\r\n");
     }
 
@@ -180,3 +206,6 @@ impl<'a> Writer<'a> {
 pub fn encode_request(args: &[&[u8]], out: &mut Vec<u8>) {
     Writer::new(out, Protocol::Resp2).bulks(args);
 }
+
+/// A shorter string is cheaper to copy than to send as a slice of its own.
+const SHARED_BYTES_MIN: usize = 16 << 10;

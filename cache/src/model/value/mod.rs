@@ -19,6 +19,7 @@ mod sorted_set;
 mod stream;
 
 use std::ops::Deref;
+use std::sync::Arc;
 
 pub(crate) use elements::Elements;
 pub(crate) use hash::{Field, Hash};
@@ -34,7 +35,8 @@ use crate::model::hash::Hasher;
 /// Every key of a collection pays for the largest variant, so no collection takes more than 16 bytes here.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
-    String(Vec<u8>),
+    /// Replies that are not sent yet may share the bytes. A change then works on a copy.
+    String(Arc<Vec<u8>>),
     Hash(Hash),
     List(List),
     Set(Set),

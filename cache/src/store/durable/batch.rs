@@ -13,7 +13,7 @@ use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
 use crate::model::keyspace::{Keyspace, Watch};
 use crate::model::number::parse_int;
-use crate::model::resp::Parser;
+use crate::model::resp::{Parser, Splices};
 
 /// Commands that run without anything in between: a transaction, or the pipelines of one or more connections.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -55,6 +55,9 @@ pub struct Batch {
     /// Whether the client has `CLIENT NO-WORK-LIMIT` on. No command of a pipeline is then refused for its work.
     #[prost(bool, tag = "29")]
     pub no_work_limit: bool,
+    /// Whether the sender accepts [`Replies::splices`]. Only a read that skips the log makes any.
+    #[prost(bool, tag = "31")]
+    pub accepts_splices: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
@@ -189,10 +192,19 @@ pub struct Replies {
     pub bytes: Vec<u8>,
     /// The offset in `bytes` at which each reply ends.
     pub ends: Vec<usize>,
+    /// The large strings that `bytes` leaves out, if the batch [accepts](Batch::accepts_splices) that.
+    pub splices: Splices,
     /// Why no further command ran.
     pub end: End,
     /// For a batch with [sections](Batch::sections), their results. Send the sections without one again.
     pub sections: Vec<Self>,
+}
+
+impl Replies {
+    /// The size of the replies as the client gets them.
+    pub(super) fn total_bytes(&self) -> usize {
+        self.bytes.len() + self.splices.bytes()
+    }
 }
 
 /// How a [`Batch`] ended.

@@ -47,6 +47,8 @@ pub struct Run {
     pub(super) has_begun: bool,
     /// Whether this member waits for the replies. Otherwise reads are skipped.
     replies_wanted: bool,
+    /// Whether the replies may share large strings with the keyspace.
+    makes_splices: bool,
     replies: Replies,
     /// The size of the replies to writes, which every replica knows.
     write_reply_bytes: usize,
@@ -116,6 +118,7 @@ impl Run {
             stamp,
             has_begun: false,
             replies_wanted,
+            makes_splices: false,
             replies,
             write_reply_bytes: 0,
             selected,
@@ -155,7 +158,7 @@ impl Run {
 
     /// Prepares a read that does not go through the log, and so skips [`Self::begin`].
     pub(super) fn on_this_replica(self, keyspace: &Keyspace) -> Self {
-        Self { spare_work: SpareWork::each(keyspace.work_max), ..self }
+        Self { spare_work: SpareWork::each(keyspace.work_max), makes_splices: self.batch.accepts_splices, ..self }
     }
 
     /// Returns the replies to the commands that have run.
@@ -351,6 +354,7 @@ impl Run {
             }
 
             let reply_start = self.replies.bytes.len();
+            let replies_before = self.replies.total_bytes();
             let bytes_before = keyspace.used_bytes();
             let command = if is_refused { Err(Error::TOO_MUCH_WORK) } else { command };
             let unforeseen = self.execute_metered(keyspace, command, &args);
@@ -361,7 +365,7 @@ impl Run {
             // One element can be much larger than the average, and one bit can extend a string by megabytes. So the
             // budget also pays for what the command has really copied.
             let growth = keyspace.used_bytes().saturating_sub(bytes_before);
-            let reply_bytes = (self.replies.bytes.len() - reply_start) as u64;
+            let reply_bytes = (self.replies.total_bytes() - replies_before) as u64;
             if !budget.spend(|| copy_cost(reply_bytes + growth) + unforeseen) {
                 *budget = Budget(0);
             }
@@ -444,11 +448,13 @@ impl Run {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
-        let has_too_many_replies = self.replies.bytes.len() > BULK_BYTES_MAX;
+        let has_too_many_replies = self.replies.total_bytes() > BULK_BYTES_MAX;
         let Batch { resp3, bytes_max, .. } = self.batch;
         // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
-        let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+        let protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let splices = self.makes_splices.then_some(&mut self.replies.splices);
+        let mut out = Writer::new(&mut self.replies.bytes, protocol).with_splices(splices);
 
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());

@@ -136,7 +136,7 @@ impl Clients {
             ssub = subscriptions.shard_channels.len(),
             multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
             total = size_of::<Connection>() as u64 + conn.counted_bytes,
-            omem = conn.output.len(),
+            omem = conn.output_bytes(),
             user = conn.user(),
             redir = self.tracking.redirection(conn),
             resp = if conn.protocol == Protocol::Resp3 { 3 } else { 2 },

@@ -119,6 +119,7 @@ impl Connection {
         // The confirmation of a subscription is a message, not a reply.
         if !self.last_command.ends_with("subscribe") || matches!(self.output.get(start), Some(b'-' | b'+')) {
             self.output.truncate(start);
+            self.splices.truncate(start);
         }
     }
 }

@@ -3,8 +3,10 @@
 //! A leader notes its commit index and sends a *round* of heartbeats. If a quorum answers, no other leader existed when
 //! the round was sent. The noted index, the *read index*, then covers every acknowledged write.
 //!
-//! - All reads that arrive during a round share the next one.
-//! - A follower asks its leader for the read index, one request at a time, and serves the read itself.
+//! - All reads that arrive during a round share the next one. That starts when the round ends, or after 2 ms. So rounds
+//!   overlap between distant members, where a read would otherwise wait for two, and a busy member sends few.
+//! - A follower asks its leader for the read index in the same rhythm, and serves the read itself.
+//! - The answer to a round or a request also confirms the reads of all earlier ones.
 //! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*, which is its minimum election
 //!   timeout. If the round was sent at t, the follower votes for no other candidate until t + delay, less the clock
 //!   drift. This promise survives a restart, so members can use different timeouts and change them.
@@ -29,6 +31,10 @@ use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId}
 const READS_MAX: usize = 65_536;
 /// The number of heartbeat rounds whose send time is remembered, for the lease.
 const ROUNDS_MAX: usize = 64;
+/// The limit on rounds or requests in flight.
+const IN_FLIGHT_MAX: usize = 16;
+/// The time after which a round that is still in flight no longer delays the next one.
+const OVERLAP_AFTER: Nanos = Nanos::from_millis(2);
 
 /// Builds a protocol's read messages.
 pub(crate) trait ReadMsg: Sized {
@@ -83,9 +89,14 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
 
     /// Confirms the waiting reads if a quorum has answered their round.
     fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
-        let round = self.reads_mut().0.round();
-        if round.is_some_and(|round| self.quorum_answered(round)) {
-            self.reads_mut().0.confirm(out);
+        let mut has_confirmed = false;
+        while let Some(round) = self.reads_mut().0.oldest_round()
+            && self.quorum_answered(round)
+        {
+            self.reads_mut().0.confirm_oldest(out);
+            has_confirmed = true;
+        }
+        if has_confirmed {
             self.drive_reads(out);
         }
     }
@@ -183,14 +194,16 @@ pub(crate) struct Reads {
     count: u64,
     /// The reads that wait for the next round.
     waiting: ReadBatch,
-    /// The reads of the round in progress.
-    in_flight: Option<PendingRound>,
+    /// The rounds in progress, oldest first.
+    in_flight: VecDeque<PendingRound>,
+    /// When the waiting reads get a round, even if those in flight have not ended.
+    overlap_at: Option<Nanos>,
 }
 
 impl Reads {
     /// Starts without reads. `boot` makes the round ids differ from those before a restart.
     pub(crate) fn new(boot: u64) -> Self {
-        Self { boot, count: 0, waiting: ReadBatch::default(), in_flight: None }
+        Self { boot, count: 0, waiting: ReadBatch::default(), in_flight: VecDeque::new(), overlap_at: None }
     }
 
     /// Allocates a round number. `reused` plants a bug for the simulator: every round gets the number 1.
@@ -245,7 +258,13 @@ impl Reads {
         reused: bool,
         out: &mut Effects<M>,
     ) -> Option<u64> {
-        if self.in_flight.is_some() || self.waiting.is_empty() {
+        self.overlap_at = None;
+        if self.waiting.is_empty() || self.in_flight.len() == IN_FLIGHT_MAX {
+            return None;
+        }
+        let due = self.in_flight.back().map(|newest| newest.sent_at.after(OVERLAP_AFTER));
+        if due.is_some_and(|due| send_context.now < due) {
+            self.overlap_at = due;
             return None;
         }
 
@@ -268,37 +287,37 @@ impl Reads {
 
     fn begin_round(&mut self, index: Index, now: Nanos, reused: bool) -> u64 {
         let round = self.next_round(reused);
-        self.in_flight = Some(PendingRound { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
+        self.in_flight.push_back(PendingRound { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
         round
     }
 
-    /// Handles the leader's response. Returns whether it matches the pending request.
+    /// Handles the leader's response. Returns whether it matches a pending request.
     fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
-        let boot = self.boot;
-        let Some(in_flight) = self.in_flight.take_if(|in_flight| ctx == RoundId { boot, count: in_flight.round })
-        else {
-            return false;
-        };
-        in_flight.batch.confirm(index, out);
+        let Some(at) = self.in_flight.iter().position(|request| ctx == self.id(request.round)) else { return false };
+        // The earlier requests may get no response of their own, because the leader keeps only a follower's latest.
+        for request in self.in_flight.drain(..=at) {
+            request.batch.confirm(index, out);
+        }
         true
     }
 
-    /// The number of the round in progress.
-    fn round(&self) -> Option<u64> {
-        self.in_flight.as_ref().map(|in_flight| in_flight.round)
+    /// The number of the oldest round in progress.
+    fn oldest_round(&self) -> Option<u64> {
+        self.in_flight.front().map(|in_flight| in_flight.round)
     }
 
-    /// Confirms the reads of the round in progress, after a quorum has answered it.
-    fn confirm<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
-        if let Some(in_flight) = self.in_flight.take() {
+    /// Confirms the reads of the oldest round, after a quorum has answered it.
+    fn confirm_oldest<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
+        if let Some(in_flight) = self.in_flight.pop_front() {
             in_flight.batch.confirm(in_flight.index, out);
         }
     }
 
-    /// Moves the reads of the round in progress back into the waiting batch. A new leader calls it for the reads that
+    /// Moves the reads of the rounds in progress back into the waiting batch. A new leader calls it for the reads that
     /// it had sent to its predecessor.
     pub(crate) fn requeue(&mut self) {
-        if let Some(in_flight) = self.in_flight.take() {
+        self.overlap_at = None;
+        while let Some(in_flight) = self.in_flight.pop_back() {
             // The older batch keeps its timeout. Newer requests of followers are dropped, and they repeat them.
             let newer = std::mem::replace(&mut self.waiting, in_flight.batch);
             self.waiting.local.extend(newer.local);
@@ -314,7 +333,7 @@ impl Reads {
     /// Fails the reads that have waited for `timeout`.
     fn expire<M>(&mut self, now: Nanos, timeout: Nanos, out: &mut Effects<M>) {
         let late = |batch: &ReadBatch| !batch.is_empty() && now.since(batch.since) >= timeout;
-        if let Some(in_flight) = self.in_flight.take_if(|in_flight| late(&in_flight.batch)) {
+        while let Some(in_flight) = self.in_flight.pop_front_if(|in_flight| late(&in_flight.batch)) {
             in_flight.batch.fail(out);
         }
         if late(&self.waiting) {
@@ -324,13 +343,13 @@ impl Reads {
 
     /// Fails all waiting reads, because the replica stops.
     pub(crate) fn abandon<M>(&mut self, out: &mut Effects<M>) {
-        if let Some(in_flight) = self.in_flight.take() {
+        for in_flight in self.in_flight.drain(..) {
             in_flight.batch.fail(out);
         }
         std::mem::take(&mut self.waiting).fail(out);
     }
 
-    /// Sends the read-index request again if its response is overdue.
+    /// Sends the newest read-index request again if its response is overdue.
     fn repeat<M: ReadMsg>(
         &mut self,
         leader: NodeId,
@@ -339,11 +358,11 @@ impl Reads {
         out: &mut Effects<M>,
     ) {
         let SendContext { cfg, now, .. } = *send_context;
-        if self.in_flight.as_ref().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
+        if self.in_flight.back().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
             return;
         }
         let round = self.next_round(reused);
-        if let Some(in_flight) = self.in_flight.as_mut() {
+        if let Some(in_flight) = self.in_flight.back_mut() {
             in_flight.round = round;
             in_flight.sent_at = now;
         }
@@ -352,30 +371,32 @@ impl Reads {
 
     /// When a follower retransmits its read-index request.
     pub(crate) fn read_index_deadline(&self, cfg: &Config) -> Option<Nanos> {
-        self.in_flight.as_ref().map(|in_flight| in_flight.sent_at.after(read_index_timeout(cfg)))
+        self.in_flight.back().map(|in_flight| in_flight.sent_at.after(read_index_timeout(cfg)))
     }
 
-    /// When the oldest read times out.
+    /// When the oldest read times out, or the next round is due.
     pub(crate) fn deadline(&self, timeout: Nanos) -> Option<Nanos> {
-        let in_flight = self.in_flight.as_ref().map(|in_flight| &in_flight.batch);
+        let in_flight = self.in_flight.front().map(|in_flight| &in_flight.batch);
         let batches = in_flight.into_iter().chain(Some(&self.waiting));
-        batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout)).min()
+        let timeouts = batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout));
+        timeouts.chain(self.overlap_at.filter(|_| !self.waiting.is_empty())).min()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.in_flight.is_none()
+        self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
     fn len(&self) -> usize {
-        self.waiting.local.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.batch.local.len())
+        self.waiting.local.len() + self.in_flight.iter().map(|in_flight| in_flight.batch.local.len()).sum::<usize>()
     }
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { boot: _, count, waiting, in_flight } = self;
+        let Self { boot: _, count, waiting, in_flight, overlap_at } = self;
         hash.number(*count);
         waiting.hash_into(hash);
-        hash.option(in_flight.as_ref(), |hash, PendingRound { batch, round, index, sent_at }| {
+        hash.option(*overlap_at, StateHash::until);
+        hash.each(in_flight.iter(), |hash, PendingRound { batch, round, index, sent_at }| {
             batch.hash_into(hash);
             hash.number(*round);
             hash.index(*index);

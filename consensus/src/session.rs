@@ -180,6 +180,11 @@ impl SessionTable {
         }
     }
 
+    /// Whether the command is applied, and its proposer has not acknowledged that yet.
+    pub fn remembers(&self, session: SessionId, seq: Seq) -> bool {
+        self.sessions.get(&session).is_some_and(|session| session.is_applied(seq))
+    }
+
     /// The open session of `member`, and the boot that opened it.
     pub fn of_member(&self, member: u64) -> Option<(SessionId, u64)> {
         let id = self.by_member.get(&member)?;

@@ -82,6 +82,12 @@ pub enum Request {
 pub enum Call {
     /// One log entry. It is applied at most once, and answered when this member applies it.
     Write { group: GroupId, ops: Ops },
+    /// Like `Write`, but applied only after `previous`, a write to the same group that still waits for its answer. An
+    /// election or a lost message cannot reorder the two.
+    ///
+    /// If `previous` is not applied, or its outcome is unknown, this call fails with the same refusal. It fails with
+    /// [`Refusal::Busy`] if `previous` has been answered, or is followed by another call already.
+    WriteAfter { previous: RequestId, group: GroupId, ops: Ops },
     /// Answered from this member's state. If `linearizable`, that state includes every write acknowledged before.
     Read { group: GroupId, query: Query, linearizable: bool },
     /// Answered by the group's leader.
@@ -169,7 +175,11 @@ impl Call {
     /// Directs a write, a read or a question to another group.
     #[must_use]
     pub const fn in_group(mut self, other: GroupId) -> Self {
-        if let Self::Write { group, .. } | Self::Read { group, .. } | Self::Ask { group, .. } = &mut self {
+        if let Self::Write { group, .. }
+        | Self::WriteAfter { group, .. }
+        | Self::Read { group, .. }
+        | Self::Ask { group, .. } = &mut self
+        {
             *group = other;
         }
         self

@@ -4,7 +4,8 @@
 //! 0    2     4       8         16    24            32         40     48           56
 //! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ day offset │ head …        little-endian
 //! ```
-//! The sender fills in everything up to the stamp, and the leader the rest. `ver` is the cluster version.
+//! The sender fills in everything up to the stamp, and the leader the rest. `ver` is the cluster version. Bit 0 of `flags`
+//! is `needs_prepare`, and the other 15 bits are `follows`.
 //!
 //! The head is a list of protobuf fields.
 //! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
@@ -53,6 +54,8 @@ impl Command {
 pub(crate) struct Envelope {
     /// Flag bit 0: the leader's stores must first add what only they know to the operations. Never set in the log.
     pub(crate) needs_prepare: bool,
+    /// If not 0, the command is skipped unless the one with the number `seq - follows` in its session is applied.
+    pub(crate) follows: u16,
     /// The cluster has at least this version once the command is committed.
     pub(crate) version: ClusterVersion,
     pub(crate) group: GroupId,
@@ -68,10 +71,18 @@ pub(crate) struct Envelope {
 }
 
 impl Envelope {
+    /// The highest value of `follows`.
+    pub(crate) const FOLLOWS_MAX: u16 = u16::MAX >> 1;
+
+    /// The sequence number of the command that must be applied before this one.
+    pub(crate) fn predecessor(&self) -> Option<u64> {
+        (self.follows > 0).then(|| self.id.seq.saturating_sub(self.follows.into()))
+    }
+
     /// Appends the envelope to `buf`.
     pub(crate) fn put(&self, buf: &mut BytesMut) {
         buf.put_u16_le(self.version.0.into());
-        buf.put_u16_le(self.needs_prepare.into());
+        buf.put_u16_le(self.follows << 1 | u16::from(self.needs_prepare));
         buf.put_u32_le(self.group.0);
         for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
             buf.put_u64_le(word);
@@ -88,9 +99,11 @@ impl Envelope {
             Ok(version) if version >= ClusterVersion::OLDEST => version,
             _ => return Err(CommandError::Malformed),
         };
+        let flags = bytes.get_u16_le();
         Ok(Self {
             version,
-            needs_prepare: bytes.get_u16_le() & 1 == 1,
+            needs_prepare: flags & 1 == 1,
+            follows: flags >> 1,
             group: GroupId(bytes.get_u32_le()),
             id: CommandId { session: bytes.get_u64_le(), seq: bytes.get_u64_le() },
             acked_below: bytes.get_u64_le(),
@@ -263,6 +276,7 @@ mod tests {
     fn an_envelope_round_trips_and_leaves_the_head() {
         let envelope = Envelope {
             needs_prepare: true,
+            follows: Envelope::FOLLOWS_MAX,
             version: ClusterVersion::NEWEST,
             group: GroupId(3),
             id: CommandId { session: 5, seq: 7 },

@@ -372,19 +372,30 @@ impl Bridge {
         within: Option<Nanos>,
         needs_leader: bool,
     ) -> impl Future<Output = Result<(Header, Reply), CallError>> + '_ {
+        self.start_with_id(call, within, needs_leader).1
+    }
+
+    /// Like [`Bridge::start`], and also returns the call's ID, which a [`Call::WriteAfter`] can name.
+    pub fn start_with_id(
+        &self,
+        call: Call,
+        within: Option<Nanos>,
+        needs_leader: bool,
+    ) -> (RequestId, impl Future<Output = Result<(Header, Reply), CallError>> + '_) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
         self.calls.lock().insert(id, (answer, Presence::current()));
         let guard = WaiterGuard { bridge: self, id };
         let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
-        async move {
+        let result = async move {
             queued?;
             let answer = waiter.await;
             // The sender was removed from the table, so there is nothing to cancel.
             std::mem::forget(guard);
             let (header, result) = answer.map_err(|_| Refusal::Unknown)?;
             result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
-        }
+        };
+        (RequestId(id), result)
     }
 
     /// Delivers an output to its caller or to the observers. Returns it if it is meant for the host.

@@ -400,6 +400,8 @@ pub(super) enum ToLane {
     },
     /// The leader has not logged these copies of this member's commands.
     Rejected(Vec<(CommandId, Rejection)>),
+    /// A copy of this member's command was skipped, because it came before its predecessor.
+    Early(CommandId),
     /// The commands whose clients still wait.
     Resend(crate::api::Resend),
     /// A command of this member was applied, with this result.

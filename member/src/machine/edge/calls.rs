@@ -45,6 +45,14 @@ impl Edge {
             Call::By { principal, call } => (Some(principal), *call),
             call => (None, call),
         };
+        let (previous, call) = match call {
+            // The rights for a group other than 0 are checked before a call gets here, and only those of a `Write`.
+            Call::WriteAfter { .. } if principal.is_some() => {
+                return Err(Refusal::Invalid("a write that follows another has no principal".into()));
+            }
+            Call::WriteAfter { previous, group, ops } => (Some(previous), Call::Write { group, ops }),
+            call => (None, call),
+        };
         let now = turn.now;
         self.check_serving(caller, &call)?;
         self.check_stable_quorum(now, &call)?;
@@ -55,7 +63,7 @@ impl Edge {
                 let space = self.check_space(group, &ops);
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
                 space?;
-                self.enqueue(group, command)?;
+                self.enqueue(group, command, previous)?;
             }
             Call::Read { group, query, linearizable } => {
                 self.config.stores.admit_query(&query, self.state.corrupt)?;
@@ -76,12 +84,12 @@ impl Edge {
                 let linearizable = false;
                 self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), linearizable)?;
             }
-            Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller))?,
+            Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller), None)?,
             Call::RaiseVersion => {
                 // A group takes over the highest version of any command, so an empty one is enough.
                 let mut probe = self.new_probe(now, caller);
                 probe.command.envelope.version = self.next_version()?;
-                self.enqueue(FIRST_GROUP, probe)?;
+                self.enqueue(FIRST_GROUP, probe, None)?;
             }
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
             Call::Status => {
@@ -324,8 +332,8 @@ impl Edge {
         if is_multiplexed && self.waiting() >= max - max / 5 { Err(Refusal::Busy) } else { Ok(()) }
     }
 
-    /// Passes a command to its lane, unless too much waits already.
-    fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {
+    /// Passes a command to its lane, unless too much waits already. It is applied after the call `previous`, if any.
+    fn enqueue(&mut self, group: GroupId, pending: Pending, previous: Option<RequestId>) -> Result<(), Refusal> {
         self.check_can_wait()?;
         let needed_bytes = self.waiting_bytes() + pending.command.bytes();
         let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(Refusal::Busy)?;
@@ -342,7 +350,11 @@ impl Edge {
         if lane.window.span() > SPAN_MAX {
             return Err(Refusal::Busy);
         }
-        lane.push(pending);
+        if let Some(previous) = previous {
+            lane.push_after(previous, pending)?;
+        } else {
+            lane.push(pending);
+        }
         self.proposals += 1;
         Ok(())
     }

@@ -16,6 +16,8 @@
 //! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait for
 //!    the session, the API is first asked whether the client still waits. Otherwise the command could take effect after
 //!    that client's next one.
+//! 5. A command can name a *predecessor* in the window, and is skipped at apply unless that is applied. Its copies stop
+//!    naming the predecessor once that is applied here. If the predecessor is given up instead, so is the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,6 +119,18 @@ impl Lane {
         seq
     }
 
+    /// Queues a command that is applied only after that of the call `previous` (rule 5).
+    pub(super) fn push_after(&mut self, previous: RequestId, mut pending: Pending) -> Result<(), Refusal> {
+        // A call that has left the window may have been refused, and its client may be about to repeat it.
+        let before = self.window.find_recent(previous, Envelope::FOLLOWS_MAX.into()).ok_or(Refusal::Busy)?;
+        let seq = self.window.acked_below() + self.window.span() as u64;
+        let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(Refusal::Busy)?;
+        predecessor.successor = Some(seq);
+        pending.command.envelope.follows = (seq - before) as u16;
+        self.push(pending);
+        Ok(())
+    }
+
     /// The group's leader, as far as this member knows. Questions to the leader use this, because they need no local
     /// replica. Commands use `role.leader` instead: only the local replica's apply can answer them.
     pub(super) fn leader(&self) -> Option<NodeId> {
@@ -215,8 +229,13 @@ impl Lane {
     /// Drops the calls whose clients have gone, without a reply.
     pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {
         let is_cancelled = |p: &Pending| matches!(p.waiter, Waiter::Call(id) if tickets.contains(&Ticket::Call(id)));
+        let mut successors = Vec::new();
         for seq in self.window.find(is_cancelled) {
+            successors.extend(self.successor_of(seq));
             self.take(seq);
+        }
+        for seq in successors {
+            self.fail(turn, seq, &Refusal::Unknown);
         }
         self.abandon_deferred(turn, |call| tickets.contains(&Ticket::Call(call.id)), None);
         self.reads.remove(|read| tickets.contains(&read.ticket));
@@ -243,7 +262,7 @@ impl Lane {
         if !self.is_own(id) {
             return;
         }
-        if let Some(call) = self.take(id.seq) {
+        if let Some(call) = self.take_applied(id.seq) {
             turn.reply(call.id, header, result);
         } else if let Some(call) = self.deferred.remove(&id.seq) {
             turn.reply(call.id, header, result);
@@ -253,7 +272,7 @@ impl Lane {
     /// Moves an applied command out of the window, to wait for its answer. If no client waits, the store is told so.
     pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         if self.is_own(id)
-            && let Some(call) = self.take(id.seq)
+            && let Some(call) = self.take_applied(id.seq)
         {
             self.deferred.insert(id.seq, call);
         } else {
@@ -289,9 +308,21 @@ impl Lane {
         // If the only copy was rejected, the command is in no log, so its client can get a definite `Busy` (rule 2). In
         // any other case the next tick sends it again.
         if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
-            self.fail(turn, id.seq, Refusal::Busy);
+            self.fail(turn, id.seq, &Refusal::Busy);
         } else {
             pending.needs_retry = true;
+        }
+    }
+
+    /// Handles a copy that came before its predecessor. That one was probably lost, so the next tick sends both again.
+    pub(super) fn on_early(&mut self, id: CommandId) {
+        if !self.is_own(id) {
+            return;
+        }
+        let Some(pending) = self.window.get_mut(id.seq) else { return };
+        pending.needs_retry = true;
+        if let Some(predecessor) = pending.command.envelope.predecessor().and_then(|seq| self.window.get_mut(seq)) {
+            predecessor.needs_retry = true;
         }
     }
 
@@ -348,7 +379,7 @@ impl Lane {
             // only the verdict matters, and the index is arbitrary.
             let is_unapplied = tag.is_some_and(|tag| sessions.check(Index(u64::MAX), tag) == Verdict::Fresh);
             if !is_unapplied {
-                self.fail(turn, seq, Refusal::Unknown);
+                self.fail(turn, seq, &Refusal::Unknown);
             }
         }
         self.on_session(turn, session);
@@ -376,6 +407,18 @@ impl Lane {
         None
     }
 
+    /// Like [`Self::take`], for a command that is applied. Its successor no longer depends on it.
+    fn take_applied(&mut self, seq: u64) -> Option<WaitingCall> {
+        if let Some(successor) = self.successor_of(seq).and_then(|seq| self.window.get_mut(seq)) {
+            successor.command.envelope.follows = 0;
+        }
+        self.take(seq)
+    }
+
+    fn successor_of(&mut self, seq: u64) -> Option<u64> {
+        self.window.get_mut(seq)?.successor
+    }
+
     /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
     fn abandon_deferred(
         &mut self,
@@ -391,17 +434,23 @@ impl Lane {
         }
     }
 
-    fn fail(&mut self, turn: &mut Turn<'_>, seq: u64, refusal: Refusal) {
-        if let Some(WaitingCall { id, .. }) = self.take(seq) {
-            self.failed += 1;
-            turn.reply(id, self.header, Err(refusal));
+    /// Gives up a command and its successors. A definite refusal is true for those too: all their copies name a
+    /// command that is in no log.
+    fn fail(&mut self, turn: &mut Turn<'_>, first: u64, refusal: &Refusal) {
+        let mut next = Some(first);
+        while let Some(seq) = next {
+            next = self.successor_of(seq);
+            if let Some(WaitingCall { id, .. }) = self.take(seq) {
+                self.failed += 1;
+                turn.reply(id, self.header, Err(refusal.clone()));
+            }
         }
     }
 
     /// Removes the selected commands from the window, and gives their clients the refusal.
     fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, refusal: &Refusal) {
         for seq in self.window.find(which) {
-            self.fail(turn, seq, refusal.clone());
+            self.fail(turn, seq, refusal);
         }
     }
 

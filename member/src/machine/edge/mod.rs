@@ -289,6 +289,7 @@ impl Edge {
                     lane.on_rejected(turn, id, why);
                 }
             }
+            ToLane::Early(id) => lane.on_early(id),
             ToLane::Resend(resend) => lane.on_resend(&resend),
             ToLane::Role(role) => lane.on_role(turn, role),
             ToLane::Session(session) => lane.on_session(turn, session),

@@ -42,6 +42,8 @@ pub(super) struct Pending {
     pub(super) confirmed_in: Option<Epoch>,
     /// Set for a command that this member has decided as the leader. It is given up when that epoch ends.
     pub(super) decided_in: Option<Epoch>,
+    /// The sequence number of the command that names this one as its predecessor.
+    pub(super) successor: Option<u64>,
 }
 
 impl Pending {
@@ -60,6 +62,7 @@ impl Pending {
             needs_retry: false,
             confirmed_in: None,
             decided_in: None,
+            successor: None,
         }
     }
 
@@ -154,6 +157,13 @@ impl Window {
     pub(super) fn find(&self, mut which: impl FnMut(&Pending) -> bool) -> Vec<u64> {
         let slots = (self.base..).zip(&self.slots);
         slots.filter(|(_, slot)| slot.as_ref().is_some_and(&mut which)).map(|(seq, _)| seq).collect()
+    }
+
+    /// Returns the sequence number of the call's command, if it is among the last `count`.
+    pub(super) fn find_recent(&self, call: RequestId, count: usize) -> Option<u64> {
+        let is_wanted = |slot: &Option<Pending>| slot.as_ref().is_some_and(|it| it.waiter == Waiter::Call(call));
+        let from_end = self.slots.iter().rev().take(count).position(is_wanted)?;
+        Some(self.base + (self.slots.len() - 1 - from_end) as u64)
     }
 
     /// Returns the sequence number below which every command was answered or abandoned.

@@ -3,7 +3,7 @@
 //! ```text
 //! entry ─┬─ barrier
 //!        ├─ configuration ─▶ mark, system tables
-//!        └─ command ─ session ─┬─ duplicate or closed ─▶ skipped
+//!        └─ command ─ session ─┬─ duplicate, closed, or before its predecessor ─▶ skipped
 //!                              └─ rights ─ alarms ─┬─ one operation ──▶ apply
 //!                                                  └─ several ─▶ all compare ─▶ all check ─▶ all execute
 //! ```
@@ -143,10 +143,18 @@ impl Group {
 
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
+        // A command that comes before its predecessor is not recorded, so a later copy is fresh. The predecessor may
+        // also be forgotten already. The sender then has its answer, and the next copy names none.
+        let is_early = envelope.predecessor().is_some_and(|seq| !self.sessions.remembers(tag.session, Seq(seq)));
+        if is_early && self.own_session == Some(tag.session) {
+            turn.push_lane(self.id, ToLane::Early(id));
+        }
         // Session 0 means none, so duplicates cannot be detected. Only the group's own operations, which are
         // idempotent, may come without one.
-        let is_fresh =
-            if id.session == 0 { control.is_some() } else { self.sessions.check(index, tag) == Verdict::Fresh };
+        let is_fresh = match id.session {
+            0 => control.is_some(),
+            _ => !is_early && self.sessions.check(index, tag) == Verdict::Fresh,
+        };
         if !is_fresh {
             self.mark.extend_chain(CHAIN_SKIPPED);
             let executed = false;

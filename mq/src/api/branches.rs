@@ -12,6 +12,7 @@ use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_refused, merge};
+use super::produce::Author;
 use super::transactions::transaction_answer;
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
@@ -34,7 +35,7 @@ impl KafkaApi {
         }
         // There is no join if none of the batches is transactional. They are then appended without a sender.
         let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
-            return self.append(group, None, appends).await;
+            return self.append(group, Author::Alone(None), appends).await;
         };
 
         match self.join_branch(&mut join).await {
@@ -53,7 +54,7 @@ impl KafkaApi {
             failure => return vec![Err(for_produce(code_of(failure)).into()); appends.len()],
         }
 
-        let mut results = self.append(group, Some(sender), appends).await;
+        let mut results = self.append(group, Author::Alone(Some(sender)), appends).await;
         let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
         let refused: Vec<_> = refused.filter(|rejection| rejection.code == NOT_JOINED).collect();
         if !refused.is_empty() {

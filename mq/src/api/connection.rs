@@ -6,7 +6,7 @@
 //!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
 //! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
-//! read while that entry is synced.
+//! read while that entry is synced, and begins beside it if that takes more than 2 ms (`run_order.rs`).
 //!
 //! ```text
 //! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
@@ -18,9 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use triune_listener::{Client, Place};
 use triune_member::Presence;
 use triune_transport::NodeId;
@@ -30,6 +32,7 @@ use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
 use super::rights::Rights;
+use super::run_order::{Line, RunOrder};
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
@@ -53,6 +56,7 @@ pub(super) struct Connection<'a, S> {
     members_down: Option<Vec<NodeId>>,
     /// The current request's turn under its quota. A large request waits for it before it is read.
     turn: Option<Turn>,
+    runs: Line,
     stop: watch::Receiver<bool>,
 }
 
@@ -62,6 +66,25 @@ struct Output<'a> {
     writer: Writer,
     /// The responses' share of the budget for fetched records.
     room: Option<SemaphorePermit<'a>>,
+}
+
+/// Produce requests that are served together.
+struct Run {
+    requests: Vec<(RequestHeader, ProduceRequest)>,
+    /// The size of their records.
+    bytes: usize,
+    rights: Rights,
+    client: Presence,
+    throttle_time_ms: i32,
+    order: RunOrder,
+}
+
+/// The result of a [`Run`], which has not ended as long as `order` exists.
+struct ServedRun {
+    responses: Writer,
+    outcome: Result<(), Closed>,
+    bytes: usize,
+    order: RunOrder,
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
@@ -76,6 +99,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             place: client.place.clone(),
             members_down: Some(Vec::new()),
             turn: None,
+            runs: Line::default(),
             stop,
         }
     }
@@ -274,67 +298,148 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    /// Serves a Produce request, together with those that have already arrived behind it.
+    /// Serves a Produce request and those that follow it, until no run is in flight.
     async fn produce(
         &mut self,
         header: RequestHeader,
         request: ProduceRequest,
         bucket: Option<Bucket>,
     ) -> Result<(), Closed> {
-        let began = Instant::now();
-        let rights = authorize(&mut self.session, header.key)?;
-        let is_produce = |frame: &[u8]| frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
-        let mut throttle_time_ms = self.charge_produce(bucket.as_ref(), &request);
-        let mut run = vec![(header, request)];
-        let mut decode_error = None;
-        // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
-        while throttle_time_ms == 0 && run.len() < RUN_REQUESTS_MAX {
-            let Some(frame) = self.frames.next_buffered(is_produce) else { break };
-            match self.decode(frame) {
-                Ok((header, Request::Produce(request))) => {
-                    throttle_time_ms = self.charge_produce(bucket.as_ref(), &request);
-                    run.push((header, request));
+        let mut in_flight = FuturesOrdered::new();
+        let mut in_flight_bytes = 0;
+        let mut began = Instant::now();
+        let mut next = Some((header.clone(), request));
+        // An error ends the connection only after the responses to the requests before it.
+        let mut ending = Ok(());
+        loop {
+            if let Some(first) = next.take() {
+                began = Instant::now();
+                match self.gather_run(first, bucket.as_ref(), &mut ending) {
+                    Ok(run) => {
+                        in_flight_bytes += run.bytes;
+                        in_flight.push_back(run.serve(self.kafka));
+                    }
+                    Err(closed) if in_flight.is_empty() => return Err(closed),
+                    Err(closed) => ending = Err(closed),
                 }
-                Ok(_) => unreachable!("the frame starts with the key of Produce"),
-                // The requests before the bad one are still served.
+            }
+
+            let has_room = in_flight.len() < RUNS_MAX && in_flight_bytes < RUNS_BYTES_MAX;
+            let may_overlap = has_room && ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
+            let served = tokio::select! {
+                biased;
+                served = in_flight.next() => served.expect("the loop ends with the last run"),
+                () = await_next_run(&mut self.frames, may_overlap.then_some(began + OVERLAP_AFTER)) => {
+                    match self.next_produce() {
+                        Ok(first) => next = first,
+                        Err(error) => ending = Err(error.into()),
+                    }
+                    continue;
+                }
+            };
+
+            // The runs come out in order, and the next one may be waiting for the end of this one.
+            drop(served.order);
+            in_flight_bytes -= served.bytes;
+            if in_flight.is_empty() || served.outcome.is_err() {
+                self.output.writer = served.responses;
+                return served.outcome.and(ending);
+            }
+            let sent = self.frames.write(&served.responses, None).await?;
+            self.kafka.metrics.sent_bytes.inc_by(sent as u64);
+        }
+    }
+
+    /// Makes a run of a request and those that have already arrived behind it. If one of those is malformed, the run
+    /// ends before it, and `ending` gets the error.
+    fn gather_run(
+        &mut self,
+        first: (RequestHeader, ProduceRequest),
+        bucket: Option<&Bucket>,
+        ending: &mut Result<(), Closed>,
+    ) -> Result<Run, Closed> {
+        let rights = authorize(&mut self.session, ApiKey::Produce)?;
+        let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
+        let mut requests = vec![first];
+        // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
+        while throttle_time_ms == 0 && requests.len() < RUN_REQUESTS_MAX {
+            match self.next_produce() {
+                Ok(Some((header, request))) => {
+                    throttle_time_ms = self.charge_produce(bucket, &request);
+                    requests.push((header, request));
+                }
+                Ok(None) => break,
                 Err(error) => {
-                    decode_error = Some(error);
+                    *ending = Err(error.into());
                     break;
                 }
             }
         }
-
         self.turn = None;
-        let count = run.len();
+
         // A producer that wanted responses and has disconnected sends these batches again to another member, and then
         // newer ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a
         // disconnect is normal, and the empty `Presence` ignores it.
-        let client = if run.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
+        let client =
+            if requests.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
         if client.has_hung_up() {
             return Err(Closed::ByClient);
         }
+        let bytes = requests.iter().map(|(_, request)| record_bytes(request)).sum();
+        Ok(Run { requests, bytes, rights, client, throttle_time_ms, order: self.runs.join() })
+    }
 
-        let outcome = tokio::select! {
-            biased;
-            outcome = client.scope(self.kafka.produce(&rights, run, throttle_time_ms, &mut self.output.writer)) => outcome,
-            never = self.frames.read_ahead() => match never {},
-        };
-        self.kafka.metrics.served(ApiKey::Produce, count, began);
-        outcome?;
-        decode_error.map_or(Ok(()), |error| Err(error.into()))
+    /// Takes the next request if it is a Produce and has arrived completely.
+    fn next_produce(&mut self) -> Result<Option<(RequestHeader, ProduceRequest)>, DecodeError> {
+        let Some(frame) = self.frames.next_buffered(is_produce) else { return Ok(None) };
+        match self.decode(frame)? {
+            (header, Request::Produce(request)) => Ok(Some((header, request))),
+            _ => unreachable!("the frame starts with the key of Produce"),
+        }
+    }
+
+    /// Whether a further request like this one may skip `serve_next`, which obeys quotas and a shutdown.
+    fn is_unhindered(&self, header: &RequestHeader) -> bool {
+        !*self.stop.borrow() && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
     }
 
     /// Counts a request's records against its quota, if it has one. Returns the pause that the client owes, in ms.
     fn charge_produce(&self, bucket: Option<&Bucket>, request: &ProduceRequest) -> i32 {
         let Some(bucket) = bucket else { return 0 };
-        let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
-        self.kafka.charge(bucket.clone(), partitions.map(|partition| partition.records.len()).sum())
+        self.kafka.charge(bucket.clone(), record_bytes(request))
     }
 
     fn decode(&self, frame: Bytes) -> Result<(RequestHeader, Request), DecodeError> {
         self.kafka.metrics.received_bytes.inc_by(frame.len() as u64);
         Request::decode(frame)
     }
+}
+
+impl Run {
+    async fn serve(self, kafka: &KafkaApi) -> ServedRun {
+        let Self { requests, bytes, rights, client, throttle_time_ms, order } = self;
+        let began = Instant::now();
+        let count = requests.len();
+        let mut responses = Writer::default();
+        let outcome = client.scope(kafka.produce(&rights, (requests, &order), throttle_time_ms, &mut responses)).await;
+        kafka.metrics.served(ApiKey::Produce, count, began);
+        ServedRun { responses, outcome, bytes, order }
+    }
+}
+
+/// Reads ahead, and returns once a Produce is next and the time `due` has come. Never returns without a time.
+async fn await_next_run<S: AsyncRead + AsyncWrite + Unpin>(frames: &mut Frames<'_, S>, due: Option<Instant>) {
+    let Some(due) = due else { match frames.read_ahead().await {} };
+    frames.read_ahead_until(is_produce).await;
+    let Err(_is_due) = timeout_at(due, frames.read_ahead()).await;
+}
+
+fn is_produce(frame: &[u8]) -> bool {
+    frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes())
+}
+
+fn record_bytes(request: &ProduceRequest) -> usize {
+    request.topic_data.iter().flat_map(|topic| &topic.partition_data).map(|partition| partition.records.len()).sum()
 }
 
 /// Waits until the quota of `user` lets this request pass.
@@ -585,21 +690,31 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
 
 /// The most Produce requests in one run. It bounds the time for which one connection occupies the thread.
 const RUN_REQUESTS_MAX: usize = 1024;
+/// The most runs of one connection in flight.
+const RUNS_MAX: usize = 8;
+/// No further run begins while those in flight have this many bytes of records.
+const RUNS_BYTES_MAX: usize = 4 << 20;
+/// The least time between the starts of two runs in flight. If commits are faster, a busy producer gets few, large
+/// entries, which take less CPU time.
+const OVERLAP_AFTER: Duration = Duration::from_millis(2);
 /// The time limit of the whole login, including the delay after wrong passwords.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+    use tokio::sync::mpsc;
     use triune_listener::login::AuthSettings;
 
     use triune_listener::User;
+    use triune_member::api::{Call, Output, Refusal, Reply, Request as MemberRequest, RequestId};
     use triune_member::{Port, PortError};
 
     use super::*;
     use crate::api::frames::FRAME_BYTES_MAX;
     use crate::api::throttle::tests::limited;
+    use crate::store::QueueReply;
     use crate::wire::{PartitionProduceData, TopicProduceData};
 
     struct NeverAnswers;
@@ -611,6 +726,93 @@ mod tests {
 
         fn request_wait(&self, _: triune_member::api::Request) -> Result<(), PortError> {
             Ok(())
+        }
+    }
+
+    /// Passes the writes to the test, and refuses all other calls.
+    struct Writes(mpsc::UnboundedSender<(RequestId, Option<RequestId>)>);
+
+    impl Port for Writes {
+        fn request(&self, request: MemberRequest) -> Result<(), PortError> {
+            let write = match request {
+                MemberRequest::Call { id, call: Call::Write { .. }, .. } => (id, None),
+                MemberRequest::Call { id, call: Call::WriteAfter { previous, .. }, .. } => (id, Some(previous)),
+                _ => return Err(PortError::NotStarted),
+            };
+            self.0.send(write).or(Err(PortError::Stopped))
+        }
+
+        fn request_wait(&self, request: MemberRequest) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    /// Sends a Produce of one record.
+    async fn send_produce(client: &mut DuplexStream, correlation_id: i32) {
+        let batch = crate::Batch::build(&[crate::Record::new(vec![0])], None);
+        let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
+        let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
+        let mut writer = Writer::default();
+        writer.request(9, correlation_id, "0", &ProduceRequest { topic_data, acks: 1, ..Default::default() });
+        client.write_all(&writer.to_bytes()).await.unwrap();
+    }
+
+    /// Reads a response, and returns its correlation id.
+    async fn read_response(client: &mut DuplexStream) -> i32 {
+        let mut response = vec![0; client.read_u32().await.unwrap() as usize];
+        client.read_exact(&mut response).await.unwrap();
+        i32::from_be_bytes(*response.first_chunk().unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_runs_overlap_and_keep_their_order_when_the_member_is_busy() {
+        let (kafka, client) = kafka_and_client(AuthSettings::default());
+        let (port, mut writes) = mpsc::unbounded_channel();
+        kafka.bridge.connect(Box::new(Writes(port)));
+        let (_running, stop) = watch::channel(false);
+        let (mut producer, stream) = tokio::io::duplex(64 << 10);
+        let mut connection = Connection::new(&kafka, stream, &client, stop);
+        let serving = request_stamp::scope(&kafka, async { while connection.serve_next(1 << 20).await.is_ok() {} });
+        let answer = |id, result| kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result });
+        let applied = || Ok(Reply::of(QueueReply::Produce(vec![Err(crate::QueueError::UnknownTopicOrPartition)])));
+
+        let script = async {
+            // Nothing follows an entry before the group has applied one.
+            send_produce(&mut producer, 0).await;
+            let (unproven, _) = writes.recv().await.unwrap();
+            send_produce(&mut producer, 1).await;
+            assert!(timeout(10 * OVERLAP_AFTER, writes.recv()).await.is_err());
+            answer(unproven, applied());
+            let (first, previous) = writes.recv().await.unwrap();
+            assert_eq!(previous, None);
+
+            send_produce(&mut producer, 2).await;
+            let (second, previous) = writes.recv().await.unwrap();
+            assert_eq!(previous, Some(first));
+            let began = Instant::now();
+            send_produce(&mut producer, 3).await;
+            let (third, previous) = writes.recv().await.unwrap();
+            assert!(previous == Some(second) && began.elapsed() >= OVERLAP_AFTER);
+
+            for id in [first, second, third] {
+                answer(id, Err(Refusal::Busy));
+            }
+            let mut retries = Vec::new();
+            for _ in 0..3 {
+                let (id, previous) = writes.recv().await.unwrap();
+                assert_eq!(previous, retries.last().copied());
+                retries.push(id);
+            }
+            for id in retries.into_iter().rev() {
+                answer(id, applied());
+            }
+            for correlation_id in 0..4 {
+                assert_eq!(read_response(&mut producer).await, correlation_id);
+            }
+        };
+        tokio::select! {
+            () = serving => panic!("the connection has ended"),
+            outcome = timeout(WAIT_MAX, script) => outcome.expect("every request is served"),
         }
     }
 

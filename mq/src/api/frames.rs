@@ -133,9 +133,23 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Reads the next frames while the caller waits for something else. Cancel safe.
     pub(super) async fn read_ahead(&mut self) -> Infallible {
+        self.read_frames(AHEAD_FRAMES_MAX).await;
+        std::future::pending().await
+    }
+
+    /// Like [`Self::read_ahead`], but returns once [`Self::next_buffered`] has a frame that `wanted` accepts.
+    pub(super) async fn read_ahead_until(&mut self, wanted: impl FnOnce(&[u8]) -> bool) {
+        self.read_frames(1).await;
+        if !self.ahead.front().is_some_and(|frame| wanted(frame)) {
+            match self.read_ahead().await {}
+        }
+    }
+
+    /// Reads until `count` frames are ahead, or until no more may be read.
+    async fn read_frames(&mut self, count: usize) {
         let mut ahead_bytes = self.ahead_bytes();
         // After a large frame, the next ones would keep its allocation alive outside the budget.
-        while self.reserved.is_none() && self.ended.is_none() && self.ahead.len() < AHEAD_FRAMES_MAX {
+        while self.reserved.is_none() && self.ended.is_none() && self.ahead.len() < count {
             if let Some(frame) = self.split_frame(|_| true) {
                 ahead_bytes += frame.len();
                 self.ahead.push_back(frame);
@@ -145,7 +159,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
                 break;
             }
         }
-        std::future::pending().await
     }
 
     /// Whether the client has sent nothing beyond the frames that were returned. `Presence` looks at the socket of this

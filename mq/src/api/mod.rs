@@ -49,6 +49,7 @@ mod replicas;
 mod request_stamp;
 mod rights;
 mod routing;
+mod run_order;
 pub(crate) mod sasl;
 mod session;
 mod share;

@@ -1,8 +1,7 @@
 //! Produce and InitProducerId.
 //!
-//! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and *group*
-//! (replicated log) is in flight, because two could change places when they are sent again after an election. Meanwhile
-//! the connection reads the requests for the next entry.
+//! Whatever `acks` says, a request ends when a quorum has synced its batches. A run has one entry in flight in each
+//! *group* (replicated log). The next run of its connection need not wait for that entry: see `run_order.rs`.
 //!
 //! A *run* is the Produce requests that one connection has sent without waiting for a response. `connection.rs` passes
 //! each run to `produce`, which checks and parses the batches, and divides them by group. `append` then *admits* each
@@ -16,6 +15,7 @@ use triune_transport::GroupId;
 use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
+use super::run_order::RunOrder;
 use super::topic_ids::unnamed;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{Op, QueueReply};
@@ -27,12 +27,21 @@ use crate::wire::{
 };
 use crate::{Append, Appended, Batch, BatchError, Compression, QueueError, check_topic_name};
 
+/// Where the batches of an entry come from.
+#[derive(Clone, Copy)]
+pub(super) enum Author<'a> {
+    /// A run without transactions. Earlier runs of its connection may still be in flight.
+    InLine(&'a RunOrder),
+    /// A run whose earlier runs have ended, with its transaction if it has one.
+    Alone(Option<&'a Sender>),
+}
+
 impl KafkaApi {
     /// Appends the batches of all requests in order, and writes a response for each request that wants one.
     pub(super) async fn produce(
         &self,
         rights: &Rights,
-        mut run: Vec<(RequestHeader, ProduceRequest)>,
+        (mut run, order): (Vec<(RequestHeader, ProduceRequest)>, &RunOrder),
         throttle_time_ms: i32,
         out: &mut Writer,
     ) -> Result<(), Closed> {
@@ -46,8 +55,14 @@ impl KafkaApi {
                               (b, second): &(RequestHeader, ProduceRequest)| {
             a.version == b.version && first.transactional_id == second.transactional_id && first.acks == second.acks
         };
+        // A transaction may need entries of its coordinator first, and several senders need an entry each.
+        let is_plain = run.chunk_by(is_same_sender).count() == 1
+            && run.iter().all(|(_, request)| request.transactional_id.as_deref().is_none_or(str::is_empty));
+        if !is_plain {
+            order.wait_until_first().await;
+        }
         for requests in run.chunk_by(is_same_sender) {
-            results.extend(self.produce_as_one_sender(rights, requests).await);
+            results.extend(self.produce_as_one_sender(rights, requests, is_plain.then_some(order)).await);
         }
 
         let mut results = results.into_iter();
@@ -103,11 +118,13 @@ impl KafkaApi {
         InitProducerIdResponse { error_code: self.metrics.count(code), producer_epoch: -1, ..Default::default() }
     }
 
-    /// Checks and appends the batches of requests that have the same transactional id, version and `acks`.
+    /// Checks and appends the batches of requests that have the same transactional id, version and `acks`. Without an
+    /// `order`, the earlier runs have ended.
     async fn produce_as_one_sender(
         &self,
         rights: &Rights,
         run: &[(RequestHeader, ProduceRequest)],
+        order: Option<&RunOrder>,
     ) -> Results<Appended> {
         // `v2` is the second transaction protocol (KIP-890), in which a Produce adds its partitions to the transaction.
         let sender = run.first().and_then(|(header, request)| {
@@ -156,7 +173,7 @@ impl KafkaApi {
             let results = match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
                 Some(_) if appends.is_empty() => Vec::new(),
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
-                None => self.append(group, sender, appends).await,
+                None => self.append(group, order.map_or(Author::Alone(sender), Author::InLine), appends).await,
             };
             merge(checks, results).collect::<Results<Appended>>()
         };
@@ -164,12 +181,7 @@ impl KafkaApi {
     }
 
     /// Logs the batches in as few entries as their size allows. After a refusal, later entries are not tried.
-    pub(super) async fn append(
-        &self,
-        group: GroupId,
-        sender: Option<&Sender>,
-        appends: Vec<Append>,
-    ) -> Results<Appended> {
+    pub(super) async fn append(&self, group: GroupId, author: Author<'_>, appends: Vec<Append>) -> Results<Appended> {
         let total = appends.len();
         let mut admitter = self.admitter(&appends).await;
         let mut results = Vec::with_capacity(total);
@@ -193,11 +205,15 @@ impl KafkaApi {
             }
 
             let count = entry.len();
-            let op = match sender.cloned() {
-                Some(sender) => Op::ProduceAs(sender.into(), entry),
-                None => Op::Produce(entry),
+            let op = match author {
+                Author::Alone(Some(sender)) => Op::ProduceAs(sender.clone().into(), entry),
+                Author::Alone(None) | Author::InLine(_) => Op::Produce(entry),
             };
-            match self.call_in(group, Call::write(op), LEADER_WAIT_MAX).await {
+            let result = match author {
+                Author::InLine(order) => self.write_in_order(order, group, op, overflow.is_none()).await,
+                Author::Alone(_) => self.call_in(group, Call::write(op), LEADER_WAIT_MAX).await,
+            };
+            match result {
                 Ok(QueueReply::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {

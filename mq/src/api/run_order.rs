@@ -1,0 +1,123 @@
+//! Keeps the entries of one connection in order while several of its runs are in flight.
+//!
+//! A *run* is the Produce requests that a connection serves together. Its first entry in a group names the last entry
+//! of the run *ahead* as its predecessor, so that the log applies the two in order, through elections too.
+//!
+//! ```text
+//! run 1   entry ─ entry ──────── answered ─ ended
+//!                   ▲ names
+//! run 2           entry ──────────── answered ─ ended
+//!                    refused as busy? ─▶ wait until run 1 has sent its entry again, or has ended
+//! ```
+//! 1. A run *announces* the call of its last entry in a group, again after each retry.
+//! 2. An entry is sent only behind an announced call, or after the run ahead has ended.
+//! 3. A run ends when its [`RunOrder`] is dropped. The connection drops them in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::store::Ops;
+use triune_transport::GroupId;
+
+use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, request_stamp};
+use crate::store::{Op, QueueReply};
+
+/// Puts the runs of one connection in a line.
+#[derive(Default)]
+pub(super) struct Line {
+    /// The announcements of the newest run.
+    newest: Option<watch::Receiver<LastCalls>>,
+    /// The groups that have applied an entry of this connection. A new group answers `Busy` when it applies an entry,
+    /// and the retry would then come after a successor. So a run announces nothing in any other group.
+    ready: Arc<Mutex<BTreeSet<GroupId>>>,
+}
+
+/// One run's place in its [`Line`].
+pub(super) struct RunOrder {
+    ahead: Option<watch::Receiver<LastCalls>>,
+    own: watch::Sender<LastCalls>,
+    ready: Arc<Mutex<BTreeSet<GroupId>>>,
+}
+
+/// The announced call in each group.
+type LastCalls = BTreeMap<GroupId, RequestId>;
+
+impl Line {
+    /// Adds a run behind all others.
+    pub(super) fn join(&mut self) -> RunOrder {
+        let (own, announcements) = watch::channel(LastCalls::new());
+        RunOrder { ahead: self.newest.replace(announcements), own, ready: Arc::clone(&self.ready) }
+    }
+}
+
+impl RunOrder {
+    /// Waits until all earlier runs have ended.
+    pub(super) async fn wait_until_first(&self) {
+        let Some(mut ahead) = self.ahead.clone() else { return };
+        while ahead.changed().await.is_ok() {}
+    }
+
+    /// Waits until the run ahead has announced a call other than `tried`. Returns `None` once that run has ended.
+    async fn predecessor(&self, group: GroupId, tried: Option<RequestId>) -> Option<RequestId> {
+        let mut ahead = self.ahead.clone().filter(|ahead| ahead.has_changed().is_ok())?;
+        let untried = |calls: &LastCalls| calls.get(&group).copied().filter(|call| Some(*call) != tried);
+        let calls = ahead.wait_for(|calls| untried(calls).is_some()).await.ok()?;
+        untried(&calls)
+    }
+
+    fn announce(&self, group: GroupId, call: RequestId) {
+        if self.ready.lock().contains(&group) {
+            self.own.send_modify(|calls| _ = calls.insert(group, call));
+        }
+    }
+}
+
+impl KafkaApi {
+    /// Logs one entry of a run behind those of the earlier runs, and repeats it while the member is busy. `is_last`
+    /// says that the run has no further entry for this group.
+    pub(super) async fn write_in_order(
+        &self,
+        order: &RunOrder,
+        group: GroupId,
+        op: Op,
+        is_last: bool,
+    ) -> Result<QueueReply, Refusal> {
+        debug_assert!(op.stamp().is_none(), "a batch outside a transaction needs no stamp");
+        let mut previous = order.predecessor(group, None).await;
+        if self.is_leaderless(group) {
+            return Err(Refusal::NoLeader);
+        }
+
+        let ops = Ops::One(op.into());
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
+        loop {
+            let call = match previous {
+                Some(previous) => Call::WriteAfter { previous, group, ops: ops.clone() },
+                None => Call::Write { group, ops: ops.clone() },
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let needs_leader = false;
+            let (id, result) = self.bridge.start_with_id(call, Some(left.into()), needs_leader);
+            if is_last {
+                order.announce(group, id);
+            }
+
+            match result.await.map_err(|error| error.refusal) {
+                Ok((_, reply)) => {
+                    order.ready.lock().insert(group);
+                    return Ok(reply.answer().expect("the queue answers its own calls"));
+                }
+                Err(Refusal::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
+                Err(Refusal::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+                Err(refusal) => {
+                    request_stamp::after_failure(&refusal);
+                    return Err(refusal);
+                }
+            }
+        }
+    }
+}

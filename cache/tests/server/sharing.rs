@@ -220,3 +220,112 @@ fn a_large_string_waits_like_any_reply_if_the_lease_ends_meanwhile() {
     cluster.grant_lease(0, triune_transport::Nanos::MAX);
     assert!(cluster.output(conn) == large_reply('a'));
 }
+
+#[test]
+fn the_pipelined_transactions_of_several_connections_share_one_entry() {
+    let mut busy = Busy::new("SET n 10");
+    let two = "MULTI;INCR n;LPUSH n x;EXEC;GET n;MULTI;INCR n;EXEC";
+    let conns = [two, "INCR n", "MULTI;DEL n;EXEC;MULTI;GET n;EXEC"].map(|commands| busy.send(commands));
+    let shared = busy.release();
+    busy.run(shared);
+    let [first, second, third] = busy.outputs(conns);
+    assert!(first.starts_with("+OK +QUEUED +QUEUED *2 :11 -WRONGTYPE"), "{first}");
+    assert!(first.ends_with(" $2 11 +OK +QUEUED *1 :12"), "{first}");
+    assert_eq!([second, third], [":13", "+OK +QUEUED *1 :1 +OK +QUEUED *1 $-1"]);
+}
+
+#[test]
+fn a_transaction_that_is_not_plain_ends_the_entry() {
+    let plain = "MULTI;INCR n;EXEC";
+    for odd in ["INCR n;INCR", "INCR n;SELECT 9", "INCR n;PUBLISH c m", "INCR n;MULTI", "INCR n;DISCARD", "BLPOP q 0"] {
+        let (_, batch) = Busy::new(&format!("{plain};{plain};MULTI;{odd};EXEC;{plain}")).ahead;
+        assert_eq!(batch.sections.len(), 2, "{odd}");
+    }
+}
+
+#[test]
+fn pipelined_transactions_that_only_read_need_no_entry() {
+    let mut busy = Busy::new("SET n 10");
+    busy.run(busy.ahead.clone());
+    let conn = busy.send("MULTI;GET n;EXISTS a;EXEC;STRLEN n;MULTI;GET a;EXEC;MULTI;INCR n;EXEC");
+    assert!(matches!(busy.cluster.effects[..], [(_, Effect::Durable(_, _, DurableRequest::Read(_)))]));
+    for _ in ["the reads", "the write"] {
+        let [request] = busy.requests();
+        busy.run(request);
+    }
+    let replies = "+OK +QUEUED +QUEUED *2 $2 10 :0 :2 +OK +QUEUED *1 $-1 +OK +QUEUED *1 :11";
+    assert_eq!(busy.cluster.output(conn), replies);
+}
+
+#[test]
+fn each_pipelined_transaction_gets_its_own_refusal() {
+    let mut busy = Busy::new("GET n");
+    let conn = busy.send("MULTI;INCR n;EXEC;MULTI;DEL n;EXEC");
+    for _ in ["both", "the first"] {
+        let [(call, _)] = busy.requests();
+        busy.answer(call, DurableResult::Refused("MISCONF full".into()));
+    }
+    let [deletion] = busy.requests();
+    busy.run(deletion);
+    let aborted = "+OK +QUEUED -EXECABORT Transaction discarded because of:";
+    assert_eq!(busy.cluster.output(conn), format!("{aborted} MISCONF full +OK +QUEUED *1 :0"));
+
+    let conn = busy.send("MULTI;INCR n;EXEC;MULTI;DEL big;EXEC;MULTI;INCR n;EXEC");
+    let [(call, batch)] = busy.requests();
+    let set = format!("SET big {}\r\n", "x".repeat(50_000));
+    busy.state.apply(&Batch { db: 8, commands: set.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    busy.run((call, Batch { bytes_max: 20_000, ..batch }));
+    let output = busy.cluster.output(conn);
+    assert!(output.starts_with(&format!("{aborted} OOM")), "{output}");
+    assert!(output.ends_with("+OK +QUEUED *1 :1 +OK +QUEUED *1 :1"), "{output}");
+}
+
+#[test]
+fn transactions_behind_an_early_end_run_once_and_in_order() {
+    let mut busy = Busy::new("GET n");
+    busy.state.set_work_max(16 * 5_000);
+    let conn = busy.send(&"MULTI;INCR n;EXEC;".repeat(7));
+    let mut entries = 0;
+    while !busy.cluster.effects.is_empty() {
+        let [request] = busy.requests();
+        busy.run(request);
+        entries += 1;
+    }
+    let replies: Vec<_> = (1..=7).map(|n| format!("+OK +QUEUED *1 :{n}")).collect();
+    assert_eq!(busy.cluster.output(conn), replies.join(" "));
+    assert!((2..7).contains(&entries), "{entries} entries");
+}
+
+#[test]
+fn a_long_batch_that_is_refused_or_ends_early_is_followed_by_short_ones() {
+    let commands = |batch: &Batch| batch.commands.iter().filter(|byte| **byte == b'*').count();
+    let ends_early = DurableResult::Replies(Replies { bytes: b"+OK\r\n".into(), ends: vec![5], ..Replies::default() });
+    for (result, output) in [(DurableResult::Refused("TRYAGAIN".into()), ""), (ends_early, "+OK")] {
+        let mut busy = Busy::new("GET n");
+        let conn = busy.send(&format!("SET k {};", "v".repeat(100)).repeat(1_000));
+        let [(call, batch)] = busy.requests();
+        assert_eq!(commands(&batch), 1_000);
+        busy.answer(call, result);
+        assert_eq!(busy.cluster.output(conn), output);
+        for count in [128, 256, 512] {
+            let [request] = busy.requests();
+            assert_eq!(commands(&request.1), count);
+            busy.run(request);
+        }
+    }
+}
+
+#[test]
+fn the_replies_to_the_reads_of_a_long_pipeline_are_bounded() {
+    let mut busy = Busy::new(&format!("SET k {}", "v".repeat(10_000)));
+    busy.run(busy.ahead.clone());
+    for (first, replies_max) in [("SET a 1", 128), ("GET a", 420)] {
+        let conn = busy.send(&format!("{first};{}", "GET k;".repeat(2_000)));
+        let [request] = busy.requests();
+        busy.run(request);
+        let replies = busy.cluster.output(conn).matches("$10000").count();
+        assert!((128..=replies_max).contains(&replies), "{replies} replies behind {first}");
+        busy.cluster.step(0, Input::Closed(conn.1));
+        busy.cluster.effects.clear();
+    }
+}

@@ -18,6 +18,7 @@ use bytes::Buf as _;
 use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
+use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::progress::{PendingCommand, Progress, Sent, Stop};
 use super::sharing::{Access, BATCH_BYTES_MAX, Kind, Part};
@@ -146,10 +147,13 @@ impl Clients {
         }
     }
 
+    pub(super) fn has_leader(&self, group: GroupId) -> bool {
+        self.router.reachable_leader(group).is_some() && !self.router.awaits_first_owner()
+    }
+
     /// Makes the command wait until a leader is reachable, and refuses it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        let has_leader =
-            self.router.reachable_leader(conn.pending.group).is_some() && !self.router.awaits_first_owner();
+        let has_leader = self.has_leader(conn.pending.group);
         // A group turns a command away if its slot has moved or its key is locked. It would do so again, until this
         // member learns of a change of slots or of a released lock. Each of those raises `routing_updates`.
         let reachable = has_leader && conn.pending.turned_away_at != Some(self.router.routing_updates);
@@ -198,7 +202,11 @@ impl Clients {
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
             Status::ReplyLost => return self.close_in_doubt(conn),
-            Status::TurnedAway => conn.pending.turned_away_at = Some(conn.pending.routed_at),
+            Status::TurnedAway => {
+                conn.pending.turned_away_at = Some(conn.pending.routed_at);
+                // One locked key stops a whole batch, and a short one is less likely to have any.
+                conn.batch_limit = BatchLimit::SHORT;
+            }
             _ => {}
         }
         if matches!(reply.status(), Status::NotRun | Status::TurnedAway) {
@@ -407,6 +415,15 @@ impl Clients {
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
     fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
         let mut sizes = mem::take(&mut conn.pending.pipeline);
+        let limit = conn.batch_limit;
+        conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
+        // A long batch may be refused for its size, where the member has room for a short one. That is tried next.
+        if reply.status() == Status::Refused && limit != BatchLimit::SHORT && reply.bytes != LOADING {
+            let is_long = sizes.iter().sum::<usize>() > BatchLimit::SHORT.bytes();
+            if is_long && sizes.len() > 1 {
+                return;
+            }
+        }
         // A full disk refuses the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own.
         if reply.status() == Status::Refused && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {

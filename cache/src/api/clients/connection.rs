@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use triune_transport::Nanos;
 
 use super::ANONYMOUS_BYTES_MAX;
+use super::batch_limit::BatchLimit;
 use super::login::Login;
 use super::progress::{PendingCommand, Progress, UnknownWrites};
 use crate::memory::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
@@ -44,6 +45,8 @@ pub(crate) struct Connection {
     pub(super) progress: Progress,
     pub(super) pending: PendingCommand,
     pub(super) unknown_writes: UnknownWrites,
+    /// The limit on the next batch of the durable class.
+    pub(super) batch_limit: BatchLimit,
     pub(super) output: Vec<u8>,
     /// The large strings that `output` leaves out. They count as its memory, because they can outlive their keys.
     pub(super) splices: Splices,
@@ -136,6 +139,7 @@ impl Connection {
             progress: Progress::Ready,
             pending: PendingCommand::default(),
             unknown_writes: UnknownWrites::default(),
+            batch_limit: BatchLimit::LONG,
             output: Vec::new(),
             splices: Splices::default(),
             unsent_bytes: 0,
@@ -175,7 +179,7 @@ impl Connection {
         match self.progress {
             Progress::AwaitsUsers(_) => self.input.len() > ANONYMOUS_BYTES_MAX,
             Progress::AtOwner(_) | Progress::AwaitsLink(_) | Progress::InLog(_) if !self.pending.is_blocking() => {
-                self.input.len() > READ_AHEAD_BYTES + self.pending.pipeline.iter().sum::<usize>()
+                self.input.len() > READ_AHEAD_BYTES + self.pending.sent_input_bytes()
             }
             _ => false,
         }

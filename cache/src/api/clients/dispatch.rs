@@ -10,18 +10,20 @@
 //! - **In place**, if this member owns their keys in the memory class. They run straight from the input buffer into the
 //!   output buffer, and the lease is checked once more at the end.
 //! - **As one batch**, which goes to the owner or through the log. The connection waits, and its commands stay in the
-//!   input until they have their replies. See `calls`.
+//!   input until they have their replies. See `calls`, and `batch_limit` for its size. `transactions` makes one batch
+//!   of several `MULTI` blocks.
 //!
 //! Commands that concern only the connection or the server run in `commands/`.
 
 use std::mem;
 
 use bytes::Buf as _;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
 use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
+use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
 use super::progress::{Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
@@ -202,7 +204,7 @@ impl Clients {
 
         let start = conn.output.len();
         conn.pending.input_bytes = input.len();
-        match self.run_command(conn, &request, input.split_at(request.consumed)) {
+        match self.run_command(conn, &request, input, request.consumed) {
             Ok(()) => {}
             Err(Stop::Wait) => return 0,
             // An error says that nothing has run, but an earlier attempt at this script may have committed.
@@ -226,8 +228,8 @@ impl Clients {
         request.consumed
     }
 
-    /// Runs one command, or sends it on its way. `input` has the command's own bytes and the bytes after it.
-    fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
+    /// Runs one command, or sends it on its way. The command is the first `size` bytes of `input`.
+    fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: &[u8], size: usize) -> Result<(), Stop> {
         conn.pending.group = FIRST;
         let command = match self.admit(conn, args) {
             Ok(command) => command,
@@ -252,6 +254,9 @@ impl Clients {
             return Ok(());
         }
         self.obey_pause(conn, command)?;
+        if command.name == "multi" {
+            self.send_transactions(conn, input)?;
+        }
 
         let class = match Route::of(command, conn.db, conn) {
             Route::Here => return self.run_here(conn, command, args),
@@ -270,7 +275,7 @@ impl Clients {
             self.counters.near_hits += 1;
             return Ok(());
         }
-        self.send_pipeline(conn, class, command, args, input)
+        self.send_pipeline(conn, class, command, args, input.split_at(size))
     }
 
     /// Sends the command to its owner or its log, together with the following ones that can go the same way.
@@ -301,8 +306,10 @@ impl Clients {
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
             }
-        } else if self.may_extend_pipeline(conn) {
-            pipeline.extend(&self.router.layout.map, conn, class, later_input);
+        } else if !later_input.is_empty() && self.may_extend_pipeline(conn, conn.pending.group) {
+            let is_for_log = class == Class::Durable && !pipeline.has_scripts;
+            let limit = if is_for_log { self.durable_batch_limit(conn) } else { BatchLimit::SHORT };
+            pipeline.extend(&self.router.layout.map, conn, class, later_input, limit);
         }
         conn.pending.pipeline = mem::take(&mut pipeline.sizes);
         conn.pending.slow_commands = pipeline.slow_commands;
@@ -313,7 +320,8 @@ impl Clients {
             return Ok(());
         }
         // A durable read is logged if a blocked pop of its key is in the log, so that it sees the result of that pop.
-        let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
+        let writes =
+            pipeline.writes > 0 || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
         conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
         let flags = (class == Class::Durable).then_some(pipeline.flags);
         let no_work_limit = conn.no_work_limit;
@@ -327,11 +335,10 @@ impl Clients {
         Ok(())
     }
 
-    /// Whether the commands behind the current one may join its batch.
-    fn may_extend_pipeline(&self, conn: &Connection) -> bool {
+    /// Whether the commands behind the current one may join its batch, which goes to `group`.
+    pub(super) fn may_extend_pipeline(&self, conn: &Connection, group: GroupId) -> bool {
         // On the cluster port, each command for another member's slots may need a `MOVED` of its own.
-        let needs_no_redirect =
-            conn.client.mode == Mode::Standalone || self.router.by_group[conn.pending.group].owner.is_some();
+        let needs_no_redirect = conn.client.mode == Mode::Standalone || self.router.by_group[group].owner.is_some();
         // `CLIENT REPLY` drops replies one by one.
         let wants_all_replies = conn.reply_mode == ReplyMode::On;
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
@@ -339,7 +346,7 @@ impl Clients {
 
     /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `sharing`
     /// does.
-    fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
+    pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.
         let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone;
         // A command that blocks ends its batch, and only a log entry has sections that go on after it.
@@ -425,16 +432,17 @@ impl Clients {
 
 /// Commands that travel in one batch.
 #[derive(Default)]
-struct Pipeline {
+pub(super) struct Pipeline {
     /// The requests, in RESP.
-    commands: Vec<u8>,
+    pub(super) commands: Vec<u8>,
     /// Each command's size in the connection's input.
     sizes: Vec<usize>,
     /// The number of commands that can take long.
     slow_commands: usize,
     /// The value for [`Batch::flags`].
-    flags: u32,
-    writes: bool,
+    pub(super) flags: u32,
+    /// The number of commands that have an effect.
+    pub(super) writes: usize,
     /// Whether a command reads fields of a hash, and so has a reply of unknown size. [`Sharing::admits_beside_writes`]
     /// decides.
     reads_fields: bool,
@@ -445,8 +453,17 @@ struct Pipeline {
 }
 
 impl Pipeline {
+    pub(super) fn len(&self) -> usize {
+        self.sizes.len()
+    }
+
+    /// The number of commands without an effect.
+    pub(super) fn reads(&self) -> usize {
+        self.len() - self.writes
+    }
+
     /// Adds a command, which has the bytes `input` in the connection's input.
-    fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
+    pub(super) fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
         // The log has no inline commands.
         if input.starts_with(b"*") {
             self.commands.extend_from_slice(input);
@@ -456,19 +473,35 @@ impl Pipeline {
         self.sizes.push(input.len());
         self.slow_commands += usize::from(!command.is_quick());
         self.flags |= Batch::flags_of(command);
-        self.writes |= has_effect(command);
+        self.writes += usize::from(has_effect(command));
         self.reads_fields |= !Sharing::admits_beside_writes(command);
         self.needs_own_request |= !Sharing::admits(command);
         self.has_scripts = command.is_scripting();
     }
 
+    /// Adds the commands of `other`. Neither has scripts.
+    pub(super) fn append(&mut self, other: Self) {
+        self.commands.extend(other.commands);
+        self.sizes.extend(other.sizes);
+        self.slow_commands += other.slow_commands;
+        self.flags |= other.flags;
+        self.writes += other.writes;
+        self.reads_fields |= other.reads_fields;
+        self.needs_own_request |= other.needs_own_request;
+    }
+
+    fn has_room_for(&self, command: &Command, limit: BatchLimit) -> bool {
+        let writes = self.writes + usize::from(has_effect(command));
+        limit.admits(writes, self.len() + 1 - writes)
+    }
+
     /// Adds the commands at the start of `input` for as long as they go to the same class and group, and fit.
-    fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8]) {
+    fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8], limit: BatchLimit) {
         let mut parser = Parser::default();
-        let mut rest = input.get(..BATCH_BYTES_MAX.saturating_sub(self.commands.len())).unwrap_or(input);
-        while self.sizes.len() < BATCH_COMMANDS_MAX
-            && let Ok(Some(request)) = parser.parse(rest)
+        let mut rest = input.get(..limit.bytes().saturating_sub(self.commands.len())).unwrap_or(input);
+        while let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, class, &request)
+            && self.has_room_for(command, limit)
             && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
             // Function libraries are stored in group 0.
@@ -482,7 +515,7 @@ impl Pipeline {
 }
 
 /// Returns the command if it is valid and allowed, goes to `class` and never blocks.
-fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
+pub(super) fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
     args.first()?;
     Command::resolve(args).ok().filter(|command| {
         Route::of(command, conn.db, conn) == Route::To(class)
@@ -503,4 +536,3 @@ fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
 const QUICK_BYTES_MAX: usize = 16 << 10;
 /// A guess that spares a new output buffer most of its growth.
 const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;
-const BATCH_COMMANDS_MAX: usize = 128;

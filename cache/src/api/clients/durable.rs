@@ -45,6 +45,9 @@ impl Clients {
     /// Converts a result of the log into a [`Reply`], and gives it to the connection that waits for it.
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
+            if !conn.pending.units.is_empty() {
+                return clients.answer_transactions(conn, result);
+            }
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, splices, end, .. }) => match end {
                     End::Complete => {

@@ -44,6 +44,12 @@ impl Clients {
         is_exceeded
     }
 
+    /// Whether the connections can take `bytes` more, without an eviction and without one of them being closed.
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+        let can_evict = false;
+        self.router.settings.maxmemory == 0 || self.client_bytes + bytes <= self.room_for_clients(can_evict)
+    }
+
     /// The bytes that the connections may use together. If the policy `can_evict`, some values count as free.
     fn room_for_clients(&self, can_evict: bool) -> u64 {
         let limit = self.router.settings.maxmemory;

@@ -20,6 +20,7 @@
 
 mod access;
 mod activity;
+mod batch_limit;
 mod blocked;
 mod calls;
 mod commands;
@@ -35,6 +36,7 @@ mod route;
 mod scripts;
 mod sharing;
 mod tracking;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;

@@ -68,6 +68,8 @@ pub(crate) struct PendingCommand {
     pub(super) pipeline: Vec<usize>,
     /// The large strings of the replies to `pipeline`, on their way from the log's result to the output.
     pub(super) splices: Splices,
+    /// Takes the place of `pipeline` if the call has pipelined transactions.
+    pub(super) units: Vec<Unit>,
     /// The results of earlier calls. The group is set if the command asks several.
     pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
     /// Set while the command asks one of several groups.
@@ -106,6 +108,16 @@ pub(crate) struct PendingCommand {
     pub(super) script: Option<Box<Attempts>>,
     /// What those scripts have done. It is recorded after the command itself.
     pub(super) reports: Vec<Report>,
+}
+
+/// A transaction, or a single command, that `transactions` has sent as one section of a batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unit {
+    /// Its size in the connection's input, with `MULTI` and `EXEC`.
+    pub(super) input_bytes: usize,
+    /// The number of its commands, without those two.
+    pub(super) commands: usize,
+    pub(super) is_transaction: bool,
 }
 
 /// The state of a command that waits when it finds nothing, such as `BLPOP`.
@@ -226,6 +238,11 @@ impl PendingCommand {
     /// Whether the command, or a part of it, has taken effect and can no longer be refused.
     pub(super) fn has_run(&self) -> bool {
         !self.replies.is_empty() || self.from_users.is_some() || self.withholds_output
+    }
+
+    /// The size of the input that the reply to the call will answer. O(commands).
+    pub(super) fn sent_input_bytes(&self) -> usize {
+        self.pipeline.iter().copied().chain(self.units.iter().map(|unit| unit.input_bytes)).sum()
     }
 
     /// Makes the next request of this class use the reply of this group only.

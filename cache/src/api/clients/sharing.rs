@@ -1,7 +1,7 @@
 //! Joins the durable requests of different connections into one, because most of a request's cost is fixed.
 //!
 //! A *durable* request goes to a group's replicated log, as one entry or one linearizable read. A *part* is one
-//! connection's pipeline, transaction, blocking command or `WATCH`, and its *call* is the number under which the
+//! connection's pipeline, transactions, blocking command or `WATCH`, and its *call* is the number under which the
 //! connection waits. `calls` adds parts with `push`, the server calls `send_due` before it takes its effects, and
 //! `split` divides the result.
 //!
@@ -21,7 +21,7 @@
 //!    could follow from the crash of another member, the leader.
 
 use std::collections::BTreeMap;
-use std::mem;
+use std::{mem, vec};
 
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
@@ -50,6 +50,8 @@ pub(super) struct Part {
     pub(super) flags: Option<u32>,
     /// The connection's settings and watches. For `WATCH`, the watches are the keys whose versions it wants.
     pub(super) section: Section,
+    /// Takes the place of `section` if the commands are divided already, as those of pipelined transactions are.
+    pub(super) sections: Vec<Section>,
     /// The number of replies to a pipeline, or of versions. It is 0 for a transaction, whose section has its replies.
     pub(super) count: usize,
     /// Whether it is a blocking command, which would end a batch without sections.
@@ -185,10 +187,14 @@ impl Sharing {
         let mut results = Vec::with_capacity(parts.len());
         let has_sections = kind.access == Access::Write && needs_sections(&parts);
         let mut first = 0;
-        for (index, part) in parts.into_iter().enumerate() {
-            let own = match &mut result {
-                DurableResult::Replies(replies) if has_sections => {
-                    replies.sections.get_mut(index).map(mem::take).map(DurableResult::Replies)
+        let mut sections = match &mut result {
+            DurableResult::Replies(replies) => mem::take(&mut replies.sections).into_iter(),
+            _ => vec::IntoIter::default(),
+        };
+        for part in parts {
+            let own = match &result {
+                DurableResult::Replies(_) if has_sections => {
+                    part.take_result(&mut sections).map(DurableResult::Replies)
                 }
                 DurableResult::Replies(replies) => replies_of(replies, first, part.count).map(DurableResult::Replies),
                 DurableResult::Versions(versions) => {
@@ -223,7 +229,9 @@ impl Part {
     /// Moves a connection's own fields out of `batch`, and leaves those of a [`Kind`].
     pub(super) fn take_from(batch: &mut Batch, call: u64, count: usize) -> Self {
         let commands = mem::take(&mut batch.commands);
-        Self { call, commands, flags: batch.flags.take(), section: Section::take_from(batch), count, may_block: false }
+        let flags = batch.flags.take();
+        let sections = mem::take(&mut batch.sections);
+        Self { call, commands, flags, section: Section::take_from(batch), sections, count, may_block: false }
     }
 
     /// Makes a part that asks for the versions of these keys.
@@ -231,6 +239,15 @@ impl Part {
         let count = keys.len();
         let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
         Self::take_from(&mut Batch { db: db.into(), watches, ..Batch::default() }, call, count)
+    }
+
+    /// Takes this part's result from those of an entry's sections. Returns `None` if the entry has ended before it.
+    fn take_result(&self, results: &mut impl Iterator<Item = Replies>) -> Option<Replies> {
+        if self.sections.is_empty() {
+            return results.next();
+        }
+        let sections: Vec<_> = results.take(self.sections.len()).collect();
+        (!sections.is_empty()).then(|| Replies { sections, ..Replies::default() })
     }
 
     fn bytes(&self) -> usize {
@@ -278,8 +295,14 @@ impl Kind {
         let mut batch = Batch { commands, flags, ..self.batch.clone() };
 
         if needs_sections(parts) {
-            let section = |part: &Part| Section { command_bytes: part.commands.len() as u64, ..part.section.clone() };
-            batch.sections = parts.iter().map(section).collect();
+            batch.sections.reserve(parts.len());
+            for part in parts {
+                if part.sections.is_empty() {
+                    batch.sections.push(Section { command_bytes: part.commands.len() as u64, ..part.section.clone() });
+                } else {
+                    batch.sections.extend_from_slice(&part.sections);
+                }
+            }
         } else if let Some(first) = parts.first() {
             first.section.clone().put_into(&mut batch);
         }
@@ -289,12 +312,13 @@ impl Kind {
 
 /// Whether the parts of a write must be kept apart. Pipelines with equal settings run faster as one.
 fn needs_sections(parts: &[Part]) -> bool {
-    let [first, _, ..] = parts else { return false };
-    parts.iter().any(|part| part.may_block || part.section.multi || part.section != first.section)
+    let is_divided = |part: &Part| !part.sections.is_empty();
+    let [first, _, ..] = parts else { return parts.iter().any(is_divided) };
+    parts.iter().any(|part| is_divided(part) || part.may_block || part.section.multi || part.section != first.section)
 }
 
 /// The replies to `count` commands from the `first`, or `None` if the batch has ended before them.
-fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
+pub(super) fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
     let (before, own) = all.ends.split_at_checked(first)?;
     let start = before.last().copied().unwrap_or(0);
     let own = own.get(..count).unwrap_or(own);
@@ -304,7 +328,7 @@ fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
     Some(Replies { bytes, splices, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
 }
 
-/// The most bytes of commands in one batch. A larger command travels alone.
+/// The most bytes of commands in a shared request, or in a job for an owner. A larger command travels alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The longest wait for the request ahead. It matters if a commit takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

@@ -42,7 +42,7 @@ use loan::Lent;
 pub use loan::Loan;
 pub(crate) use locked_keys::LockedKeys;
 pub use run::Run;
-pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow};
+pub(crate) use run::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow};
 pub use sections::Section;
 use steps::SlotRows;
 

@@ -278,12 +278,32 @@ impl Run {
             // The batch only reads, and its client is at another member.
             self.batch.commands.clear();
         } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
+            // A long read waits for a flush and copies all its keys. The start of a long pipeline may need neither.
+            let all_bytes = self.batch.commands.len();
+            self.shorten_pipeline();
+            if self.batch.commands.len() < all_bytes {
+                return self.choose_kind(keyspace);
+            }
             self.kind = Kind::LongRead;
         } else if self.read_work_max != u64::MAX {
             // With a read budget, the read runs in the member's turn, so its unforeseen work is limited too. Without
             // one it is on another thread, and may take as long as it needs.
             self.spare_work = SpareWork::each(work_max);
         }
+    }
+
+    /// Drops the commands of a pipeline beyond [`SHORT_PIPELINE_COMMANDS`]. Its sender then sends them again.
+    fn shorten_pipeline(&mut self) {
+        if self.batch.multi {
+            return;
+        }
+        let mut parser = Parser::default();
+        let mut bytes = 0;
+        for _ in 0..SHORT_PIPELINE_COMMANDS {
+            let Ok(Some(args)) = parser.parse(self.batch.commands.split_at(bytes).1) else { return };
+            bytes += args.consumed;
+        }
+        self.batch.commands.truncate(bytes);
     }
 
     fn set_limit(&mut self, work_max: u64) {
@@ -381,8 +401,16 @@ impl Run {
     }
 
     fn may_continue(&self) -> bool {
-        let has_enough_replies = self.may_end_early() && self.write_reply_bytes > PIPELINE_REPLY_BYTES;
-        self.replies.end == End::Complete && self.kind != Kind::LongRead && !has_enough_replies
+        let has_enough_replies = self.write_reply_bytes > PIPELINE_REPLY_BYTES || self.has_read_enough();
+        self.replies.end == End::Complete
+            && self.kind != Kind::LongRead
+            && !(has_enough_replies && self.may_end_early())
+    }
+
+    /// Whether a batch without writes has large replies to many commands. Only one replica runs such a batch.
+    fn has_read_enough(&self) -> bool {
+        let is_read = self.kind == Kind::Unlimited && self.batch.speculation.is_none();
+        is_read && self.replies.total_bytes() > READ_REPLY_BYTES && self.replies.ends.len() >= SHORT_PIPELINE_COMMANDS
     }
 
     /// Whether the command that has just run is a pop that had blocked at this member, and now has its reply. The
@@ -547,6 +575,10 @@ pub(super) fn selected_db(args: &[&[u8]], batch: &Batch) -> Option<u8> {
 const PIPELINE_PARTS: u64 = 16;
 /// A pipeline ends once its writes have returned this much, so that no popped element has to be dropped.
 const PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// A pipeline of reads ends once it has returned this much, unless it is short.
+const READ_REPLY_BYTES: usize = 4 << 20;
+/// The most commands in a short pipeline.
+pub(crate) const SHORT_PIPELINE_COMMANDS: usize = 128;
 /// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
 /// member, and again at each restart.
 pub(crate) const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

@@ -12,6 +12,8 @@
 //! if it has a command of another store, they go to the embedder: see `commit.rs`. What concerns the other class
 //! (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection commands
 //! run last, while the replies are put in order.
+//!
+//! Pipelined transactions on durable keys usually do not come here: see `transactions.rs`.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -531,8 +533,10 @@ fn selected(conn: &Connection, command: &Command, args: &[&[u8]]) -> Option<u8> 
 /// Turns an error into the reply of an `EXEC` that has had no effect.
 fn discarded(stop: Stop) -> Stop {
     let Stop::Error(reason) = stop else { return stop };
-    Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())
+    Stop::Error([DISCARDED.as_bytes(), &*reason].concat())
 }
 
+/// Precedes the reason in the reply to an `EXEC` that has had no effect.
+pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
 const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
     call. This command is no longer allowed for the following reason";

@@ -19,6 +19,8 @@
 mod atomic;
 #[path = "sim_member/cache.rs"]
 mod cache;
+#[path = "sim_member/chains.rs"]
+mod chains;
 #[path = "sim_member/cleanup.rs"]
 mod cleanup;
 #[path = "sim_member/clients.rs"]
@@ -101,6 +103,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
+        summary.counters.require(&chains::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
         summary.counters.require(&scripts::SOMETIMES).unwrap();
         summary.counters.require(&world::OF_ROUNDS).unwrap();

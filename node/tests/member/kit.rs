@@ -83,6 +83,8 @@ pub(super) struct Cluster {
     pub(super) now: Nanos,
     pub(super) nodes: Vec<Node>,
     net: VecDeque<(Nanos, NodeId, NodeId, Channel, Bytes)>,
+    /// How long a frame takes.
+    pub(super) latency: Nanos,
     /// Frames between these two, in this direction, are lost.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames of this channel are lost.
@@ -167,6 +169,7 @@ impl Cluster {
             now: Nanos::from_secs(1),
             nodes: formed.iter().map(node).collect(),
             net: VecDeque::new(),
+            latency: Nanos::from_millis(1),
             cut: BTreeSet::new(),
             mute: None,
             hold_credit: false,
@@ -364,7 +367,7 @@ impl Cluster {
                     *self.nodes[n].sent.entry(channel).or_default() += 1;
                     self.nodes[n].sent_bytes += frame.len();
                     if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
-                        let at = self.now.after(Nanos::from_millis(1));
+                        let at = self.now.after(self.latency);
                         self.net.push_back((at, from, to, channel, frame.into_bytes()));
                     }
                 }

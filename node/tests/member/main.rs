@@ -16,6 +16,7 @@ mod entry_work;
 #[path = "../sim_member/files.rs"]
 mod files;
 mod groups;
+mod in_flight;
 mod kit;
 mod leaving;
 mod limits;

@@ -10,6 +10,8 @@
 //! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner answers.
 //! 3. The durable class has only one generation.
 //! 4. When the faults end, both classes take writes.
+//! 5. A *series* is a pipeline of transactions and single commands that append letters to a durable key of its own. The
+//!    key then has the letters that were not refused, once each and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +20,10 @@ use triune_sim::{Counters, Rng};
 use triune_transport::{GroupId, Nanos};
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 8] = [
+pub const SOMETIMES: [&str; 9] = [
     "Redis write in memory",
     "Redis write through the log",
+    "Redis series in order",
     "Redis command forwarded",
     "Redis request shared",
     "Redis command refused",
@@ -44,6 +47,8 @@ pub struct RedisClients {
 struct Call {
     in_memory: bool,
     token: Option<u64>,
+    /// The letters of a series. Empty for any other call.
+    letters: String,
     sent_at: Nanos,
     /// What the key's history had when the call began.
     lengths_min: BTreeMap<u64, usize>,
@@ -107,7 +112,14 @@ impl RedisClients {
         let (in_memory, token) = (!in_burst && rng.below(4) > 0, rng.coin().then_some(self.last_token));
         let generations = &self.keys[usize::from(in_memory)].generations;
         let lengths_min = generations.iter().map(|(first, it)| (*first, it.tokens.len())).collect();
-        self.open.insert(socket, Call { in_memory, token, sent_at: now, lengths_min, received: String::new() });
+        let count = if rng.below(8) > 0 { 0 } else { *rng.pick(&[2, 3, 5, 8, 140]).unwrap() };
+        let letters: String = ('a'..='z').cycle().take(count).collect();
+        let series = (count > 0).then(|| series(self.last_token, &letters, rng));
+        self.open
+            .insert(socket, Call { in_memory, token, letters, sent_at: now, lengths_min, received: String::new() });
+        if let Some(series) = series {
+            return series;
+        }
         let db = if in_memory { 1 } else { 9 };
         let get = format!("GET tokens{db}\r\n");
         let [begin, end] = if in_burst { ["", ""] } else { ["MULTI\r\n", "EXEC\r\n"] };
@@ -126,6 +138,7 @@ impl RedisClients {
         self.last_token += 1;
         let (history, lines) = (&mut self.keys[usize::from(call.in_memory)], Vec::from_iter(call.received.lines()));
         let checked = match lines[..] {
+            _ if !call.letters.is_empty() => check_series(&call.letters, &lines, counters),
             // Only the read after the write was refused.
             ["+OK", length, error, _] if length.starts_with(':') && error.starts_with('-') => Ok(()),
             ["+OK", error, .., _] | ["+OK", .., error, _] if error.starts_with('-') => {
@@ -151,6 +164,39 @@ impl RedisClients {
         self.idle.retain(|socket| !is_closed(socket));
         self.open.extract_if(.., |socket, _| is_closed(socket)).for_each(|_| counters.hit("Redis outcome unknown"));
     }
+}
+
+/// Returns the bytes of a series. A long one has no transactions, so that it travels as a plain pipeline.
+fn series(number: u64, letters: &str, rng: &mut Rng) -> String {
+    let mut bytes = String::from("SELECT 9\r\n");
+    for letter in letters.chars() {
+        let is_transaction = letters.len() < 100 && rng.below(4) > 0;
+        let [begin, end] = if is_transaction { ["MULTI\r\n", "EXEC\r\n"] } else { ["", ""] };
+        bytes.extend([begin, &format!("APPEND series{number} {letter}\r\n"), end]);
+    }
+    bytes + &format!("GETDEL series{number}\r\nPING\r\n")
+}
+
+fn check_series(letters: &str, lines: &[&str], counters: &mut Counters) -> Result<(), String> {
+    // What remains is a length or an error for each letter, and then the value, `$-1` or an error.
+    let is_result = |line: &&str| *line == "$-1" || !line.starts_with(['+', '*', '$']);
+    let results: Vec<_> = lines.iter().copied().filter(is_result).collect();
+    let Some((value, lengths)) = results.split_last().filter(|(_, lengths)| lengths.len() == letters.len()) else {
+        return Err("a series has the wrong number of replies".into());
+    };
+
+    let mut expected = String::new();
+    for (letter, length) in letters.chars().zip(lengths).filter(|(_, length)| !length.starts_with('-')) {
+        expected.push(letter);
+        if *length != format!(":{}", expected.len()) {
+            return Err("a command of a series has run twice, too early, or although it was refused".into());
+        }
+    }
+    if !value.starts_with('-') && value.trim_start_matches("$-1") != expected {
+        return Err(format!("a series has not left {expected}"));
+    }
+    counters.hit("Redis series in order");
+    Ok(())
 }
 
 impl History {

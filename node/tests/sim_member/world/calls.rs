@@ -51,11 +51,29 @@ impl World {
         self.plan_client(25, Ev::CacheClient);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let Some(&n) = self.rng.pick(&alive) else { return Ok(()) };
+        self.extend_chain(n)?;
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error };
         let Some(call) = self.cache.call(id, n, &clocks) else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    /// Adds a write to the chain, or sometimes begins a chain of two at `any_member`.
+    fn extend_chain(&mut self, any_member: usize) -> Result<(), String> {
+        let writes = if self.chain.is_idle() { 2 * u64::from(self.rng.below(6) == 0) } else { 1 };
+        for _ in 0..writes {
+            self.next_request += 1;
+            let id = RequestId(self.next_request);
+            let Some((n, call)) = self.chain.call(id, any_member) else { break };
+            // The world delivers nothing to a member that has stopped, so the write would never be answered.
+            if self.nodes[n].member.is_none() {
+                self.chain.member_stopped(n);
+                break;
+            }
+            self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
+        }
+        Ok(())
     }
 
     pub(super) fn ask_queue(&mut self) -> Result<(), String> {

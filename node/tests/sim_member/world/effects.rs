@@ -109,6 +109,7 @@ impl World {
                     &mut self.counters,
                 )?;
             }
+            result if self.chain.waits_for(id) => self.chain.answered(id, result, &mut self.counters)?,
             result if self.cleanup.waits_for(id) => {
                 self.cleanup.answered(id, result, &mut self.counters)?;
             }

@@ -135,6 +135,7 @@ impl World {
         self.deliveries(out);
         self.stop_server(n);
         self.cache.member_stopped(n);
+        self.chain.member_stopped(n);
         self.queue.member_stopped(n);
         self.cleanup.member_stopped(n);
         self.tier.member_stopped(n);

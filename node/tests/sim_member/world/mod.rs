@@ -43,6 +43,7 @@ use self::servers::{CacheThread, ServerCall};
 use self::sickness::Checkups;
 use self::zones::Zones;
 use crate::cache::CacheClients;
+use crate::chains::ChainClient;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
 use crate::clocks::ClockChecker;
@@ -193,6 +194,7 @@ struct World {
     sync_mean: Nanos,
     clients: Clients,
     cache: CacheClients,
+    chain: ChainClient,
     /// By member.
     servers: BTreeMap<usize, CacheThread>,
     server_calls: BTreeMap<RequestId, ServerCall>,
@@ -285,6 +287,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         clients: Clients::new(&rng),
         // These clients ignore slots, which works only in a group that has never had any.
         cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
+        chain: ChainClient::default(),
         spanning,
         servers: BTreeMap::new(),
         server_calls: BTreeMap::new(),

@@ -100,7 +100,8 @@ impl World {
         self.expect("every tiered record leaves the disks", Nanos::from_secs(60), |w| Ok(w.tier.has_finished))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
-            Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle && w.tier.is_idle())
+            let cache_is_idle = w.cache.is_idle() && w.chain.is_idle() && w.redis.calls() == 0;
+            Ok(w.open.is_empty() && cache_is_idle && queue_is_idle && w.tier.is_idle())
         })?;
         self.await_balance()?;
         self.expect("all come to one state", Nanos::from_secs(60), |w| Ok(w.have_one_state(&all)))?;

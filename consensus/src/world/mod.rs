@@ -116,6 +116,9 @@ pub struct Plan {
     pub faults: Option<Vec<FaultClass>>,
     /// How many of the last events a failure shows. Default 0.
     pub lines_max: usize,
+    /// Whether no seed makes its leaders batch eagerly. All draws stay the same, so a seed that was found without such
+    /// batching replays its history. Default false.
+    pub keeps_default_batching: bool,
     /// The bug that every replica runs with.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::Mutant>,

@@ -54,7 +54,7 @@ impl Setup {
         let uses_codec = rng.below(4) == 0;
         let batches = rng.below(4) == 0;
         let mut config = draw_config(rng, plan);
-        if batches {
+        if batches && !plan.keeps_default_batching {
             // The clients are far slower than real ones. With these values, the leader still batches most of the time.
             config.batch_after = 1;
             config.batch_delay = Nanos::from_millis(40);

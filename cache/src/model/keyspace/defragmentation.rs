@@ -125,6 +125,10 @@ impl Keyspace {
             else {
                 continue;
             };
+            // A reply keeps the block alive, so a copy would free nothing.
+            if table[place].is_shared() {
+                continue;
+            }
             let old = table[place].replace_block(|block| pass.copy_out(db, hash, block));
             work += old.len();
             pass.plugs.push(old);
@@ -179,8 +183,30 @@ const LOOKUP_BYTES: usize = 1024;
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::model::keyspace::Access;
+    use crate::model::value::Value;
+
+    #[test]
+    fn a_string_that_a_reply_shares_is_not_moved_and_leaves_a_hole_when_it_is_replaced() {
+        let mut keyspace = Keyspace::new(1);
+        let share = |keyspace: &Keyspace, key: u8| match keyspace.stored(0, &[key]).unwrap().value() {
+            Some(Value::String(string)) => Arc::clone(string),
+            _ => panic!("a long string is boxed"),
+        };
+        for key in 0..=255 {
+            keyspace.view(0, 0, Access::Write).set(&[key], &vec![key; 40_000], None);
+        }
+        let replies: Vec<_> = (0..=255).map(|key| share(&keyspace, key)).collect();
+        for key in 10..=255 {
+            keyspace.view(0, 0, Access::Write).set(&[key], b"short", None);
+        }
+        assert!(keyspace.defragment(), "the holes begin a pass");
+        assert!((0..1000).any(|_| !keyspace.defragment()));
+        assert!((0..10).zip(&replies).all(|(key, reply)| Arc::ptr_eq(&share(&keyspace, key), reply)));
+    }
 
     #[test]
     fn a_pass_follows_a_change_of_sizes_and_moves_strings_without_changing_them() {

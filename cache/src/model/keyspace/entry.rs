@@ -143,16 +143,20 @@ impl Entry {
         self.usage.hits()
     }
 
-    /// The allocation that holds a string, for defragmentation. `None` if it is empty, shared, or too large to be worth
-    /// moving.
+    /// The allocation that holds a string, for defragmentation. `None` if it is empty or too large to be worth moving.
     #[inline]
     pub(super) fn block(&self) -> Option<&[u8]> {
         let block: &[u8] = match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => bytes,
-            (_, Some(Value::String(string))) if Arc::strong_count(string) == 1 => string,
+            (_, Some(Value::String(string))) => string,
             _ => return None,
         };
         (1..=BLOCK_BYTES_MAX).contains(&block.len()).then_some(block)
+    }
+
+    /// Whether a reply still refers to the string.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self.value(), Some(Value::String(string)) if Arc::strong_count(string) > 1)
     }
 
     /// Puts a copy in place of the [block](Self::block), and returns the original.

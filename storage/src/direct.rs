@@ -85,21 +85,21 @@ impl<'a> DirectFile<'a> {
 /// A descriptor for many direct writes of whole blocks, with the buffer in which they are aligned.
 #[derive(Debug)]
 pub(crate) struct BlockFile {
-    direct: File,
+    /// `None` once the system has refused a direct write. All writes then go to `cached`.
+    direct: Option<File>,
+    cached: File,
     buffer: Vec<u8>,
 }
 
 impl BlockFile {
-    /// Opens the file of `cached` a second time. Returns `None` if it cannot be accessed directly in such blocks.
+    /// Opens the file of `cached` a second time. Returns `None` if the system or the file system has no direct I/O.
     pub(crate) fn open(cached: &File) -> Option<Self> {
         let is_written = true;
         let file = DirectFile::open(cached, is_written)?;
-        // Only a transfer shows whether the device accepts the alignment.
-        file.read(BLOCK_BYTES as u64, BLOCK_BYTES).ok()?;
-        Some(Self { direct: file.direct, buffer: Vec::new() })
+        Some(Self { direct: Some(file.direct), cached: cached.try_clone().ok()?, buffer: Vec::new() })
     }
 
-    /// Writes `parts` one after the other at `offset`. They must begin and end on the boundary of a block.
+    /// Writes `parts` one after the other at `offset`. They should begin and end on the boundary of a block.
     pub(crate) fn write(&mut self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         self.buffer.clear();
         self.buffer.reserve(BLOCK_BYTES + parts.iter().map(|part| part.len()).sum::<usize>());
@@ -108,7 +108,16 @@ impl BlockFile {
         for part in parts {
             self.buffer.extend_from_slice(part);
         }
-        self.direct.write_all_at(self.buffer.split_at(padding).1, offset)
+        let blocks = self.buffer.split_at(padding).1;
+
+        if let Some(direct) = &self.direct {
+            match direct.write_all_at(blocks, offset) {
+                // Only a write shows whether the device and the file system accept the alignment.
+                Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.direct = None,
+                result => return result,
+            }
+        }
+        self.cached.write_all_at(blocks, offset)
     }
 }
 
@@ -167,6 +176,18 @@ mod tests {
             let room = buffer.spare_capacity_mut();
             assert_eq!((room.as_ptr().addr() % BLOCK_BYTES, room.len()), (0, len));
         }
+    }
+
+    #[test]
+    fn a_refused_direct_write_goes_through_the_page_cache() {
+        let dir = TestDir::new("refused");
+        let file = FileDisk::open(dir.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();
+        let Some(mut writer) = file.open_direct() else { return };
+        // A device refuses this write as one with larger blocks refuses a page.
+        writer.write_at(1, &[b"un", b"aligned"]).unwrap();
+        writer.write_at(BLOCK_BYTES as u64, &[&[7; BLOCK_BYTES]]).unwrap();
+        assert_eq!(file.read_bulk_at(1, 9).unwrap(), b"unaligned".as_slice());
+        assert_eq!(file.read_bulk_at(BLOCK_BYTES as u64, BLOCK_BYTES).unwrap(), [7; BLOCK_BYTES].as_slice());
     }
 
     #[test]

@@ -137,7 +137,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> Result<(), DiskError>;
 }
 
-/// Writes whole pages of a file past the page cache. They are readable at once, and durable after [`DiskFile::sync`].
+/// Writes whole pages of a file past the page cache, or through it once the system has refused that. They are readable
+/// at once, and durable after [`DiskFile::sync`].
 pub trait DirectWriter: Send + Sync + fmt::Debug {
     /// Writes `parts` one after the other at `offset`. That and their total length are multiples of [`PAGE_BYTES`].
     ///

@@ -53,8 +53,11 @@
 //! covers header and directory, and the directory holds the CRC of every payload piece: each byte is checksummed once,
 //! and each piece can be verified alone.
 //!
-//! Blocks keep a torn sector from harming the batch before it. A segment begins with a *checkpoint*: a table record of
-//! every stream, so that older segments are needed only for entries.
+//! No block holds two batches, so a later write can repeat the bytes of a synced sector, but never changes them. The log
+//! assumes that a power loss leaves each byte of an interrupted write old or new, which keeps such a sector intact.
+//!
+//! A segment begins with a *checkpoint*: a table record of every stream, so that older segments are needed only for
+//! entries.
 
 use bytes::Bytes;
 

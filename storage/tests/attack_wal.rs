@@ -28,14 +28,10 @@ fn open(disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
     Wal::open(Arc::new(disk.clone()), "wal", config())
 }
 
-/// Opens the log of a history. Half of these write whole pages, in segments with room for zeros ahead.
+/// Opens the log of a history. A quarter of these have segments with room for zeros ahead, which end inside a page.
 fn open_for(seed: u64, disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
-    let config = match seed % 4 {
-        1 => WalConfig { whole_pages: true, ..config() },
-        3 => WalConfig { whole_pages: true, segment_bytes: 4 * SEGMENT_BYTES + 512, ..config() },
-        _ => config(),
-    };
-    Wal::open(Arc::new(disk.clone()), "wal", config)
+    let segment_bytes = if seed % 4 == 3 { 4 * SEGMENT_BYTES + 512 } else { SEGMENT_BYTES };
+    Wal::open(Arc::new(disk.clone()), "wal", WalConfig { segment_bytes, ..config() })
 }
 
 fn blank(seed: u64) -> SimDisk {
@@ -408,8 +404,6 @@ fn histories_of_writes_faults_and_crashes_match_the_model() {
     for seed in seeds.clone() {
         history(seed, &mut tally);
     }
-    // A segment freed by an opening whose last segment then lost its name.
-    history(4104, &mut tally);
     println!("{} histories: {tally:?}", seeds.end - seeds.start);
     if seeds.end - seeds.start >= 3_000 {
         let Tally { failures, no_space, failed_opens, pins, .. } = tally;
@@ -447,6 +441,30 @@ fn a_segment_whose_directory_sync_failed_is_not_trusted_to_have_a_name() {
         assert_eq!(found.streams[&StreamId(1)].last.index.0, last + 2, "seed {seed}: acknowledged and gone");
     }
     assert_eq!(lost, 0, "no name is left to chance");
+}
+
+#[test]
+fn an_opening_frees_no_segment_while_the_last_one_may_lose_its_name() {
+    for seed in 0..20 {
+        for failing_write in 1..=3 {
+            let disk = blank(seed);
+            let (mut wal, _) = open(&disk).unwrap();
+            // Without entries, the checkpoint of the second segment declares the first one unneeded.
+            disk.fail_nth(DiskOp::SyncDir, 1);
+            let mut last = 0;
+            while wal.append(&[state(1, last + 1, "a vote")]).is_ok() {
+                wal.sync().unwrap();
+                last += 1;
+            }
+            disk.kill();
+            disk.fail_nth(DiskOp::Write, failing_write);
+            open(&disk).unwrap_err();
+            disk.crash_keeping(&mut |_| true);
+            let (_, found) = open(&disk).unwrap();
+            let recovered = found.streams.get(&StreamId(1)).map(|stream| stream.last_seq);
+            assert_eq!(recovered, Some(IoSeq(last)), "seed {seed}, write {failing_write}");
+        }
+    }
 }
 
 #[test]

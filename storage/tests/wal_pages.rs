@@ -1,4 +1,4 @@
-//! The log with `whole_pages`: how many zeros it writes, and that direct and cached writes of a real file agree.
+//! The log's writes of whole pages: how many zeros it writes, and that direct and cached writes of a real file agree.
 //! `attack_wal.rs` has its power failures.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -24,7 +24,7 @@ struct Log {
 
 impl Log {
     fn open(disk: Arc<dyn Disk>, segment_bytes: u64) -> Self {
-        let config = WalConfig { segment_bytes, whole_pages: true, ..WalConfig::default() };
+        let config = WalConfig { segment_bytes, ..WalConfig::default() };
         let (wal, found) = Wal::open(Arc::clone(&disk), "wal", config).unwrap();
         assert!(!found.is_faulty());
         Self { disk, wal, last: found.streams.get(&STREAM).map_or(0, |stream| stream.last.index.0) }

@@ -321,7 +321,6 @@ pub(super) fn open(
     let wal_config = WalConfig {
         segment_bytes: settings.storage.segment_bytes,
         spare_segments_max: log_share(&**disk, settings).spares,
-        whole_pages: true,
         salt: identity.log_salt(),
         ..WalConfig::default()
     };

@@ -164,6 +164,10 @@ impl DiskFile for SimFile {
         self.disk.device().write(&self.file, offset, data)
     }
 
+    fn write_vectored_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        self.write_at(offset, &parts.concat())
+    }
+
     fn set_len(&self, len: u64) -> Result<(), DiskError> {
         self.disk.device().set_len(&self.file, len)
     }

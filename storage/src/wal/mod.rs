@@ -79,7 +79,7 @@ pub struct Wal {
     segment: Option<Arc<Segment>>,
     /// The offset in `segment` at which the next batch goes.
     position: u64,
-    /// Writes the batches after the checkpoint of `segment`, if [`WalConfig::whole_pages`] is set.
+    /// Writes the batches after the checkpoint of `segment`. `None` while there is no segment.
     pages: Option<PageWriter>,
     /// The highest segment number so far.
     last_segment: u64,
@@ -778,7 +778,7 @@ impl Wal {
 
     /// Lets `pages` continue the current segment. `is_reused` says that its file has served as a segment before.
     fn open_pages(&mut self, is_reused: bool) -> Result<(), DiskError> {
-        if let Some(segment) = self.segment.as_ref().filter(|_| self.config.whole_pages) {
+        if let Some(segment) = &self.segment {
             self.pages = Some(PageWriter::open(Arc::clone(&segment.file), segment.size, self.position, is_reused)?);
         }
         Ok(())

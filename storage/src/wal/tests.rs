@@ -300,17 +300,20 @@ fn random_walks_of_writes_and_crashes_match_the_model() {
     }
 }
 
-/// The fates tried at each crash point: whole ones, each single piece lost or kept, and random mixes.
+const PAGE_SECTORS: u64 = (crate::PAGE_BYTES / format::BLOCK) as u64;
+
+/// The fates tried at each crash point: whole ones, one sector of every page lost, kept or torn, and random mixes.
+/// Later writes repeat a sector, so the loss of a single piece would rarely show.
 fn fates(n: u64) -> impl Iterator<Item = Box<dyn FnMut(u64) -> Fate>> {
     let whole =
         [Fate::Lost, Fate::Kept, Fate::Torn].into_iter().map(|f| Box::new(move |_| f) as Box<dyn FnMut(u64) -> Fate>);
-    let single = (0..10u64).flat_map(|k| {
-        let lost = move |i| if i == k { Fate::Lost } else { Fate::Kept };
-        let kept = move |i| if i == k { Fate::Kept } else { Fate::Lost };
-        let torn = move |i| if i == k { Fate::Torn } else { Fate::Kept };
+    let single = (0..PAGE_SECTORS).flat_map(|k| {
+        let lost = move |i: u64| if i % PAGE_SECTORS == k { Fate::Lost } else { Fate::Kept };
+        let kept = move |i: u64| if i % PAGE_SECTORS == k { Fate::Kept } else { Fate::Lost };
+        let torn = move |i: u64| if i % PAGE_SECTORS == k { Fate::Torn } else { Fate::Kept };
         [Box::new(lost) as Box<dyn FnMut(u64) -> Fate>, Box::new(kept), Box::new(torn)]
     });
-    let mixed = (0..10).map(move |s| {
+    let mixed = (0..16).map(move |s| {
         let mut rng = Rng(n * 1000 + s);
         Box::new(move |_| rng.fate()) as Box<dyn FnMut(u64) -> Fate>
     });

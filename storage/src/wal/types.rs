@@ -25,9 +25,6 @@ pub struct WalConfig {
     pub reserve: bool,
     /// Largest batch in bytes, all streams together; at most 1 GiB. Default 256 MiB.
     pub batch_bytes_max: u64,
-    /// Write whole pages of 4 KiB, past the page cache if the disk allows it, and zero a new segment ahead of small
-    /// batches. On a real disk this makes their syncs faster. It does not change the format. Default false.
-    pub whole_pages: bool,
     /// Mixed into every checksum, so that bytes from another log or a client's value are not mistaken for records. Use
     /// the disk id. It must never change. Default 0.
     pub salt: u64,
@@ -35,14 +32,7 @@ pub struct WalConfig {
 
 impl Default for WalConfig {
     fn default() -> Self {
-        Self {
-            segment_bytes: 64 << 20,
-            spare_segments_max: 2,
-            reserve: true,
-            batch_bytes_max: 256 << 20,
-            whole_pages: false,
-            salt: 0,
-        }
+        Self { segment_bytes: 64 << 20, spare_segments_max: 2, reserve: true, batch_bytes_max: 256 << 20, salt: 0 }
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout
 pub struct FileDisk {
     root: PathBuf,
     uses_direct_io: bool,
+    /// Whether `sync_file_range` works. Some sandboxes lack the call or forbid it, and a sync then does all the work.
+    can_write_back: bool,
     /// The file `LOCK`, which stays locked while it is open.
     headroom: Headroom,
 }
@@ -91,8 +94,10 @@ impl FileDisk {
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
         match lock.try_lock() {
             Ok(()) => {
+                // Nothing has been written yet, so an error here cannot be that of a lost write.
+                let can_write_back = sync_file_range(&lock, 0, 1).is_ok();
                 let headroom = reserve_headroom(&root, lock);
-                Ok(Self { root, uses_direct_io: true, headroom })
+                Ok(Self { root, uses_direct_io: true, can_write_back, headroom })
             }
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
             Err(TryLockError::Error(e)) => Err(disk_error(&shown, "lock", &e).into()),
@@ -128,7 +133,8 @@ impl Disk for FileDisk {
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
         let file = options.open(self.full_path(path)).map_err(|e| disk_error(path, "open", &e))?;
-        Ok(Arc::new(OpenFile { file, path: path.to_owned(), mode, uses_direct_io: self.uses_direct_io }))
+        let Self { uses_direct_io, can_write_back, .. } = *self;
+        Ok(Arc::new(OpenFile { file, path: path.to_owned(), mode, uses_direct_io, can_write_back }))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
@@ -205,6 +211,7 @@ struct OpenFile {
     path: String,
     mode: OpenMode,
     uses_direct_io: bool,
+    can_write_back: bool,
 }
 
 impl OpenFile {
@@ -311,14 +318,12 @@ impl DiskFile for OpenFile {
         reserved
     }
 
-    #[cfg(target_os = "linux")]
-    fn write_back(&self, range: std::ops::Range<u64>) -> Result<(), DiskError> {
-        use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-        match sync_file_range(&self.file, range.start, range.end - range.start) {
-            // Some sandboxes lack the call or forbid it. The sync then does all the work.
-            Err(e) if matches!(e.kind(), Unsupported | PermissionDenied | InvalidInput) => Ok(()),
-            result => result.map_err(|e| self.error("sync", &e)),
+    fn write_back(&self, range: Range<u64>) -> Result<(), DiskError> {
+        if !self.can_write_back {
+            return Ok(());
         }
+        // No error may be ignored. The call takes the file's pending write error, and the sync would then succeed.
+        sync_file_range(&self.file, range.start, range.end - range.start).map_err(|e| self.error("sync", &e))
     }
 
     fn sync(&self) -> Result<(), DiskError> {
@@ -341,6 +346,11 @@ fn sync_file_range(file: &File, offset: u64, len: u64) -> io::Result<()> {
     }
     let status = sync_file_range(file.as_raw_fd(), offset as i64, len as i64, WRITE_AND_WAIT);
     if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn sync_file_range(_: &File, _: u64, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[derive(Debug)]
@@ -488,6 +498,17 @@ mod tests {
         let disk = FileDisk::open(dir.path()).unwrap();
         assert!(disk.space().unwrap().is_some_and(|space| space.total > 0));
         assert_eq!(FileDisk { root: "/proc".into(), ..disk }.space().unwrap(), None);
+    }
+
+    #[test]
+    fn a_write_back_reports_every_error_unless_the_probe_has_failed() {
+        let dir = crate::testdir::TestDir::new("write-back");
+        let disk = FileDisk::open(dir.path()).unwrap();
+        // The kernel answers this offset with `EINVAL`.
+        let write_back = |disk: &FileDisk| disk.open("f", OpenMode::Create).unwrap().write_back(u64::MAX - 1..u64::MAX);
+        let disk = FileDisk { can_write_back: true, ..disk };
+        assert!(write_back(&disk).is_err());
+        write_back(&FileDisk { can_write_back: false, ..disk }).unwrap();
     }
 
     #[test]

@@ -12,6 +12,9 @@
 //!
 //! Loading skips dead rows and lists them for deletion. Replicas may therefore delete them at different times.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use super::entry::Entry;
 use super::fragments::{Division, fragment_prefix, fragment_row};
 use super::journal::{element_row, key_row};
@@ -26,33 +29,37 @@ pub struct Garbage {
     pub(super) collections: Vec<(u64, Value)>,
     /// Emptied databases, each with its number and its index of deadlines.
     pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
-    /// Long strings that have left their keys, each as the prefix and the number of its fragments.
-    strings: Vec<(Vec<u8>, u32)>,
+    fragments: DeadFragments,
     /// The keys of dead rows that loading has found.
     rows: Vec<Vec<u8>>,
     /// An estimate of the memory of all this.
     pub(super) bytes: u64,
 }
 
-/// The keys of rows that wait for their deletion. Each [`Garbage::free`] adds one sorted list.
+/// The keys of rows that wait for their deletion.
 #[derive(Debug, Default)]
-pub struct DeadRows(Vec<Vec<Vec<u8>>>);
+pub struct DeadRows {
+    /// Each [`Garbage::free`] adds one sorted list.
+    lists: Vec<Vec<Vec<u8>>>,
+    fragments: DeadFragments,
+}
+
+/// For each key that a long string has left, the prefix of its fragments and their highest count.
+///
+/// `SWAPDB` and `RENAME` can take a string from the same key again and again. So its rows are only counted, and are not
+/// listed until a flush deletes them.
+#[derive(Debug, Default)]
+struct DeadFragments(BTreeMap<Vec<u8>, u32>);
 
 impl Garbage {
     /// Frees the memory, and returns the keys of its rows. O(elements), so it belongs on another thread.
     pub fn free(self) -> DeadRows {
-        let Self { collections, databases, strings, mut rows, .. } = self;
+        let Self { collections, databases, fragments, mut rows, .. } = self;
         let list = |rows: &mut Vec<_>, id, value: Option<&Value>| {
             if let Some(collection) = value.and_then(Value::collection) {
                 collection.rows(&mut |row| rows.push(element_row(id, &row.name)));
             }
         };
-        let list_fragments = |rows: &mut Vec<_>, prefix: &[u8], count: u32| {
-            rows.extend((0..count).map(|number| fragment_row(prefix, number)));
-        };
-        for (prefix, count) in strings {
-            list_fragments(&mut rows, &prefix, count);
-        }
         for (id, value) in collections {
             list(&mut rows, id, Some(&value));
         }
@@ -63,13 +70,13 @@ impl Garbage {
                 rows.push(key_row(db, entry.name()));
                 list(&mut rows, entry.id(), entry.value());
                 if let Some(division) = Division::of(&entry) {
-                    list_fragments(&mut rows, &fragment_prefix(db, entry.name()), division.count());
+                    rows.extend(fragment_rows(fragment_prefix(db, entry.name()), 0..division.count()));
                 }
             }
         }
         // A flush that deletes neighbours writes few pages.
         rows.sort_unstable();
-        DeadRows(if rows.is_empty() { Vec::new() } else { vec![rows] })
+        DeadRows { lists: if rows.is_empty() { Vec::new() } else { vec![rows] }, fragments }
     }
 
     /// Adds the rows of the entry's fragments, if it has a long string. A later string of that key may use some again.
@@ -77,8 +84,9 @@ impl Garbage {
     pub(super) fn add_fragments(&mut self, db: u8, entry: &Entry) {
         let Some(division) = Division::of(entry) else { return };
         let prefix = fragment_prefix(db, entry.name());
-        self.bytes += u64::from(division.count()) * (prefix.len() as u64 + 64);
-        self.strings.push((prefix, division.count()));
+        let row_bytes = prefix.len() as u64 + 64;
+        let new_rows = self.fragments.add(prefix, division.count());
+        self.bytes += u64::from(new_rows) * row_bytes;
     }
 
     /// Adds a dead row that loading has found, by its key in the state file.
@@ -96,32 +104,71 @@ impl Garbage {
 impl DeadRows {
     /// Adds the rows of `other`.
     pub fn append(&mut self, other: Self) {
-        self.0.extend(other.0);
+        self.lists.extend(other.lists);
+        for (prefix, count) in other.fragments.0 {
+            self.fragments.add(prefix, count);
+        }
     }
 
     /// Whether no row is left.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.lists.is_empty() && self.fragments.0.is_empty()
     }
 
     pub(super) fn into_keys(self) -> impl Iterator<Item = Vec<u8>> {
-        self.0.into_iter().flatten()
+        let fragments = self.fragments.0.into_iter().flat_map(|(prefix, count)| fragment_rows(prefix, 0..count));
+        self.lists.into_iter().flatten().chain(fragments)
     }
 
-    /// Takes the rows for one flush. The slice grows with the backlog, so that deletions cannot outrun it.
+    /// Takes the rows for one flush.
     pub(super) fn take_slice(&mut self) -> Self {
         // Take whole lists from the end while they fit, and then the end of the next one.
-        let mut left = (self.0.iter().map(Vec::len).sum::<usize>() / 64).max(SLICE_ROWS);
-        let mut slice = Vec::new();
-        while let Some(last) = self.0.pop_if(|last| last.len() <= left) {
+        let mut left = slice_len(self.lists.iter().map(Vec::len).sum());
+        let mut slice = vec![self.fragments.take_slice()];
+        while let Some(last) = self.lists.pop_if(|last| last.len() <= left) {
             left -= last.len();
             slice.push(last);
         }
-        if let Some(last) = self.0.last_mut() {
+        if let Some(last) = self.lists.last_mut() {
             slice.push(last.split_off(last.len() - left));
         }
-        Self(slice)
+        Self { lists: slice, ..Self::default() }
     }
+}
+
+impl DeadFragments {
+    /// Adds the first `count` fragments of a key, and returns how many of them are new.
+    fn add(&mut self, prefix: Vec<u8>, count: u32) -> u32 {
+        let highest = self.0.entry(prefix).or_default();
+        let new = count.saturating_sub(*highest);
+        *highest += new;
+        new
+    }
+
+    /// Takes the rows for one flush. A key gives up its last fragments first, so that a count describes the rest.
+    fn take_slice(&mut self) -> Vec<Vec<u8>> {
+        let len = slice_len(self.0.values().map(|count| *count as usize).sum());
+        let mut rows = Vec::new();
+        while rows.len() < len
+            && let Some((prefix, count)) = self.0.pop_last()
+        {
+            let kept = (count as usize).saturating_sub(len - rows.len()) as u32;
+            if kept > 0 {
+                self.0.insert(prefix.clone(), kept);
+            }
+            rows.extend(fragment_rows(prefix, kept..count));
+        }
+        rows
+    }
+}
+
+fn fragment_rows(prefix: Vec<u8>, numbers: Range<u32>) -> impl Iterator<Item = Vec<u8>> {
+    numbers.map(move |number| fragment_row(&prefix, number))
+}
+
+/// How many rows of a backlog one flush deletes. It grows with the backlog, so that deletions cannot outrun it.
+fn slice_len(backlog: usize) -> usize {
+    (backlog / 64).max(SLICE_ROWS)
 }
 
 /// As much garbage as takes a few milliseconds to free.

@@ -26,7 +26,7 @@ use prost::Message;
 
 use super::accounting::Footprint;
 use super::entry::Entry;
-use super::fragments::{Division, PartialString, fragment_prefix, fragment_row, split_fragment_row};
+use super::fragments::{Division, PartialString, fragment_prefix, fragment_row, is_long, split_fragment_row};
 use super::garbage::DeadRows;
 use super::journal::{ELEMENT, FRAGMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
 use super::record::Record;
@@ -238,6 +238,9 @@ impl RowLoader {
                     keyspace.accounting.garbage.add_row(key);
                 } else if record.long_len > 0 {
                     self.strings.insert(fragment_prefix(*db, name), PartialString::new(name, record)?);
+                } else if is_long(record.string.len()) {
+                    // It has no fragments, and the next change of its deadline would save only its length.
+                    return Err(FormatError("record"));
                 } else if entry.collection().is_none() {
                     keyspace.restore(*db, entry)?;
                 } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {

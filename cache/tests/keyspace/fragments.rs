@@ -1,7 +1,9 @@
 //! Long strings in the durable class: their rows follow the size of a change, and always load as the same string.
 
-use triune_cache::Batch;
-use triune_cache::testing::{Draft, Loader};
+use std::collections::BTreeMap;
+
+use triune_cache::testing::{DeadRows, Draft, Loader};
+use triune_cache::{Batch, End};
 use triune_sim::Rng;
 
 use crate::durable::{Replica, STAMP, batch};
@@ -72,6 +74,7 @@ fn long_strings_survive_restarts_and_undone_scripts_and_leave_no_rows_behind() {
                 _ => {}
             }
             assert!(contents(&mut busy) == contents(&mut steady), "seed {seed}, step {step}");
+            busy.state.keyspace().check_invariants();
         }
         busy.flush();
         steady.flush();
@@ -138,6 +141,86 @@ fn a_missing_fragment_is_reported() {
         let mut rows = replica.rows.iter().filter(|(key, _)| *key != missing);
         let added = rows.try_for_each(|(key, value)| loader.add(key, value));
         assert!(added.and_then(|()| loader.finish()).is_err());
+    }
+}
+
+#[test]
+fn a_long_string_in_the_row_of_its_key_is_rejected() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE s 4095 x");
+    replica.flush();
+    let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
+        let mut loader = Loader::default();
+        rows.iter().try_for_each(|(key, value)| loader.add(key, value))
+    };
+    load(&replica.rows).unwrap();
+
+    // In Protocol Buffers, the string follows its length: 4,096 is `80 20`, and 4,097 is `81 20`.
+    let record = replica.rows.values_mut().find(|value| value.len() > 4_096).unwrap();
+    let at = record.windows(3).position(|bytes| bytes == [0x80, 0x20, 0]).unwrap();
+    record[at] = 0x81;
+    record.insert(at + 2, 0);
+    assert!(load(&replica.rows).is_err());
+}
+
+#[test]
+fn a_string_that_moves_back_and_forth_leaves_each_dead_row_once() {
+    const FRAGMENTS: usize = 40_000;
+    for there_and_back in ["SWAPDB 8 9; SWAPDB 8 9;", "RENAME s t; RENAME t s;"] {
+        let mut replica = Replica::default();
+        replica.run(&format!("SETRANGE s {} x; SETBIT s 0 1", FRAGMENTS * 256 - 1));
+        replica.flush();
+        // A member takes the garbage after each turn.
+        let mut dead = DeadRows::default();
+        for _ in 0..3 {
+            replica.run(&there_and_back.repeat(3));
+            dead.append(replica.state.take_garbage().unwrap().free());
+        }
+        replica.run("SET s short");
+        dead.append(replica.state.take_garbage().unwrap().free());
+        replica.flush();
+
+        let mut deleted = 0;
+        while !dead.is_empty() {
+            let slice = Vec::from_iter(replica.state.take_dead_rows(&mut dead));
+            assert!(slice.len() < FRAGMENTS, "one flush deletes a whole string");
+            deleted += slice.len();
+            for key in slice {
+                replica.rows.remove(&key);
+            }
+        }
+        assert_eq!((deleted, fragment_bytes(&replica)), (2 * FRAGMENTS, 0), "{there_and_back}");
+    }
+}
+
+#[test]
+fn a_transaction_pays_for_the_part_of_a_string_that_it_writes_again() {
+    for (commands, work_max, end) in [
+        ("EXPIRE whole 100; PERSIST whole", 100_000, End::Complete),
+        ("SETBIT split 9 1; APPEND split x; SETRANGE split 5 x; EXPIRE split 100", 100_000, End::Complete),
+        ("SETBIT whole 9 1", 2_000_000, End::TooMuchWork),
+        ("EXPIRE whole 100; APPEND whole x", 2_000_000, End::TooMuchWork),
+        ("SETBIT whole 9 1; SETBIT whole 10 1; APPEND whole x", 4_000_000, End::Complete),
+        ("SETRANGE split 2000000 x", 2_000_000, End::TooMuchWork),
+        ("DEL split; SETRANGE split 999999 x; SETBIT split 0 1", 2_000_000, End::TooMuchWork),
+        ("RENAME whole new", 500_000, End::TooMuchWork),
+        ("RENAME whole new", 2_000_000, End::Complete),
+        ("RENAME split new", 2_000_000, End::TooMuchWork),
+        ("MOVE split 9", 2_000_000, End::TooMuchWork),
+        ("COPY split new", 2_000_000, End::TooMuchWork),
+        ("SWAPDB 9 8", 2_000_000, End::TooMuchWork),
+        ("SWAPDB 9 10", 100_000, End::Complete),
+    ] {
+        for restarts in [false, true] {
+            let mut replica = Replica::default();
+            replica.run("SETRANGE whole 999999 x; SETRANGE split 999999 x; SETBIT split 0 1");
+            if restarts {
+                replica.restart();
+            }
+            replica.state.set_work_max(work_max);
+            let transaction = Batch { multi: true, ..batch(commands) };
+            assert_eq!(replica.state.apply(&transaction, STAMP, true).end, end, "{commands} within {work_max}");
+        }
     }
 }
 

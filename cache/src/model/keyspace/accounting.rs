@@ -15,6 +15,7 @@ use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
+use super::fragments::long_len;
 use super::garbage::Garbage;
 use super::journal::Journal;
 use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
@@ -32,6 +33,8 @@ pub(super) struct Accounting {
     /// The estimated memory of all entries.
     pub(super) bytes: u64,
     pub(super) database_bytes: PerDatabase<u64>,
+    /// The total length of the long strings (`fragments.rs`).
+    pub(super) long_string_bytes: PerDatabase<u64>,
     /// The memory that strings have left unused, which triggers defragmentation.
     pub(super) holes: Holes,
     /// Counts changes. It supplies versions and collection ids.
@@ -74,6 +77,7 @@ pub(super) struct Accounting {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
+    long_len: u64,
     /// The length of the string's allocation, or 0 if there is none that defragmentation would move.
     block_len: usize,
     deadline: Option<u64>,
@@ -84,6 +88,7 @@ impl Footprint {
     pub(super) fn of(entry: &Entry) -> Self {
         Self {
             bytes: entry.bytes(),
+            long_len: long_len(entry),
             block_len: entry.block().map_or(0, <[u8]>::len),
             deadline: entry.deadline(),
             field_deadlines: entry.field_deadlines(),
@@ -204,6 +209,7 @@ impl Accounting {
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
+        self.long_string_bytes[db] = self.long_string_bytes[db] - before.long_len + after.long_len;
         self.holes.update(before.block_len, after.block_len);
         if before.deadline != after.deadline {
             self.volatile[db] += u64::from(after.deadline.is_some());

@@ -185,7 +185,7 @@ impl Entry {
     }
 
     /// Whether this is a long string that is saved in many small rows (`fragments.rs`).
-    pub(super) fn is_split(&self) -> bool {
+    pub(crate) fn is_split(&self) -> bool {
         matches!(&self.body, Body::Boxed(boxed) if matches!(boxed.value, Value::String(_)) && boxed.label.id() == SPLIT)
     }
 

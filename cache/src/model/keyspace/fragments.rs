@@ -24,6 +24,7 @@ use super::journal::FRAGMENT;
 use super::record::Record;
 use crate::model::error::FormatError;
 use crate::model::table::Item;
+use crate::model::value::Value;
 
 /// How a long string is divided into fragments.
 #[derive(Clone, Copy, Debug)]
@@ -139,8 +140,17 @@ impl PartialString {
 }
 
 /// Whether a string of this length has fragments.
-pub(super) const fn is_long(len: usize) -> bool {
+pub(crate) const fn is_long(len: usize) -> bool {
     len > SHORT_BYTES_MAX
+}
+
+/// The length of the entry's string if that is long, or else 0.
+#[inline]
+pub(super) fn long_len(entry: &Entry) -> u64 {
+    match entry.value() {
+        Some(Value::String(string)) if is_long(string.len()) => string.len() as u64,
+        _ => 0,
+    }
 }
 
 /// What the rows of a key's fragments begin with. The length keeps them apart from those of longer keys.
@@ -163,6 +173,6 @@ pub(super) fn split_fragment_row(row: &[u8]) -> Option<(u8, &[u8], u32)> {
 /// The longest string that is saved in the row of its key.
 const SHORT_BYTES_MAX: usize = 4096;
 /// What one changed bit costs a flush. Smaller fragments would take more space and more time to load.
-const FRAGMENT_BYTES_MIN: usize = 256;
+pub(crate) const FRAGMENT_BYTES_MIN: usize = 256;
 /// A long write counts as a change only in the parts of this size in which it differs from the old bytes.
 const COMPARED_BYTES: usize = 64;

@@ -56,6 +56,7 @@ pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
+pub(crate) use fragments::{FRAGMENT_BYTES_MIN, is_long};
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
 pub use notices::EventClasses;
@@ -406,6 +407,8 @@ impl Keyspace {
                 "the index of fields is wrong"
             );
             assert_eq!(self.accounting.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
+            let long_string_bytes: u64 = self.databases[db].iter().map(fragments::long_len).sum();
+            assert_eq!(self.long_string_bytes(db), long_string_bytes, "long strings of database {db} are miscounted");
             assert_eq!(self.accounting.volatile[db], volatile, "the deadlines of database {db} are miscounted");
         }
         assert_eq!(
@@ -426,6 +429,11 @@ impl Keyspace {
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {
         self.accounting.database_bytes[db]
+    }
+
+    /// The total length of the database's strings that are saved in fragments.
+    pub(crate) fn long_string_bytes(&self, db: u8) -> u64 {
+        self.accounting.long_string_bytes[db]
     }
 
     pub(crate) fn database_len(&self, db: u8) -> u64 {

@@ -79,6 +79,7 @@ pub(super) enum Content {
 pub(super) struct Database {
     pub(super) table: Table<Entry>,
     pub(super) bytes: u64,
+    pub(super) long_string_bytes: u64,
     pub(super) volatile: u64,
     pub(super) deadlines: Index,
     pub(super) field_deadlines: Index,
@@ -164,6 +165,13 @@ impl Before {
 
 impl Database {
     pub(super) fn empty() -> Self {
-        Self { table: Table::new(), bytes: 0, volatile: 0, deadlines: Index::new(), field_deadlines: Index::new() }
+        Self {
+            table: Table::new(),
+            bytes: 0,
+            long_string_bytes: 0,
+            volatile: 0,
+            deadlines: Index::new(),
+            field_deadlines: Index::new(),
+        }
     }
 }

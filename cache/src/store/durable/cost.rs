@@ -2,7 +2,8 @@
 //!
 //! Replicas apply commands one after the other, so a long one holds up the log. `run.rs` asks for an estimate before
 //! each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A *row* is
-//! the saved form of a key or an element, and a *flush* writes the changed rows to disk.
+//! the saved form of a key or an element, and a *flush* writes the changed rows to disk. The first change in place
+//! *splits* a long string into many small rows (`model/keyspace/fragments.rs`).
 //!
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
@@ -25,7 +26,7 @@ use crate::model::command::{Call, Command, Flags};
 use crate::model::families::args::index_range;
 use crate::model::families::strings::DURABLE_BYTES_MAX;
 use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
-use crate::model::keyspace::{Entry, Keyspace};
+use crate::model::keyspace::{Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};
 use crate::model::number::parse_int;
 use crate::model::value::{Stream, Value, Variant};
 
@@ -59,6 +60,8 @@ struct Growth {
     /// Set if the key may have another value, of at most this size.
     replacement: Option<Size>,
     added: Size,
+    /// `Some(true)` if a command has paid for splitting its string, and `Some(false)` if it may have a new one since.
+    is_split: Option<bool>,
 }
 
 /// The number of elements of a value, and its memory. A string has no elements.
@@ -119,23 +122,21 @@ impl Forecast {
         // an element that is gone by then.
         if only_removes(command) {
             for key in command.keys(args) {
-                self.keys.entry(keyspace.hash(key)).or_default();
+                self.keys.entry(keyspace.hash(key)).or_default().is_split = Some(false);
             }
             return cost;
         }
 
         let result = estimate.result();
         let added = estimate.added();
-        // The next flush copies a changed string whole, so even `APPEND` pays for its full size. Only the first change
-        // of a key pays, and a command that replaces the string pays with its request.
         let replaces_string = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
-        let is_first_change_of_string =
-            |key: &Operand| result.is_none() && !replaces_string && key.added.is_none() && key.size.len == 0;
-        cost.work += copy_cost(estimate.operands().filter(is_first_change_of_string).sum::<Size>().bytes);
+        let fragment_bytes = estimate.fragment_bytes();
+        cost.work += fragment_bytes.map_or(0, fragments_cost);
 
         if let Some((key, size)) = result {
             let size = size.max(estimate.operand(key).size);
-            self.keys.insert(keyspace.hash(key), Growth { replacement: Some(size), added: Size::default() });
+            let growth = Growth { replacement: Some(size), added: Size::default(), is_split: Some(false) };
+            self.keys.insert(keyspace.hash(key), growth);
             self.total = self.total + Size { len: 1, bytes: size.bytes };
             return cost;
         }
@@ -145,6 +146,9 @@ impl Forecast {
         for key in command.keys(args) {
             let growth = self.keys.entry(keyspace.hash(key)).or_default();
             growth.added = if replaces_string { growth.added.max(added) } else { growth.added + added };
+            if replaces_string || fragment_bytes.is_some() {
+                growth.is_split = Some(!replaces_string);
+            }
             // These commands set a consumer group's position, so the stored one no longer tells how much a later
             // `XREADGROUP` reads. A replacement makes estimates ignore the stored value.
             if command.name == "xgroup|setid" || command.name == "xgroup|create" {
@@ -192,7 +196,10 @@ impl<'a> Estimate<'a> {
         match command.name {
             "swapdb" => {
                 let named = (0..DATABASES).filter(|db| [self.number(1), self.number(2)].contains(&i64::from(*db)));
-                named.map(|db| self.keys_of(db).len).sum::<u64>().saturating_mul(3 * KEY)
+                // Every long string is written again, and counts as split. One that an earlier command has stored or
+                // moved is paid for, because a flush writes it only once.
+                let strings = |db| fragments_cost(self.keyspace.long_string_bytes(db));
+                named.map(|db| self.keys_of(db).len * 3 * KEY + strings(db)).sum()
             }
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
@@ -226,13 +233,15 @@ impl<'a> Estimate<'a> {
             "zinter" | "zinterstore" | "zdiff" | "zdiffstore" => {
                 self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(RANKED_ROW + SORTED))
             }
-            "zrangestore" | "copy" => stored(RANKED_ROW),
+            "zrangestore" => stored(RANKED_ROW),
+            "copy" => stored(RANKED_ROW).saturating_add(self.moved_fragments()),
             "geosearchstore" | "georadius" | "georadiusbymember" => {
                 self.sources().next().map_or(0, |set| self.touched(set).cost(2 * SORTED) + stored(RANKED_ROW))
             }
             "geosearch" | "georadius_ro" | "georadiusbymember_ro" => self.touched(self.first()).cost(2 * SORTED),
             // Only a string, which has no elements, is copied.
-            "rename" | "renamenx" | "move" => Some(first()).filter(|size| size.len == 0).map_or(0, |size| size.bytes),
+            "rename" | "renamenx" | "move" if first().len == 0 => first().bytes + self.moved_fragments(),
+            "rename" | "renamenx" | "move" => 0,
             "set" if !args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => 0,
             "xpending" => self.touched(self.first()).len * ELEMENT,
             "bitop" => self.sources().sum::<Size>().bytes.saturating_add(stored(0)),
@@ -288,6 +297,35 @@ impl<'a> Estimate<'a> {
             _ if only_removes(command) => self.all_touched(RANKED_ROW),
             _ => 0,
         }
+    }
+
+    /// If the command changes a long string in place, returns how many bytes the next flush writes as small rows, apart
+    /// from a few that the request pays for. That is what the string grows by, and all of it if this change splits it.
+    fn fragment_bytes(&self) -> Option<u64> {
+        let Self { keyspace, forecast, call } = *self;
+        if !matches!(call.command.name, "append" | "setrange" | "setbit" | "bitfield" | "pfadd") {
+            return None;
+        }
+        let key = call.command.keys(call.args).next()?;
+        let Size { len, bytes } = self.operand(key).size;
+        if len > 0 || !is_long(bytes as usize) {
+            return None;
+        }
+        let is_stored_split = || !forecast.has_swapped && keyspace.stored(call.db, key).is_some_and(Entry::is_split);
+        let growth = forecast.keys.get(&keyspace.hash(key));
+        let is_split = growth.and_then(|growth| growth.is_split).unwrap_or_else(is_stored_split);
+        Some(self.added().bytes + if is_split { 0 } else { bytes })
+    }
+
+    /// Estimates the rows of a split string at the first key, which are written again under another key.
+    fn moved_fragments(&self) -> u64 {
+        let Call { command, args, db, .. } = self.call;
+        let Some(key) = command.keys(args).next() else { return 0 };
+        // After an earlier command, the key may have a split string that is not stored there yet.
+        let Operand { size, added, .. } = self.operand(key);
+        let is_unknown = added.is_some() || self.forecast.has_swapped;
+        let may_be_split = is_unknown || self.keyspace.stored(db, key).is_some_and(Entry::is_split);
+        if may_be_split && size.len == 0 && is_long(size.bytes as usize) { fragments_cost(size.bytes) } else { 0 }
     }
 
     /// Estimates the search of `LINSERT`, `LPOS` or `LREM`.
@@ -456,7 +494,7 @@ impl<'a> Estimate<'a> {
     fn operand(&self, key: &[u8]) -> Operand<'a> {
         let Self { keyspace, forecast, call } = *self;
         let growth = if forecast.keys.is_empty() { None } else { forecast.keys.get(&keyspace.hash(key)).copied() };
-        let Growth { mut replacement, added } = growth.unwrap_or_default();
+        let Growth { mut replacement, added, .. } = growth.unwrap_or_default();
         if forecast.has_swapped {
             let anywhere = (0..DATABASES).filter_map(|db| keyspace.stored(db, key)).map(Size::of);
             replacement = Some(anywhere.fold(replacement.unwrap_or_default(), Size::max));
@@ -600,6 +638,11 @@ pub(super) fn only_removes(command: &Command) -> bool {
 
 pub(crate) fn copy_cost(bytes: u64) -> u64 {
     bytes / 2
+}
+
+/// Estimates the flush of this many bytes of split strings.
+fn fragments_cost(bytes: u64) -> u64 {
+    copy_cost(bytes) + bytes / FRAGMENT_BYTES_MIN as u64 * ROW
 }
 
 /// Whether the command is for another type of collection, and so fails before it touches an element.

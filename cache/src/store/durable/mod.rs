@@ -384,7 +384,7 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 6;
+    pub const REVISION: u32 = 7;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {

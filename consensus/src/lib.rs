@@ -88,9 +88,9 @@ pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSy
 pub use seat::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
 pub use triune_storage::{Entry, Epoch, Index, IoSeq, Position, Run, StreamBatch};
 pub use types::{
-    AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, Proposal, ProposalId, ProposeError,
-    ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotEvent, SnapshotMark,
-    SnapshotMeta, SnapshotOp, View, Wake,
+    AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LeaseNeed, Proposal, ProposalId,
+    ProposeError, ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotEvent,
+    SnapshotMark, SnapshotMeta, SnapshotOp, View, Wake,
 };
 pub use wire::{Wire, WireError};
 

@@ -31,6 +31,8 @@ pub enum MachineInput<R> {
         session: LinkSession,
         up: bool,
     },
+    /// The process of this peer seems to be gone: see [`triune_transport::Event::CrashHint`].
+    CrashHint { peer: NodeId },
     /// The deadline passed.
     Timeout,
     /// Every write ≤ `seq` of this group's replica is durable.

@@ -116,6 +116,10 @@ known_bugs! {
         protocol: "raft", source: "Gifford 1979", seeds: 3_000,
         story: "A commit counts voters and ignores weights, quorum sizes and zones."
     }
+    HintEndsLease {
+        protocol: "raft", source: "LeaseGuard, 2025", seeds: 3_000,
+        story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
+    }
     ZabAckBeforeHistory {
         protocol: "zab", source: "ZOOKEEPER-4646, 4785", seeds: 300,
         story: "ACK-LD is sent before the history is durable, so a crash loses a history that a quorum acknowledged."
@@ -167,6 +171,10 @@ known_bugs! {
     ZabHoleCounts {
         protocol: "zab", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
         story: "A damaged history counts in discovery, so acknowledged entries are missing from the next epoch."
+    }
+    ZabHintEndsLease {
+        protocol: "zab", source: "LeaseGuard, 2025", seeds: 3_000,
+        story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
     PromiseBeforeDurable {
         protocol: "paxos", source: "Lamport, The Part-Time Parliament 2.1", seeds: 3_000,
@@ -227,5 +235,9 @@ known_bugs! {
     PaxosHolePromises {
         protocol: "paxos", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
         story: "An acceptor with a damaged log promises based on the intact part, so a new leader misses chosen entries."
+    }
+    PaxosHintEndsLease {
+        protocol: "paxos", source: "LeaseGuard, 2025", seeds: 3_000,
+        story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
 }

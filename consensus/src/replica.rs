@@ -524,6 +524,7 @@ where
             // Protocols need no notification of loss on the bulk lane.
             MachineInput::Link { lane: Lane::Bulk, .. } => {}
             MachineInput::Link { peer, session, up, .. } => self.advance(now, Input::Link { peer, session, up }, out),
+            MachineInput::CrashHint { peer } => self.advance(now, Input::CrashHint(peer), out),
             MachineInput::Timeout => self.advance(now, Input::Timeout, out),
             MachineInput::Persisted { seq, .. } => self.advance(now, Input::Persisted(seq), out),
             MachineInput::Fetched { req, entries, .. } => self.advance(now, Input::Entries { req, entries }, out),

@@ -212,10 +212,30 @@ pub enum Input<M> {
     Snapshot(SnapshotEvent),
     /// A link session from a peer started or ended.
     Link { peer: NodeId, session: LinkSession, up: bool },
+    /// The process of this peer seems to be gone. If it leads, its followers elect another without waiting for a
+    /// timeout. A false hint shortens no lease, and deposes no leader that a quorum still hears.
+    CrashHint(NodeId),
+    /// The embedder needs [`View::lease`]. A replica that does not lead ignores it.
+    Lease(LeaseNeed),
     /// A monitored node went silent or returned. Harmless if the replica is awake.
     Wake(Wake),
     /// A write failed. The replica stops permanently.
     IoFailed,
+}
+
+/// Which lease the embedder needs. After a crash of the leader, the election waits until the lease has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseNeed {
+    /// A lease of less than one heartbeat interval, which extra heartbeats renew for [`LeaseNeed::BRIEF_FOR`]. It
+    /// hardly delays an election, but a short stall of the followers interrupts it.
+    Brief,
+    /// A lease of two and a half heartbeat intervals, for the rest of this leader's epoch.
+    Standing,
+}
+
+impl LeaseNeed {
+    /// How long one request for a brief lease counts. Repeat it earlier to keep the lease.
+    pub const BRIEF_FOR: Nanos = Nanos::from_millis(500);
 }
 
 /// Why a sleeping replica should wake.
@@ -606,7 +626,8 @@ pub struct View<D> {
     pub base: Position,
     /// The active configuration.
     pub config: Configuration,
-    /// No other leader can be elected before this time on the leader's clock. Kept in every [`crate::ReadMode`].
+    /// No other leader can be elected before this time on the leader's clock. Unless [`crate::ReadMode::Lease`] or
+    /// [`Input::Lease`] asks for a lease, the time may stay in the past.
     pub lease: Option<Nanos>,
     /// Protocol-specific status.
     pub detail: D,

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-pub use triune_consensus::Role;
+pub use triune_consensus::{LeaseNeed, Role};
 use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -66,6 +66,8 @@ pub enum Request {
     WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
     Resign(GroupId),
+    /// Asks for an [`Output::Lease`] on the group, if this member leads it. It also keeps an idle group awake.
+    Lease { group: GroupId, need: LeaseNeed },
     /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
     /// Brings the next flush forward, because somebody waits until what is applied is in the state files. It gets no

@@ -148,6 +148,25 @@ fn a_seed_finds_each_planted_bug_of_moves() {
     }
 }
 
+#[cfg(feature = "mutants")]
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_a_crash_hint_ends_a_lease() {
+    use triune_consensus::Mutant;
+
+    let mutant = match node::protocols() {
+        protocols if protocols == ProtocolKind::Paxos.into() => Mutant::PaxosHintEndsLease,
+        protocols if protocols == ProtocolKind::Zab.into() => Mutant::ZabHintEndsLease,
+        _ => Mutant::HintEndsLease,
+    };
+    let run = |seed| world::run(seed, 6_000, Workload::Normal);
+    node::PLANTED.set(Some(mutant));
+    let (seed, failure) = (env("SEED", 1)..400).find_map(|seed| Some((seed, run(seed).err()?))).expect("a failure");
+    node::PLANTED.set(None);
+    println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
+    assert!(failure.contains("while an earlier lease lasts") && run(seed).is_ok(), "{failure}");
+}
+
 #[test]
 fn one_seed_gives_one_trace() {
     let [a, b] = [(); 2].map(|()| world::run(1, 1_500, Workload::Normal).unwrap());

@@ -55,6 +55,9 @@ pub struct NetConfig {
     pub detect_max: Nanos,
     /// The mean of the exponential pause before a new session. Default 50 ms.
     pub reconnect_mean: Nanos,
+    /// Sessions of the main lane whose `Down` is followed by a [`NetEvent::CrashHint`], whatever has ended them. After a
+    /// loss or a partition the hint is false, as behind a proxy or a firewall that resets connections. Default never.
+    pub crash_hints: Ppm,
     /// Frames in flight per link and channel; more are refused as [`Refused::Full`]. Default 4,096.
     pub queue_frames_max: u32,
 }
@@ -71,6 +74,7 @@ impl Default for NetConfig {
             reorder_span: Nanos::from_millis(50),
             detect_max: Nanos::from_millis(200),
             reconnect_mean: Nanos::from_millis(50),
+            crash_hints: Ppm::NEVER,
             queue_frames_max: 4_096,
         }
     }
@@ -93,6 +97,7 @@ pub struct Delivery<F> {
 enum Carried<F> {
     Up(Lane, LinkSession),
     Down(Lane, LinkSession),
+    CrashHint,
     Frame(Channel, LinkSession, F),
     /// The sender tries to begin a new session. The receiver sees nothing.
     Reconnect(Lane),
@@ -131,6 +136,8 @@ pub enum NetEvent<F> {
     },
     /// A session ended.
     Down { lane: Lane, session: LinkSession },
+    /// The sender's process seems to be gone. It may be alive.
+    CrashHint,
     /// A frame was delivered.
     Frame { channel: Channel, session: LinkSession, frame: F },
 }
@@ -175,6 +182,8 @@ pub struct NetStats {
 pub struct Net {
     config: NetConfig,
     rng: Rng,
+    /// Draws the crash hints, so that a network without any makes the same other choices.
+    hint_rng: Rng,
     /// Every node ever started, and whether it is up.
     nodes: BTreeMap<NodeId, bool>,
     links: BTreeMap<LinkKey, Link>,
@@ -198,7 +207,7 @@ struct Link {
     open: Option<u64>,
     /// The sessions up to this number have ended for the receiver. Nothing of them arrives any more.
     ended: u64,
-    /// When the newest `Up` or `Down` arrives. Frames must come after their `Up`, and an `Up` after the last `Down`.
+    /// When the newest `Up`, `Down` or hint arrives. Frames must come after their `Up`, and an `Up` after the last `Down`.
     signal_at: Nanos,
     /// When the newest frame of each channel arrives.
     last_at: [Nanos; Channel::ALL.len()],
@@ -247,6 +256,7 @@ impl Net {
         Self {
             config,
             rng: seed.fork("net"),
+            hint_rng: seed.fork("crash hints"),
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
@@ -324,6 +334,7 @@ impl Net {
             }
             Carried::Up(lane, session) => self.on_up(LinkKey { from, to, lane }, session, alive),
             Carried::Down(lane, session) => self.on_down(LinkKey { from, to, lane }, session),
+            Carried::CrashHint => alive.then_some(NetEvent::CrashHint),
             Carried::Frame(channel, session, frame) => {
                 self.on_frame(LinkKey { from, to, lane: channel.lane() }, channel, session, frame, alive)
             }
@@ -575,8 +586,12 @@ impl Net {
         link.state = LinkState::Broken { noticed_at };
         link.signal_at = down.max(link.signal_at);
         self.stats.sessions_ended += 1;
+        out.push(Delivery { at: link.signal_at, from, to, carried: Carried::Down(lane, LinkSession(link.session)) });
+        if lane == Lane::Main && self.hint_rng.chance(self.config.crash_hints) {
+            link.signal_at = link.signal_at.after(self.config.delay_min);
+            out.push(Delivery { at: link.signal_at, from, to, carried: Carried::CrashHint });
+        }
         let at = link.signal_at;
-        out.push(Delivery { at, from, to, carried: Carried::Down(lane, LinkSession(link.session)) });
         self.reconnect(at.max(noticed_at), key, out);
     }
 

@@ -338,6 +338,9 @@ impl EventChecker {
                 let open = self.open.remove(&(*peer, *lane));
                 assert_eq!(open, Some(*session), "the session that ended is the one that was open");
             }
+            Event::CrashHint { peer } => {
+                assert_eq!(self.open.get(&(*peer, Lane::Main)), None, "a crash hint follows the end of the session");
+            }
             Event::Frame { from, session, channel, .. } => {
                 let open = self.open.get(&(*from, channel.lane()));
                 assert_eq!(open, Some(session), "a frame belongs to the open session");

@@ -108,7 +108,7 @@ impl Services {
                 }
                 false
             }
-            Event::Up { .. } => false,
+            Event::Up { .. } | Event::CrashHint { .. } => false,
         }
     }
 }

@@ -44,6 +44,12 @@ pub enum Event {
         lane: Lane,
         session: LinkSession,
     },
+    /// The process of `peer` seems to be gone: its session on the main lane has ended, and its address then refused or
+    /// reset a new connection. The hint comes after that session's `Down`, and before the next `Up`.
+    ///
+    /// It proves nothing, because a proxy or a firewall can do the same. A machine that loses power causes none, and a
+    /// transport need not give any.
+    CrashHint { peer: NodeId },
     /// One frame, whole and checked.
     Frame {
         from: NodeId,

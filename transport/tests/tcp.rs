@@ -310,6 +310,48 @@ async fn silent_connections_keep_no_peer_out() {
     assert_eq!(faults(&end, "too_many_connections"), 0);
 }
 
+/// Ends a link from a peer at `peer_addr`, and returns the transport once it has reported that.
+async fn lose_link(peer_addr: String) -> TcpTransport {
+    let end = bind(LOCAL, |_| {}).await;
+    end.set_peer(PEER, peer_addr);
+    drop(raw_link(&end, PEER).await);
+    assert!(matches!(end.recv().await, Some(Event::Up { .. })));
+    assert!(matches!(end.recv().await, Some(Event::Down { .. })));
+    end
+}
+
+#[tokio::test]
+async fn a_lost_link_and_a_refused_connection_hint_at_a_crash() {
+    // Bound, so that no other test gets the port, but not listening.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let end = lose_link(socket.local_addr().unwrap().to_string()).await;
+    assert_eq!(end.recv().await, Some(Event::CrashHint { peer: PEER }));
+}
+
+#[tokio::test]
+async fn a_proxy_without_a_process_behind_it_hints_at_a_crash() {
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let end = lose_link(proxy.local_addr().unwrap().to_string()).await;
+    let close_all = async {
+        loop {
+            drop(proxy.accept().await);
+        }
+    };
+    tokio::select! {
+        event = end.recv() => assert_eq!(event, Some(Event::CrashHint { peer: PEER })),
+        () = close_all => {}
+    }
+}
+
+#[tokio::test]
+async fn a_lost_link_of_a_peer_that_answers_is_no_hint() {
+    let peer = bind(PEER, |_| {}).await;
+    let end = lose_link(addr(&peer)).await;
+    peer.recv_exchange().await.unwrap().reply(Bytes::new());
+    assert!(tokio::time::timeout(SECOND / 10, end.recv()).await.is_err());
+}
+
 #[tokio::test]
 async fn a_newer_connection_of_a_peer_replaces_the_older() {
     let end = bind(LOCAL, |_| {}).await;

@@ -8,12 +8,12 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, Output, Refusal, Reply, Request};
+use triune_member::api::{Call, LeaseNeed, Output, Refusal, Reply, Request};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
-use crate::api::server::{DurableRequest, DurableResult, Input, Member};
+use crate::api::server::{DurableRequest, DurableResult, Input, LeaseKind, Member};
 use crate::memory::messages::TxnId;
 use crate::model::error::LOADING;
 use crate::model::partition::StepResult;
@@ -50,6 +50,15 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
         group: id.group(),
         input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, Box::new(txn))),
     }
+}
+
+/// Returns what the member must be told for [`Effect::Lease`](crate::api::server::Effect::Lease).
+pub fn lease(group: GroupId, kind: LeaseKind) -> Request {
+    let need = match kind {
+        LeaseKind::Brief => LeaseNeed::Brief,
+        LeaseKind::Standing => LeaseNeed::Standing,
+    };
+    Request::Lease { group, need }
 }
 
 /// A request of the durable class on its way through the member.

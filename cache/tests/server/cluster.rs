@@ -7,8 +7,8 @@ use bytes::Bytes;
 use triune_cache::Mode;
 use triune_cache::partition::{Ownership, Step, StepResult};
 use triune_cache::testing::server::{
-    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Reading, Server,
-    Settings,
+    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Member, Reading,
+    Server, Settings,
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -32,6 +32,7 @@ pub(crate) struct Node {
     pub(crate) server: Server,
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
+    pub(crate) lease_requests: Vec<LeaseKind>,
     auditor: Auditor,
 }
 
@@ -88,7 +89,7 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
-        Self { server, clock, isolated: false, auditor: Auditor::default() }
+        Self { server, clock, isolated: false, lease_requests: Vec::new(), auditor: Auditor::default() }
     }
 }
 
@@ -210,6 +211,8 @@ impl Cluster {
                     }
                 }
                 Effect::Wake(_) => {}
+                // The tests grant and revoke the leases themselves.
+                Effect::Lease(_, kind) => self.nodes[index].lease_requests.push(kind),
                 // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
                 Effect::Durable(call, _, DurableRequest::Step(Step::Claim(_))) => {
                     self.step(index, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));

@@ -1,8 +1,9 @@
 //! Leases, elections, broken links and key locks, one rule in each test.
 
-use triune_cache::testing::server::{DurableResult, Effect, Input};
+use triune_cache::partition::{Layout, Ownership};
+use triune_cache::testing::server::{DurableResult, Effect, Input, LeaseKind};
 use triune_cache::txn::{Step, Txn, TxnId};
-use triune_cache::{End, Mode, Replies};
+use triune_cache::{Classes, End, Mode, Replies};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST, id};
@@ -112,6 +113,34 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
     assert!(cluster.effects.is_empty());
     cluster.check(conn, "GET a", "");
     assert!(matches!(cluster.effects[..], [(0, Effect::Resign(FIRST))]));
+}
+
+#[test]
+fn an_owner_with_memory_databases_asks_for_a_standing_lease_before_any_use() {
+    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseKind::Standing]);
+}
+
+#[test]
+fn an_owner_without_memory_databases_asks_for_a_lease_only_to_publish() {
+    let mut cluster = Cluster::new();
+    let layout = Layout::default().with_classes(Classes::ALL_DURABLE);
+    let ownership = Ownership { owner_number: 1, layout, ..Ownership::default() };
+    (0..3).for_each(|member| cluster.step(member, Input::Ownership(FIRST, Box::new(ownership.clone()))));
+    cluster.elect(1);
+    cluster.advance(1000);
+    assert_eq!(cluster.nodes[1].lease_requests, []);
+    let conn = cluster.connect(2);
+    cluster.check(conn, "PUBLISH channel message", ":0");
+    assert_eq!(cluster.nodes[1].lease_requests, [LeaseKind::Brief]);
+}
+
+#[test]
+fn a_new_owner_does_not_wait_for_the_subscriptions_of_a_crashed_one() {
+    let mut cluster = Cluster::new();
+    kill_owner(&mut cluster);
+    cluster.elect(1);
+    let conn = cluster.connect(2);
+    cluster.check(conn, "PUBLISH channel message", ":0");
 }
 
 #[test]

@@ -376,6 +376,7 @@ fn input_of<R>(event: Event) -> Option<MachineInput<R>> {
     match event {
         Event::Up { peer, lane, session } => Some(MachineInput::Link { peer, lane, session, up: true }),
         Event::Down { peer, lane, session } => Some(MachineInput::Link { peer, lane, session, up: false }),
+        Event::CrashHint { peer } => Some(MachineInput::CrashHint { peer }),
         Event::Frame { from, session, channel, frame } => Some(MachineInput::Frame { from, session, channel, frame }),
         _ => None,
     }

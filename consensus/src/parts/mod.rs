@@ -13,6 +13,8 @@
 //! | `uncommitted` | the limit on bytes that are proposed and not yet committed |
 //! | `apply` | passing committed entries to the state machine |
 //! | `reads` | linearizable reads: heartbeat rounds and leases |
+//! | `lease` | which lease a leader asks for |
+//! | `failover` | a follower's promises, and the election after a crash hint |
 //! | `snapshots` | sending and receiving snapshots |
 //! | `recovery` | rebuilding the log and its configurations after a restart |
 //! | `repair` | recovery from a damaged log |
@@ -34,11 +36,13 @@ mod batching;
 mod bugs;
 mod configs;
 pub(crate) mod explain;
+mod failover;
 mod force;
 mod hard_state;
 #[cfg(feature = "check")]
 mod hash;
 mod io;
+mod lease;
 mod log;
 mod membership;
 mod progress;
@@ -59,6 +63,7 @@ pub(crate) use apply::{Applying, Fetched};
 pub(crate) use batching::LogEnds;
 pub(crate) use bugs::has_bug;
 pub(crate) use configs::{ConfigStack, release};
+pub(crate) use failover::Failover;
 pub use force::Forced;
 #[cfg(test)]
 pub(crate) use force::written;
@@ -67,6 +72,7 @@ pub(crate) use hard_state::StateFormat;
 #[cfg(feature = "check")]
 pub use hash::{Hashed, StateHash};
 pub(crate) use io::{Batch, Fetches, Io};
+pub(crate) use lease::LeaseDemand;
 pub(crate) use log::{Log, cost};
 pub(crate) use membership::config_after;
 pub(crate) use progress::{Progress, Sending, State};

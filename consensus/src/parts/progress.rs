@@ -81,6 +81,8 @@ pub(crate) struct Progress {
     pub(crate) heard_at: Nanos,
     /// The newest heartbeat round that the peer has answered.
     pub(crate) round: u64,
+    /// How long the peer took to answer `round`.
+    pub(crate) round_trip: Nanos,
     /// The peer votes for no other leader before this time, by the leader's clock.
     pub(crate) no_vote_until: Nanos,
     /// The pending disk read of entries for this peer.
@@ -108,6 +110,7 @@ impl Progress {
             moved_at: now,
             heard_at: now,
             round: 0,
+            round_trip: Nanos::ZERO,
             no_vote_until: Nanos::ZERO,
             fetch: None,
             commit_sent: Index::ZERO,
@@ -122,6 +125,7 @@ impl Progress {
         self.heard_at = now;
         if round.boot == cfg.boot && round.count >= self.round {
             self.round = round.count;
+            self.round_trip = rounds.sent_at(round.count).map_or(self.round_trip, |at| now.since(at));
             // The promise began after the round was sent. An earlier, longer promise still holds.
             self.no_vote_until = self.no_vote_until.max(rounds.no_vote_until(round.count, vote_delay, cfg));
         }
@@ -385,6 +389,7 @@ impl Progress {
             moved_at,
             heard_at,
             round,
+            round_trip: _, // affects only the length of a lease, which no search asks for
             no_vote_until,
             fetch,
             commit_sent,

@@ -7,9 +7,10 @@
 //!   overlap between distant members, where a read would otherwise wait for two, and a busy member sends few.
 //! - A follower asks its leader for the read index in the same rhythm, and serves the read itself.
 //! - The answer to a round or a request also confirms the reads of all earlier ones.
-//! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*, which is its minimum election
-//!   timeout. If the round was sent at t, the follower votes for no other candidate until t + delay, less the clock
-//!   drift. This promise survives a restart, so members can use different timeouts and change them.
+//! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*: the time that the heartbeat has
+//!   asked for (see `lease`), up to its minimum election timeout. If the round was sent at t, the follower votes for no
+//!   other candidate until t + delay, less the clock drift. This promise survives a restart, so members can use
+//!   different timeouts and change them.
 //!
 //! 1. A round's id (boot, count) is never reused.
 //! 2. A round confirms only reads that arrived before it was sent.
@@ -430,8 +431,12 @@ impl Rounds {
     /// The local time until which a peer that answered round `count` with `vote_delay` votes for no other leader. Zero
     /// if the round is too old to be remembered.
     pub(crate) fn no_vote_until(&self, count: u64, vote_delay: Nanos, cfg: &Config) -> Nanos {
-        let sent_at = self.0.iter().find(|(round, _)| *round == count);
-        sent_at.map_or(Nanos::ZERO, |(_, at)| at.after(by_own_clock(vote_delay, cfg)))
+        self.sent_at(count).map_or(Nanos::ZERO, |at| at.after(by_own_clock(vote_delay, cfg)))
+    }
+
+    /// When round `count` was sent, unless it is too old to be remembered.
+    pub(crate) fn sent_at(&self, count: u64) -> Option<Nanos> {
+        self.0.iter().rev().find(|(round, _)| *round == count).map(|(_, at)| *at)
     }
 
     #[cfg(feature = "check")]

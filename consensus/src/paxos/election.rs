@@ -20,7 +20,8 @@
 //!
 //! 1. (P7) Only a quorum-connected replica campaigns. A leader that loses its quorum steps down.
 //! 2. For the minimum election timeout after hearing a leader, a replica does not pick or promise another ballot,
-//!    unless that leader requests it.
+//!    unless that leader requests it. A crash hint shortens this time to what the replica has promised for that
+//!    leader's lease (see `parts::failover`). An extra poll at each of its turns then serves as the pre-vote.
 //!
 //! A replica is *quorum-connected* while a quorum answers its polls. `led` in a reply says that the sender hears a
 //! leader. A *stop-sign* is the log entry that ends a configuration and names the next. `amnesia` means that the disk
@@ -43,7 +44,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::{Paxos, ballot, prepare::Campaign, wire::PaxosMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
-use crate::parts::{RoundId, explain};
+use crate::parts::{RoundId, explain, has_bug};
 use crate::{AdminError, AdminId, Effects, Role};
 
 /// The number of election rounds in the minimum election timeout.
@@ -209,6 +210,11 @@ impl Paxos {
         );
         self.announce_stop_sign(out);
         self.connectivity.round += 1;
+        self.poll_voters(out);
+    }
+
+    /// Asks the other voters for their ballots, and whether they hear a leader.
+    pub(super) fn poll_voters(&self, out: &mut Effects<PaxosMsg>) {
         let round = RoundId { boot: self.cfg.boot, count: self.connectivity.round };
         if self.config().voters.contains(&self.cfg.node) {
             for &node in self.config().voters.iter().filter(|node| **node != self.cfg.node) {
@@ -355,6 +361,31 @@ impl Paxos {
         let has_ballot = self.pick_ballot();
         if has_ballot {
             self.become_candidate(Campaign::Election, out);
+        }
+    }
+
+    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
+    pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
+        if self.role != Role::Follower || self.leader != Some(peer) {
+            return;
+        }
+        tracing::debug!(leader = %peer, "the leader seems to have crashed");
+        self.leader_heard = None;
+        if !has_bug!(self.cfg, PaxosHintEndsLease) {
+            self.no_promise_before = self.no_promise_before.max(self.failover.promised_until());
+        }
+        let start = self.now.max(self.no_promise_before);
+        self.failover.plan(peer, self.promised, start, &self.configs.at(self.decided).1, &self.cfg);
+    }
+
+    /// Campaigns after a crash hint, once a quorum has answered in this replica's turn that it hears no leader. Without
+    /// that check, one false hint would force a working leader into a new ballot.
+    pub(super) fn campaign_if_leaderless(&mut self, out: &mut Effects<PaxosMsg>) {
+        let Some(turn_at) = self.failover.last_turn(self.promised) else { return };
+        let has_no_leader = |reply: &LastReply| reply.at >= turn_at && !reply.led;
+        if self.is_quorum(|node| node == self.cfg.node || self.connectivity.heard.get(&node).is_some_and(has_no_leader))
+        {
+            self.campaign_early(out);
         }
     }
 

@@ -26,6 +26,8 @@ impl Hashed for Paxos {
             no_promise_before,
             vote_delay,
             connectivity,
+            // Only a crash hint reads it, which no search sends.
+            failover: _,
             log,
             configs,
             decided,

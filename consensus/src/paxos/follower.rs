@@ -21,7 +21,7 @@
 //! planted bug for the simulator, and is false in production.
 
 use triune_storage::{Entry, Epoch, Index, Position};
-use triune_transport::{Channel, NodeId};
+use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{
     AcceptOutcome, Paxos,
@@ -53,6 +53,7 @@ impl Paxos {
 
         self.become_follower(ballot.max(self.promised), Some(from), out);
         self.leader_heard = Some((from, self.now));
+        self.failover.cancel();
         self.persist_vote_delay();
         // A log shorter than what was acknowledged means that the disk lost data. Votes based on it could elect a
         // leader without committed entries.
@@ -74,6 +75,7 @@ impl Paxos {
         }
     }
 
+    #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_heartbeat(
         &mut self,
         from: NodeId,
@@ -81,6 +83,7 @@ impl Paxos {
         decided: Index,
         matched: Index,
         round: RoundId,
+        lease: Nanos,
         out: &mut Effects<PaxosMsg>,
     ) {
         let is_following = self.hear_leader(from, ballot, matched, out);
@@ -92,7 +95,8 @@ impl Paxos {
             self.decide_to(decided.min(self.log.last().index), out);
         }
         self.drive_repair(out);
-        let msg = PaxosMsg::HeartbeatReply { ballot, round, vote_delay: self.cfg.election_min };
+        let vote_delay = self.failover.promise(lease, self.now, &self.cfg);
+        let msg = PaxosMsg::HeartbeatReply { ballot, round, vote_delay };
         self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
     }
 

@@ -23,7 +23,9 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
-use crate::parts::{LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse};
+use crate::parts::{
+    LeaseDemand, LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse,
+};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
 /// The state that only a leader has. It is dropped when its ballot ends.
@@ -40,13 +42,15 @@ pub(super) struct Leader {
     /// Whether this leader has asked a successor to campaign (`Lead`). Acceptors then promise without waiting, so the
     /// lease no longer holds.
     pub(super) lease_void: bool,
+    pub(super) lease_demand: LeaseDemand,
     pub(super) snapshots: Snapshots,
 }
 
 #[cfg(feature = "check")]
 impl Leader {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { peers, synced, heartbeat_at: _, rounds, uncommitted, lease_void, snapshots } = self;
+        // No search asks for a lease.
+        let Self { peers, synced, heartbeat_at: _, rounds, uncommitted, lease_void, lease_demand: _, snapshots } = self;
         hash.by_node(peers, |hash, peer| peer.hash_into(hash));
         hash.index(*synced);
         rounds.hash_into(hash);
@@ -133,6 +137,7 @@ impl Paxos {
             rounds: Rounds::default(),
             uncommitted: Uncommitted::default(),
             lease_void: false,
+            lease_demand: LeaseDemand::default(),
             snapshots: Snapshots::default(),
         }));
         self.track_members();
@@ -325,16 +330,16 @@ impl Paxos {
         let now = self.now;
         let decided = self.decided;
         let round = self.reads.id(count);
-        let next = now.after(self.cfg.heartbeat);
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = next;
+        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
         lead.rounds.sent(count, now);
         for (&to, peer) in &lead.peers {
             // Beyond `matched`, the acceptor may have other entries, which it must not treat as decided.
             let decided = decided.min(peer.matched);
-            let msg = PaxosMsg::Heartbeat { ballot, decided, matched: peer.matched, round };
+            let lease = lead.lease_demand.length(peer, now, &self.cfg);
+            let msg = PaxosMsg::Heartbeat { ballot, decided, matched: peer.matched, round, lease };
             // No write is pending: this replica's promise was durable before it sent `Prepare`.
             out.push(Effect::Send { to, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
         }

@@ -102,8 +102,8 @@ pub use self::wire::{Accept, PaxosMsg};
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 pub use crate::parts::PeerDetail;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads, Transfer,
-    answer_step_down, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
+    Transfer, answer_step_down, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -127,11 +127,14 @@ pub struct Paxos {
     leader: Option<NodeId>,
     /// The last leader contact. The promise not to vote outlasts that leader's epoch.
     leader_heard: Option<(NodeId, Nanos)>,
-    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
+    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
+    /// hint, when that leader is forgotten.
     no_promise_before: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     vote_delay: Nanos,
     connectivity: Connectivity,
+    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    failover: Failover,
     log: Log,
     configs: ConfigStack,
     /// The highest index known to be decided: the commit index.
@@ -243,6 +246,7 @@ impl Protocol for Paxos {
             no_promise_before,
             vote_delay: state.vote_delay,
             connectivity: Connectivity::new(promised),
+            failover: Failover::default(),
             io: Io::new(from.last_seq, log.last().index),
             log,
             configs,
@@ -305,6 +309,8 @@ impl Protocol for Paxos {
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up),
+            Input::CrashHint(peer) => self.on_crash_hint(peer),
+            Input::Lease(need) => self.on_lease_need(need, out),
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
@@ -321,10 +327,19 @@ impl Protocol for Paxos {
         let election_round = Some(self.connectivity.at());
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
         let reads = self.reads.deadline(self.cfg.election_max);
-        [election_round, heartbeat, self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        let turn = self.failover.deadline(self.promised);
+        [
+            election_round,
+            turn,
+            heartbeat,
+            self.batch_deadline(),
+            self.transfer.deadline(),
+            reads,
+            self.read_index_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -361,6 +376,7 @@ impl Paxos {
             PaxosMsg::BeatRequest { round } => self.on_beat_request(from, round, out),
             PaxosMsg::BeatReply { round, ballot, connected, led } => {
                 self.on_beat_reply(from, round, ballot, connected, led);
+                self.campaign_if_leaderless(out);
             }
             PaxosMsg::Prepare { ballot, transfer } => self.on_prepare(from, ballot, transfer, out),
             PaxosMsg::Promise { ballot, accepted, last } => self.on_promise(from, ballot, accepted, last, out),
@@ -373,8 +389,8 @@ impl Paxos {
             PaxosMsg::Suffix { ballot, prev, last, entries } => self.on_suffix(from, ballot, prev, last, entries, out),
             PaxosMsg::Accept(accept) => self.on_accept(from, accept, out),
             PaxosMsg::Accepted { ballot, outcome } => self.on_accepted(from, ballot, outcome, out),
-            PaxosMsg::Heartbeat { ballot, decided, matched, round } => {
-                self.on_heartbeat(from, ballot, decided, matched, round, out);
+            PaxosMsg::Heartbeat { ballot, decided, matched, round, lease } => {
+                self.on_heartbeat(from, ballot, decided, matched, round, lease, out);
             }
             PaxosMsg::HeartbeatReply { ballot, round, vote_delay } => {
                 self.on_heartbeat_reply(from, ballot, round, vote_delay, out);
@@ -394,6 +410,11 @@ impl Paxos {
         self.transfer.expire(self.now, out);
         if self.now >= self.connectivity.at() {
             self.on_election_round(out);
+        }
+        let is_own_turn = self.failover.take_turn(self.promised, self.now);
+        if is_own_turn {
+            self.poll_voters(out);
+            self.campaign_if_leaderless(out);
         }
         if self.lead.as_ref().is_some_and(|lead| self.now >= lead.heartbeat_at) {
             self.drop_unused_snapshots(out);

@@ -12,7 +12,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
 use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
-use crate::{Effect, Effects, ReadId, ReadMode, Role};
+use crate::{Effect, Effects, LeaseNeed, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
     fn request(ctx: RoundId) -> Self {
@@ -79,6 +79,14 @@ impl Paxos {
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void)?;
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
+    }
+
+    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<PaxosMsg>) {
+        let Some(lead) = self.lead.as_mut() else { return };
+        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_heartbeat(out);
+        }
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<PaxosMsg>) {

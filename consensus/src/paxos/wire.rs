@@ -141,6 +141,8 @@ pub enum PaxosMsg {
         /// The acceptor's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
+        /// The promise that the leader asks for, or zero if it needs no lease.
+        lease: Nanos,
     },
     /// Confirms that the sender has not promised a higher ballot.
     HeartbeatReply {
@@ -295,11 +297,12 @@ impl Wire for PaxosMsg {
                 put_head(buf, ACCEPTED, *ballot);
                 outcome.put(buf);
             }
-            Self::Heartbeat { ballot, decided, matched, round } => {
+            Self::Heartbeat { ballot, decided, matched, round, lease } => {
                 put_head(buf, HEARTBEAT, *ballot);
                 buf.put_u64_le(decided.0);
                 buf.put_u64_le(matched.0);
                 put_round(buf, *round);
+                buf.put_u64_le(lease.0);
             }
             Self::HeartbeatReply { ballot, round, vote_delay } => {
                 put_head(buf, HEARTBEAT_REPLY, *ballot);
@@ -413,6 +416,7 @@ impl Wire for PaxosMsg {
                 decided: cursor.index()?,
                 matched: cursor.index()?,
                 round: cursor.round()?,
+                lease: Nanos(cursor.u64()?),
             },
             HEARTBEAT_REPLY => Self::HeartbeatReply {
                 ballot: cursor.epoch()?,
@@ -505,7 +509,7 @@ mod tests {
                 6 => PaxosMsg::Missing { after: last },
                 7 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Matched(index) },
                 8 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Rejected { prev: index, hint: last } },
-                9 => PaxosMsg::Heartbeat { ballot, decided: index, matched: index, round },
+                9 => PaxosMsg::Heartbeat { ballot, decided: index, matched: index, round, lease: Nanos(n) },
                 10 => PaxosMsg::HeartbeatReply { ballot, round, vote_delay: Nanos(n) },
                 11 => PaxosMsg::ReadIndex { ctx: round },
                 12 => PaxosMsg::ReadIndexReply { ctx: round, index },

@@ -10,7 +10,8 @@
 //! 1. A replica casts one vote per term, which is durable before it is sent. Its own vote counts only once durable.
 //! 2. Terms never decrease. Pre-vote changes neither term nor vote.
 //! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
-//!    leader requests it. This *vote delay* makes the leader's lease safe.
+//!    leader requests it. This *vote delay* makes the leader's lease safe. A crash hint shortens it to what the
+//!    replica has promised for that lease (see `parts::failover`).
 //! 4. For a quarter of that time after voting for another replica, it grants pre-votes only to that one. This *grace
 //!    period* lets the candidate win before a rival begins the next term. Safety does not depend on it.
 //!
@@ -74,7 +75,7 @@ impl Raft {
         }
     }
 
-    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign).
+    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign), or this replica's turn after a crash hint.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<RaftMsg>) {
         if !self.may_campaign() || self.is_sticky() {
             return;
@@ -92,6 +93,20 @@ impl Raft {
         } else {
             self.on_election_timeout(out);
         }
+    }
+
+    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
+    pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
+        if self.role != Role::Follower || self.leader != Some(peer) {
+            return;
+        }
+        tracing::debug!(leader = %peer, "the leader seems to have crashed");
+        self.leader_heard_at = None;
+        if !has_bug!(self.cfg, HintEndsLease) {
+            self.no_vote_before = self.no_vote_before.max(self.failover.promised_until());
+        }
+        let start = self.now.max(self.no_vote_before);
+        self.failover.plan(peer, self.term, start, &self.configs.latest().1, &self.cfg);
     }
 
     fn log_election_timeout(&self) {
@@ -338,6 +353,10 @@ impl Raft {
         let granted = term > self.term && !self.is_sticky() && is_up_to_date && is_intact && !is_rival;
         if granted {
             tracing::debug!(candidate = %from, ?term, "pre-vote granted");
+            let must_yield = self.failover.yield_to(from, self.term, self.now);
+            if must_yield && self.role == Role::PreCandidate {
+                self.become_follower(self.term, None, out);
+            }
         } else {
             tracing::debug!(
                 candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),

@@ -27,6 +27,8 @@ impl Hashed for Raft {
             vote_grace_until,
             vote_delay,
             election: _,
+            // Only a crash hint reads it, which no search sends.
+            failover: _,
             asleep,
             votes,
             // Only `AdminOp::Campaign` reads it, which no search sends.
@@ -92,6 +94,7 @@ impl Leader {
             uncommitted,
             change,
             lease_void,
+            lease_demand: _, // no search asks for a lease
             snapshots,
             active,
             idle_heartbeats,

@@ -68,9 +68,9 @@ pub use self::status::RaftDetail;
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
-    SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, explain, recover_applied,
-    recover_configs, recover_log, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, LeaseDemand, Log, Progress, Reads, Receiver,
+    Repair, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, explain,
+    recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Effect, Effects, Input, Protocol, RecoverError, Recovered, Role, RoleChange,
@@ -91,13 +91,16 @@ pub struct Raft {
     leader: Option<NodeId>,
     /// The last leader contact. The promise not to vote outlasts that leader's term.
     leader_heard_at: Option<Nanos>,
-    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
+    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
+    /// hint, when that leader is forgotten.
     no_vote_before: Nanos,
     /// Until this time, the candidate that got this replica's vote is the only one to get a pre-vote.
     vote_grace_until: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     vote_delay: Nanos,
     election: ElectionTimer,
+    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    failover: Failover,
     /// Whether the group is idle and this replica's timer is stopped (see `sleep`).
     asleep: bool,
     /// The answers to this replica's pre-vote or vote: whether each voter granted it.
@@ -146,6 +149,7 @@ struct Leader {
     change: Option<(AdminId, Index)>,
     /// Whether this leader has sent `TimeoutNow`. Followers then vote without waiting, so the lease no longer holds.
     lease_void: bool,
+    lease_demand: LeaseDemand,
     snapshots: Snapshots,
     /// A request arrived since the last heartbeat.
     active: bool,
@@ -165,6 +169,7 @@ impl Leader {
             uncommitted: Uncommitted::default(),
             change: None,
             lease_void: false,
+            lease_demand: LeaseDemand::default(),
             snapshots: Snapshots::default(),
             active: false,
             idle_heartbeats: 0,
@@ -222,6 +227,7 @@ impl Protocol for Raft {
             vote_grace_until: Nanos::ZERO,
             vote_delay,
             election: ElectionTimer::new(&cfg),
+            failover: Failover::default(),
             asleep: false,
             votes: BTreeMap::new(),
             supporters: Vec::new(),
@@ -279,6 +285,8 @@ impl Protocol for Raft {
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
+            Input::CrashHint(peer) => self.on_crash_hint(peer),
+            Input::Lease(need) => self.on_lease_need(need, out),
             // A sleeping replica was woken above.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
@@ -300,7 +308,8 @@ impl Protocol for Raft {
         };
         let transfer = self.transfer.deadline();
         let reads = self.reads.deadline(self.cfg.election_max);
-        [role, self.batch_deadline(), transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
+        let turn = self.failover.deadline(self.term);
+        [role, turn, self.batch_deadline(), transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
     }
 
     fn is_asleep(&self) -> bool {
@@ -350,8 +359,8 @@ impl Raft {
                 self.on_append(from, term, prev, commit, matched, entries, out);
             }
             RaftMsg::AppendReply { term, outcome } => self.on_append_reply(from, term, outcome, out),
-            RaftMsg::Heartbeat { term, commit, matched, round } => {
-                self.on_heartbeat(from, term, commit, matched, round, out);
+            RaftMsg::Heartbeat { term, commit, matched, round, lease } => {
+                self.on_heartbeat(from, term, commit, matched, round, lease, out);
             }
             RaftMsg::HeartbeatReply { term, round, vote_delay } => {
                 self.on_heartbeat_reply(from, term, round, vote_delay, out);
@@ -380,6 +389,8 @@ impl Raft {
             if self.now >= heartbeat_at {
                 self.on_heartbeat_timeout(out);
             }
+        } else if self.failover.take_turn(self.term, self.now) {
+            self.campaign_early(out);
         } else if self.now >= self.election.at() {
             self.on_election_timeout(out);
         }

@@ -11,7 +11,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
 use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
-use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
+use crate::{Effect, Effects, LeaseNeed, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
     fn request(ctx: RoundId) -> Self {
@@ -85,6 +85,15 @@ impl Raft {
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.asleep)?;
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
+    }
+
+    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<RaftMsg>) {
+        self.note_active();
+        let Some(lead) = self.lead.as_mut() else { return };
+        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_heartbeat(out);
+        }
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<RaftMsg>) {

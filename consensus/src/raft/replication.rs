@@ -132,16 +132,16 @@ impl Raft {
         let term = self.term;
         let now = self.now;
         let round = self.reads.id(count);
-        let next = now.after(self.cfg.heartbeat);
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = next;
+        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
         lead.rounds.sent(count, now);
         for (&node, peer) in &lead.peers {
             // Beyond `matched`, the follower may have other entries, which it must not commit.
             let commit = self.commit.min(peer.matched);
-            let msg = RaftMsg::Heartbeat { term, commit, matched: peer.matched, round };
+            let lease = lead.lease_demand.length(peer, now, &self.cfg);
+            let msg = RaftMsg::Heartbeat { term, commit, matched: peer.matched, round, lease };
             out.push(Effect::Send { to: node, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
         }
     }
@@ -250,6 +250,7 @@ impl Raft {
         self.become_follower(term, Some(from), out);
         self.asleep = false;
         self.leader_heard_at = Some(self.now);
+        self.failover.cancel();
         self.persist_vote_delay();
         self.restart_election_timer();
 
@@ -264,6 +265,7 @@ impl Raft {
         !self.amnesia
     }
 
+    #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_heartbeat(
         &mut self,
         from: NodeId,
@@ -271,6 +273,7 @@ impl Raft {
         commit: Index,
         matched: Index,
         round: RoundId,
+        lease: Nanos,
         out: &mut Effects<RaftMsg>,
     ) {
         let is_following = self.hear_leader(from, term, matched, out);
@@ -282,7 +285,8 @@ impl Raft {
             self.commit_to(commit.min(self.log.last().index), out);
         }
         self.drive_repair(out);
-        let msg = RaftMsg::HeartbeatReply { term: self.term, round, vote_delay: self.cfg.election_min };
+        let vote_delay = self.failover.promise(lease, self.now, &self.cfg);
+        let msg = RaftMsg::HeartbeatReply { term: self.term, round, vote_delay };
         self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
     }
 

@@ -101,13 +101,14 @@ impl Raft {
             None => self.leader == Some(*node),
         };
         let wakes = match input {
-            Input::Propose(_) | Input::Admin { .. } => leads,
+            Input::Propose(_) | Input::Admin { .. } | Input::Lease(_) => leads,
             Input::Read(_) => true,
             Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && has_bug!(self.cfg, SleepDeaf) => {
                 false
             }
             // A follower also wakes when its leader's link ends. A leader wakes only for a new link.
             Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
+            Input::CrashHint(peer) => !leads && monitored(peer),
             Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, SleepThroughSilence) => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
             // Answer any requester, including a former peer.

@@ -89,6 +89,8 @@ pub enum RaftMsg {
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
+        /// The promise that the leader asks for, or zero if it needs no lease.
+        lease: Nanos,
     },
     /// The response to a `Heartbeat`. With round zero, it tells a deposed leader the newer term, or wakes a sleeping
     /// one.
@@ -237,11 +239,12 @@ impl Wire for RaftMsg {
                 put_head(buf, APPEND_REPLY, *term);
                 outcome.put(buf);
             }
-            Self::Heartbeat { term, commit, matched, round } => {
+            Self::Heartbeat { term, commit, matched, round, lease } => {
                 put_head(buf, HEARTBEAT, *term);
                 buf.put_u64_le(commit.0);
                 buf.put_u64_le(matched.0);
                 put_round(buf, *round);
+                buf.put_u64_le(lease.0);
             }
             Self::HeartbeatReply { term, round, vote_delay } => {
                 put_head(buf, HEARTBEAT_REPLY, *term);
@@ -339,6 +342,7 @@ impl Wire for RaftMsg {
                 commit: cursor.index()?,
                 matched: cursor.index()?,
                 round: cursor.round()?,
+                lease: Nanos(cursor.u64()?),
             },
             HEARTBEAT_REPLY => {
                 Self::HeartbeatReply { term: cursor.epoch()?, round: cursor.round()?, vote_delay: Nanos(cursor.u64()?) }
@@ -421,7 +425,7 @@ mod tests {
                 3 => RaftMsg::VoteReply { term, granted: flag },
                 4 => RaftMsg::AppendReply { term, outcome: AppendOutcome::Rejected { prev: index, hint: last } },
                 5 => RaftMsg::AppendReply { term, outcome: AppendOutcome::Matched(index) },
-                6 => RaftMsg::Heartbeat { term, commit: index, matched: index, round },
+                6 => RaftMsg::Heartbeat { term, commit: index, matched: index, round, lease: Nanos(index.0) },
                 7 => RaftMsg::ReadIndexReply { ctx: round, index },
                 8 => RaftMsg::TimeoutNow { term },
                 11 => RaftMsg::Sleep { term, last },

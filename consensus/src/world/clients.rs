@@ -13,7 +13,7 @@ use triune_transport::NodeId;
 use super::setup::one_of;
 use super::{Call, KEYS, PendingRead, World, put};
 use crate::invariants::{Cluster, Subject};
-use crate::{AdminId, AdminOp, ConfigChange, Input, Proposal, ProposalId, QuorumSystem, ReadId, Role};
+use crate::{AdminId, AdminOp, ConfigChange, Input, LeaseNeed, Proposal, ProposalId, QuorumSystem, ReadId, Role};
 
 impl<S: Subject> World<S> {
     /// Sends one random request to the cluster.
@@ -39,7 +39,8 @@ impl<S: Subject> World<S> {
         let coin = self.rng.coin();
         match self.rng.below(100) {
             0..50 => self.put(node),
-            50..85 => self.read(if coin { node } else { anybody }),
+            50..83 => self.read(if coin { node } else { anybody }),
+            83..85 => self.ask_for_lease(node),
             85..92 => self.checkpoint(anybody),
             92..95 if self.transfers => self.admin(node, AdminOp::Transfer { to: coin.then_some(anybody) }),
             95.. if self.changes => self.change(node),
@@ -69,6 +70,13 @@ impl<S: Subject> World<S> {
             proposals.push(Proposal { id: ProposalId(id), head: put(key, id), sections: Vec::new() });
         }
         self.step(node, Input::Propose(proposals));
+    }
+
+    /// A standing lease hides the brief ones for the rest of the epoch, so it is rare.
+    fn ask_for_lease(&mut self, node: NodeId) {
+        let need = if self.rng.below(8) == 0 { LeaseNeed::Standing } else { LeaseNeed::Brief };
+        self.counters.hit("leases asked for");
+        self.step(node, Input::Lease(need));
     }
 
     fn read(&mut self, node: NodeId) {

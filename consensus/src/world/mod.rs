@@ -55,7 +55,10 @@ use crate::invariants::{Cluster, Image, Observer, Subject};
 use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId};
 
 /// Events that must occur over many seeds, in every protocol.
-const SOMETIMES: [&str; 20] = [
+const SOMETIMES: [&str; 23] = [
+    "true crash hints",
+    "false crash hints",
+    "leases asked for",
     "settings differ",
     "leader changes",
     "truncations",
@@ -470,6 +473,11 @@ impl<S: Subject> World<S> {
             NetEvent::Down { lane: Lane::Main, session } => Input::Link { peer: from, session, up: false },
             // Replicas hear of the main lane's sessions only.
             NetEvent::Up { .. } | NetEvent::Down { .. } => return,
+            NetEvent::CrashHint => {
+                let is_false = self.members.at(from).node.is_up();
+                self.counters.hit(if is_false { "false crash hints" } else { "true crash hints" });
+                Input::CrashHint(from)
+            }
             NetEvent::Frame { session, frame, .. } => {
                 self.heard(to, from);
                 let Frame::Replica(msg) = frame else { return };

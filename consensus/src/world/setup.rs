@@ -5,7 +5,7 @@
 //!
 //! The *swarm* is the subset of fault classes, with their strengths, that one seed enables.
 
-use triune_sim::{FaultClass, NetConfig, Rng, Swarm};
+use triune_sim::{FaultClass, NetConfig, Ppm, Rng, Swarm};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{FAULTS, Plan};
@@ -50,9 +50,10 @@ impl Setup {
         let changes = rng.coin();
         let differ = rng.below(3) == 0;
         let queue_frames_max = one_of(rng, &[4_096, 4_096, 8]);
-        let net = NetConfig { queue_frames_max, ..swarm.net_config(sessions) };
         let uses_codec = rng.below(4) == 0;
         let batches = rng.below(4) == 0;
+        let crash_hints = one_of(&mut rng.fork("hints"), &[Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS, Ppm::ALWAYS]);
+        let net = NetConfig { queue_frames_max, crash_hints, ..swarm.net_config(sessions) };
         let mut config = draw_config(rng, plan);
         if batches && !plan.keeps_default_batching {
             // The clients are far slower than real ones. With these values, the leader still batches most of the time.

@@ -67,6 +67,9 @@ impl<S: Subject> World<S> {
             }
         }
         self.observer.stepped(id, &self.members);
+        if after.role == Role::Leader && before.role != Role::Leader {
+            self.check_earlier_leases(id);
+        }
         if let Err(reason) = self.model.stepped(id, self.members.at(id).node.up(), &out.writes) {
             panic!("refinement: {id}: {reason}");
         }
@@ -95,6 +98,20 @@ impl<S: Subject> World<S> {
         self.serve_applied_reads(id);
         self.track_sleep(id, woken_by);
         self.schedule_member(id);
+    }
+
+    /// Checks that the lease of every earlier leader has ended by its own clock. A leader with another configuration is
+    /// left out: it may have promises from voters that are replaced already, but it then serves no reads.
+    fn check_earlier_leases(&self, elected: NodeId) {
+        let successor = self.members.at(elected).node.up();
+        for (id, member) in &self.members.0 {
+            let Some(replica) = &member.node.replica else { continue };
+            let is_earlier = replica.state().epoch < successor.state().epoch;
+            if is_earlier && replica.configuration() == successor.configuration() {
+                let has_ended = replica.lease().is_none_or(|until| until <= member.clock.now_at(self.now));
+                assert!(has_ended, "{elected} is elected while the lease of {id} lasts");
+            }
+        }
     }
 
     pub(super) fn on_sync(&mut self, id: NodeId) {
@@ -259,6 +276,8 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
         Input::Entries { .. } => "entries",
         Input::Snapshot(_) => "snapshot",
         Input::Link { .. } => "link",
+        Input::CrashHint(_) => "hint",
+        Input::Lease(_) => "lease",
         Input::Wake(_) => "wake",
         Input::IoFailed => "failed",
     }

@@ -301,11 +301,10 @@ impl Zab {
     /// Sends ping round `count` to all peers. Before its election, a leader pings only those that have promised.
     pub(super) fn send_pings(&mut self, count: u64, out: &mut Effects<ZabMsg>) {
         let now = self.now;
-        let next = now.after(self.cfg.heartbeat);
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = next;
+        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
         lead.rounds.sent(count, now);
         let nodes: Vec<NodeId> = match lead.phase {
             Phase::Discovery => lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, _)| *node).collect(),
@@ -333,7 +332,9 @@ impl Zab {
         let sync = peer.and_then(|peer| peer.sync).unwrap_or_default();
         let matched = peer.map_or(Index::ZERO, |peer| peer.progress.matched);
         let round = RoundId { boot: self.cfg.boot, count };
-        let msg = ZabMsg::Ping { epoch: lead.epoch, leader_phase: lead.leader_phase(), round, sync, matched };
+        // A candidate in discovery has no peers, and asks for no lease.
+        let lease = peer.map_or(Nanos::ZERO, |peer| lead.lease_demand.length(&peer.progress, self.now, &self.cfg));
+        let msg = ZabMsg::Ping { epoch: lead.epoch, leader_phase: lead.leader_phase(), round, sync, matched, lease };
         self.send(node, Channel::Heartbeat, msg, lead.promise_write, out);
     }
 
@@ -469,6 +470,7 @@ impl Zab {
         round: RoundId,
         sync: SyncId,
         matched: Index,
+        lease: Nanos,
         out: &mut Effects<ZabMsg>,
     ) {
         let is_following = self.hear_leader(from, epoch, leader_phase, out);
@@ -486,11 +488,12 @@ impl Zab {
             return;
         }
 
+        let mut vote_delay = Nanos::ZERO;
         if leader_phase >= LeaderPhase::Elected {
             self.persist_vote_delay();
+            vote_delay = self.failover.promise(lease, self.now, &self.cfg);
         }
 
-        let vote_delay = if leader_phase >= LeaderPhase::Elected { self.cfg.election_min } else { Nanos::ZERO };
         // A pong counts as support for this epoch, so it is sent only after the promise.
         if epoch == self.accepted {
             let msg = ZabMsg::Pong { epoch, round, vote_delay, commit: self.commit };

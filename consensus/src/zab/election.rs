@@ -19,7 +19,8 @@
 //!
 //! 1. *Looking* (ZooKeeper's word) is a pre-vote. It changes no epoch or promise, so a replica without a quorum
 //!    cannot disrupt the leader.
-//! 2. For the minimum election timeout after hearing a leader, a replica supports no other, except in a transfer.
+//! 2. For the minimum election timeout after hearing a leader, a replica supports no other, except in a transfer. A
+//!    crash hint shortens this time to what the replica has promised for that leader's lease (see `parts::failover`).
 //! 3. A looking replica learns newer configurations first. Promises are binding, so it requests them only if they can
 //!    form a quorum in those configurations.
 //! 4. Each timeout is random, and longer for a lower [`crate::Config::priority`]. A low priority or an older history
@@ -50,7 +51,7 @@ use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Zab, peer::Peer, wire::ZabMsg};
-use crate::parts::explain;
+use crate::parts::{explain, has_bug};
 use crate::{AdminError, AdminId, Configuration, Effects, Role, RoundId};
 
 /// A pre-vote round.
@@ -85,7 +86,8 @@ impl Zab {
         }
     }
 
-    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). A replica that is in discovery goes on with that.
+    /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign), or this replica's turn after a crash hint. A replica
+    /// that is in discovery goes on with that.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<ZabMsg>) {
         if self.lead.is_some() || !self.may_lead() || self.now < self.no_vote_until() {
             return;
@@ -100,6 +102,20 @@ impl Zab {
             }
             _ => self.on_election_timeout(out),
         }
+    }
+
+    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
+    pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
+        if self.follow.as_ref().is_none_or(|follow| follow.leader != peer) {
+            return;
+        }
+        tracing::debug!(leader = %peer, "the leader seems to have crashed");
+        self.heard = None;
+        if !has_bug!(self.cfg, ZabHintEndsLease) {
+            self.no_promise_before = self.no_promise_before.max(self.failover.promised_until());
+        }
+        let start = self.now.max(self.no_promise_before);
+        self.failover.plan(peer, self.accepted, start, &self.configs.at(self.commit).1, &self.cfg);
     }
 
     fn log_election_timeout(&self) {
@@ -184,6 +200,10 @@ impl Zab {
         }
 
         tracing::debug!(candidate = %from, "pre-vote granted");
+        let must_yield = self.failover.yield_to(from, self.accepted, self.now);
+        if must_yield && self.look.is_some() {
+            self.become_leaderless(out);
+        }
         // Keep the election timer running, because this may be the only replica that reaches a quorum.
         self.send(from, Channel::Vote, self.cepoch(round), self.after_hard_state(), out);
     }

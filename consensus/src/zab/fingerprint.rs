@@ -19,7 +19,8 @@ impl Hashed for Zab {
         let Self {
             cfg, // the same for all of a scope
             now,
-            timer: _, // the search decides when it fires
+            timer: _,    // the search decides when it fires
+            failover: _, // only a crash hint reads it, which no search sends
             accepted,
             promised,
             current,
@@ -120,6 +121,7 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
         uncommitted,
         change,
         lease_void,
+        lease_demand: _, // no search asks for a lease
         snapshots,
     } = lead;
     hash.epoch(*epoch);

@@ -90,9 +90,9 @@ pub use self::status::{PeerDetail, ZabDetail};
 pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
-    Transfer, answer_step_down, explain, recover_applied, recover_configs, recover_log, refuse_stopped, release,
-    report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext,
+    ServesReads, Transfer, answer_step_down, explain, recover_applied, recover_configs, recover_log, refuse_stopped,
+    release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -105,6 +105,8 @@ pub struct Zab {
     cfg: Config,
     now: Nanos,
     timer: ElectionTimer,
+    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    failover: Failover,
     /// f.p, the newest epoch promised. Invariant: never decreases, also across a restart.
     accepted: Epoch,
     /// The leader to which `accepted` was promised.
@@ -120,7 +122,8 @@ pub struct Zab {
     lead: Option<Box<Leader>>,
     /// The last leader contact. The promise not to vote outlasts that leader's epoch.
     heard: Option<(NodeId, Nanos)>,
-    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
+    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
+    /// hint, when that leader is forgotten.
     no_promise_before: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     vote_delay: Nanos,
@@ -206,6 +209,7 @@ impl Protocol for Zab {
         let mut zab = Self {
             now,
             timer,
+            failover: Failover::default(),
             accepted: state.accepted.max(log.last().epoch),
             promised: state.promised,
             current: state.current,
@@ -264,6 +268,8 @@ impl Protocol for Zab {
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
+            Input::CrashHint(peer) => self.on_crash_hint(peer),
+            Input::Lease(need) => self.on_lease_need(need, out),
             // Zab replicas never sleep.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
@@ -284,7 +290,8 @@ impl Protocol for Zab {
             None => self.timer.at(),
         };
         let reads = self.reads.deadline(self.cfg.election_max);
-        [Some(role), self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
+        let turn = self.failover.deadline(self.accepted);
+        [Some(role), turn, self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -342,8 +349,8 @@ impl Zab {
             }
             ZabMsg::Inform { epoch, sync, prev, entries } => self.on_inform(from, epoch, sync, prev, entries, out),
             ZabMsg::Ack { epoch, sync, index } => self.on_ack(from, epoch, sync, index, out),
-            ZabMsg::Ping { epoch, leader_phase, round, sync, matched } => {
-                self.on_ping(from, epoch, leader_phase, round, sync, matched, out);
+            ZabMsg::Ping { epoch, leader_phase, round, sync, matched, lease } => {
+                self.on_ping(from, epoch, leader_phase, round, sync, matched, lease, out);
             }
             ZabMsg::Pong { epoch, round, vote_delay, commit } => {
                 self.on_pong(from, epoch, round, vote_delay, commit, out)
@@ -359,6 +366,10 @@ impl Zab {
 
     fn on_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         self.transfer.expire(self.now, out);
+        let is_own_turn = self.failover.take_turn(self.accepted, self.now);
+        if is_own_turn {
+            self.campaign_early(out);
+        }
         let discovers = self.lead.as_ref().is_some_and(|lead| lead.phase == Phase::Discovery);
         if (self.lead.is_none() || discovers) && self.now >= self.timer.at() {
             self.on_election_timeout(out);
@@ -565,6 +576,7 @@ impl Zab {
     /// Records a leader contact, which delays votes for others.
     fn note_leader_contact(&mut self, leader: NodeId) {
         self.heard = Some((leader, self.now));
+        self.failover.cancel();
         self.timer.restart(self.now, &self.cfg);
     }
 

@@ -17,7 +17,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
 use crate::parts::{ReadMsg, ReadRole, Reads, SendContext, ServesReads, has_bug, lease_until};
-use crate::{Effects, ReadId, ReadMode, Role, RoundId};
+use crate::{Effects, LeaseNeed, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
     fn request(ctx: RoundId) -> Self {
@@ -83,6 +83,14 @@ impl Zab {
         let leases = self.possible_configs().map(|(_, config)| lease_until(config, &self.cfg, self.now, until));
         // `None` sorts first, so there is no lease unless every configuration grants one.
         leases.min()?
+    }
+
+    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<ZabMsg>) {
+        let Some(lead) = self.lead.as_mut().filter(|_| self.role == Role::Leader) else { return };
+        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_ping(out);
+        }
     }
 
     /// Queues a follower's request for a read index.

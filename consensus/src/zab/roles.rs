@@ -14,7 +14,7 @@ use triune_transport::{Nanos, NodeId};
 use super::peer::Peer;
 use super::wire::{Claim, LeaderPhase, SyncId};
 use crate::AdminId;
-use crate::parts::{Rounds, Snapshots, Uncommitted};
+use crate::parts::{LeaseDemand, Rounds, Snapshots, Uncommitted};
 
 /// A follower's progress with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,6 +108,7 @@ pub(super) struct Leader {
     /// Whether this leader has asked a successor to campaign (`Lead`). Followers then promise without waiting, so the
     /// lease no longer holds.
     pub(super) lease_void: bool,
+    pub(super) lease_demand: LeaseDemand,
     pub(super) snapshots: Snapshots,
 }
 
@@ -129,6 +130,7 @@ impl Leader {
             uncommitted: Uncommitted::default(),
             change: None,
             lease_void: false,
+            lease_demand: LeaseDemand::default(),
             snapshots: Snapshots::default(),
         }
     }

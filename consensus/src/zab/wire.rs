@@ -216,6 +216,8 @@ pub enum ZabMsg {
         sync: SyncId,
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
+        /// The promise that the leader asks for, or zero if it needs no lease.
+        lease: Nanos,
     },
     /// The reply to a ping.
     Pong {
@@ -393,9 +395,10 @@ impl Wire for ZabMsg {
             }
             Self::Ack { epoch, sync, index } => put_indexed(buf, ACK, *epoch, *sync, *index),
             Self::Commit { epoch, sync, commit: index } => put_indexed(buf, COMMIT, *epoch, *sync, *index),
-            Self::Ping { epoch, leader_phase, round, sync, matched } => {
+            Self::Ping { epoch, leader_phase, round, sync, matched, lease } => {
                 put_indexed(buf, PING, *epoch, *sync, *matched);
                 put_round(buf, *round);
+                buf.put_u64_le(lease.0);
                 buf.put_u8(*leader_phase as u8);
             }
             Self::Pong { epoch, round, vote_delay, commit } => {
@@ -548,7 +551,8 @@ fn decode_synced(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entr
         PING => {
             let matched = cursor.index()?;
             let round = cursor.round()?;
-            ZabMsg::Ping { epoch, leader_phase: take_leader_phase(cursor)?, round, sync, matched }
+            let lease = Nanos(cursor.u64()?);
+            ZabMsg::Ping { epoch, leader_phase: take_leader_phase(cursor)?, round, sync, matched, lease }
         }
         kind => return Err(WireError::UnknownKind { kind }),
     })

@@ -36,7 +36,7 @@ fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
         pump.cut.extend([(next, target), (target, next)]);
         pump.net = late;
         pump.settle();
-        pump.pass(Nanos::from_millis(300));
+        pump.pass(Nanos::from_millis(100));
         assert!(pump.view(next).lease.is_some_and(|until| pump.now < until));
         assert_eq!(pump.leader(), Some(next), "after {hops} hops: another leader, although the lease lasts");
 

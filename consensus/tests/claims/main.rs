@@ -4,6 +4,7 @@
 
 mod catch_up;
 mod common;
+mod crash_hint;
 mod frames;
 mod late_transfer;
 mod paxos_handover;

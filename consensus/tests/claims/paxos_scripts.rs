@@ -54,7 +54,7 @@ impl ScriptFormat for Paxos {
             PaxosMsg::Accepted { ballot, outcome: AcceptOutcome::Rejected { prev, hint } } => {
                 format!("Accepted ballot={} rejected prev={} hint={}", number(*ballot), prev.0, place(*hint))
             }
-            PaxosMsg::Heartbeat { ballot, decided, matched: _, round } => {
+            PaxosMsg::Heartbeat { ballot, decided, matched: _, round, lease: _ } => {
                 format!("Heartbeat ballot={} decided={} round={}", number(*ballot), decided.0, round.count)
             }
             PaxosMsg::HeartbeatReply { ballot, round, vote_delay: _ } => {

@@ -65,7 +65,7 @@ fn append(term: u64, prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> Raft
 
 fn heartbeat(term: u64) -> RaftMsg {
     let round = RoundId { boot: 9, count: 1 };
-    RaftMsg::Heartbeat { term: Epoch(term), commit: Index::ZERO, matched: Index::ZERO, round }
+    RaftMsg::Heartbeat { term: Epoch(term), commit: Index::ZERO, matched: Index::ZERO, round, lease: Nanos::ZERO }
 }
 
 fn vote(term: u64, last: (u64, u64)) -> RaftMsg {
@@ -865,14 +865,14 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
     }
 }
 
-/// 6.4.1: with a lease the leader reads at once, until a timeout less the drift of two clocks after the round left.
+/// 6.4.1: with a lease the leader reads at once, until the promise less the drift of two clocks has passed.
 #[test]
 fn a_lease_ends_before_another_leader_can_be_elected() {
     let mut pump = Pump::with(3, |cfg| cfg.read = ReadMode::Lease);
     let leader = pump.elect_this(1);
     pump.pass(Nanos::from_millis(150));
     let lease = pump.view(leader).lease.unwrap();
-    assert!(lease.since(pump.now) <= Nanos::from_millis(980), "1 s less 2 × 1 %");
+    assert!(lease.since(pump.now) <= Nanos::from_millis(245), "250 ms less 2 × 1 %");
     pump.now = Nanos(lease.0 - 1);
     let read = pump.read(leader);
     assert_eq!(read_outcome(&pump, read), Some(true));
@@ -929,7 +929,8 @@ fn a_lease_lasts_as_long_as_the_shortest_promise_of_its_quorum() {
     for node in [2, 3] {
         pump.crash(NodeId(node), 0);
         pump.configure(NodeId(node), |cfg| {
-            cfg.election_min = Nanos::from_millis(300);
+            cfg.heartbeat = Nanos::from_millis(50);
+            cfg.election_min = Nanos::from_millis(150);
             cfg.read = ReadMode::ReadIndex;
         });
         pump.restart(NodeId(node));
@@ -937,7 +938,7 @@ fn a_lease_lasts_as_long_as_the_shortest_promise_of_its_quorum() {
     let leader = pump.elect_this(1);
     pump.pass(Nanos::from_millis(150));
     let lease = pump.view(leader).lease.unwrap();
-    assert!(lease.since(pump.now) <= Nanos::from_millis(294), "300 ms less 2 × 1 %");
+    assert!(lease.since(pump.now) <= Nanos::from_millis(147), "150 ms less 2 × 1 %");
     // At that moment and not before may the others elect one of them.
     pump.isolate(leader);
     pump.pass(Nanos(lease.since(pump.now).0 - 1));
@@ -1075,6 +1076,7 @@ fn a_replica_that_lost_acknowledged_entries_stops_responding() {
         commit: Index::ZERO,
         matched: Index(7),
         round: RoundId { boot: 9, count: 1 },
+        lease: Nanos::ZERO,
     };
     hand(&mut pump, 2, 3, known.clone());
     hand(&mut pump, 2, 3, known);

@@ -33,7 +33,7 @@ impl ScriptFormat for Raft {
             RaftMsg::AppendReply { term, outcome: AppendOutcome::Rejected { prev, hint } } => {
                 format!("AppendReply term={} rejected prev={} hint={}", term.0, prev.0, place(*hint))
             }
-            RaftMsg::Heartbeat { term, commit, matched: _, round } => {
+            RaftMsg::Heartbeat { term, commit, matched: _, round, lease: _ } => {
                 format!("Heartbeat term={} commit={} round={}", term.0, commit.0, round.count)
             }
             RaftMsg::HeartbeatReply { term, round, vote_delay: _ } => {

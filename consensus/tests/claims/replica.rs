@@ -99,7 +99,8 @@ impl Follower {
     /// Submits the read `token`, to which the leader responds with `index`.
     fn question_that_waits_for(&mut self, token: Token, index: Index) {
         let (commit, matched) = (Index::ZERO, Index::ZERO);
-        self.hear(&RaftMsg::Heartbeat { term: TERM, commit, matched, round: RoundId { boot: 1, count: 1 } });
+        let round = RoundId { boot: 1, count: 1 };
+        self.hear(&RaftMsg::Heartbeat { term: TERM, commit, matched, round, lease: Nanos::ZERO });
         self.step(MachineInput::Request(ReplicaRequest::Read { token, query: () }));
         let asked = |msg: &RaftMsg| if let RaftMsg::ReadIndex { ctx } = msg { Some(*ctx) } else { None };
         let ctx = self.sent.iter().find_map(asked).unwrap();

@@ -480,6 +480,7 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
         }
         // A peer also has a second connection, for bulk data. Only the main one says whether the peer is reachable.
         MachineInput::Link { .. } => {}
+        MachineInput::CrashHint { peer } => turn.queues.order.push_back(ToOrder::CrashHint(peer)),
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
         MachineInput::SpaceAgain => turn.queues.state.push_back(ToState::LogSpace { full: false }),
         MachineInput::IoFailed => state.fail(Fatal::Storage),
@@ -581,6 +582,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::GroupOpened { group, state } => turn.queues.state.push_back(ToState::Opened(group, state)),
         Request::GroupDeleted(group) => turn.queues.state.push_back(ToState::Deleted(group)),
         Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),
+        Request::Lease { group, need } => turn.push_replica(group, ToReplica::Lease(need)),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
         Request::Resign(_) => turn.queues.edge.push_back(ToEdge::Resign),

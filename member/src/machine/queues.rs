@@ -25,8 +25,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_consensus::{
-    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
-    SnapshotEvent, SnapshotMark, SnapshotOp,
+    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, LeaseNeed, MachineEffect, ReadError, ReadId,
+    Role, SnapshotEvent, SnapshotMark, SnapshotOp,
 };
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
@@ -111,6 +111,8 @@ pub(super) enum ToOrder {
         session: LinkSession,
         up: bool,
     },
+    /// The process of this peer seems to be gone.
+    CrashHint(NodeId),
     Timeout,
     DiskSpace(DiskSpace),
     /// Whether the disk lacks the room for a snapshot that this member needs.
@@ -225,6 +227,8 @@ pub(super) enum ToReplica {
     Snapshot(SnapshotEvent),
     /// As the leader, change this group's configuration only after applying group 0 up to this index.
     TableIndexMin(Index),
+    /// As the leader, get a lease.
+    Lease(LeaseNeed),
     /// Transfer the leadership to any voter. Group 0 does that through `ToEdge::Resign`.
     Resign,
     /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can go on. `None` if no

@@ -77,7 +77,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Whether one connection can make any number of calls at once. Such calls get only a part of the member's room.
     const IS_MULTIPLEXED: bool = false;
     /// The number of groups, from 0 on, whose leader keeps data of this store outside the log. The leader's process then
-    /// gets `Output::Lease`, and `Output::HandOver` before a planned change of leader.
+    /// gets `Output::Lease` (see `Request::Lease`), and `Output::HandOver` before a planned change of leader.
     const LEASED_GROUPS: u32 = 0;
     /// The tables that [`Self::open_file`] needs for itself. They are no part of the state.
     const FILE_TABLES: &'static [Table] = &[];

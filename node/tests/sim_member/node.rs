@@ -209,6 +209,10 @@ impl Node {
         if boot.is_multiple_of(4) {
             replica.election_min = Nanos::from_millis(600);
         }
+        #[cfg(feature = "mutants")]
+        {
+            replica.mutant = PLANTED.get();
+        }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
         let limits = MemberLimits {
@@ -366,4 +370,10 @@ impl Node {
             }
         }
     }
+}
+
+#[cfg(feature = "mutants")]
+thread_local! {
+    /// The bug of all replicas that start on this thread.
+    pub static PLANTED: std::cell::Cell<Option<triune_consensus::Mutant>> = const { std::cell::Cell::new(None) };
 }

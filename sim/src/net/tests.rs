@@ -89,6 +89,9 @@ impl Watcher {
             NetEvent::Down { lane, session } => {
                 assert_eq!(self.open.remove(&(from, to, lane)), Some(session.0), "down of what is open");
             }
+            NetEvent::CrashHint => {
+                assert_eq!(self.open.get(&(from, to, Lane::Main)), None, "a hint while a session is open");
+            }
             NetEvent::Frame { channel, session, frame } => {
                 assert_eq!(self.open.get(&(from, to, channel.lane())), Some(&session.0), "frame outside its session");
                 if let Some(next) = self.next.get(&(from, to, channel, session.0)) {

@@ -59,6 +59,19 @@ pub enum DialError {
 }
 
 impl DialError {
+    /// Whether the machine at the address has refused or closed the connection without an answer. Silence suggests
+    /// nothing: the network may be slow.
+    pub(super) fn suggests_crash(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
+        match self {
+            Self::Connect(error) | Self::Tls(error) => {
+                matches!(error.kind(), ConnectionRefused | ConnectionReset | BrokenPipe | UnexpectedEof)
+            }
+            Self::Lost(_) => true,
+            _ => false,
+        }
+    }
+
     /// A short, stable label for metrics and for detecting repeated failures.
     pub(super) const fn label(&self) -> &'static str {
         match self {

@@ -8,7 +8,7 @@
 //! 1. An error closes only its own connection. It is logged and counted by reason.
 //! 2. At most one session of a (peer, lane) is open. A newer link replaces the older one and waits for its `Down`.
 //! 3. A full receiver stops the reading of that connection, and of no other.
-//! 4. `Up`, the frames and `Down` of a session are delivered by one task, in that order.
+//! 4. `Up`, the frames, `Down` and any crash hint of a session are delivered by one task, in that order.
 //! 5. Idle connections cannot lock out peers: at the limit, the oldest one without a hello is closed.
 //!
 //! The *hello* is the handshake message. A *lane* is one of the two connections to a peer: *bulk* for snapshots, and
@@ -34,7 +34,7 @@ use tracing::{Instrument as _, debug, info, warn};
 
 use super::Shared;
 use super::carrier::{Pipe, PipeHandler};
-use super::dial::{answer, read_hello};
+use super::dial::{answer, exchange_over, read_hello};
 use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
 use super::outbound::set_tcp_timeouts;
@@ -324,8 +324,31 @@ async fn serve_link(
 
     drop(stream);
     deliver(shared, &mut vec![Event::Down { peer, lane, session }]).await;
+    if lane == Lane::Main && matches!(end, End::Closed | End::Io(_) | End::Fault(FrameError::Truncated)) {
+        tokio::select! {
+            biased;
+            // The peer has connected again, so it is alive.
+            _ = &mut replaced => {}
+            () = report_crash(shared, peer) => {}
+        }
+    }
     drop(session_lock);
     shared.claims.release(peer, lane, token);
+}
+
+/// Dials a peer whose link has ended, once, and delivers a hint if no process answers there.
+///
+/// An open connection is not enough. The kernel closes the sockets of a dying process one by one, so its listener can
+/// outlive the link. A proxy accepts connections too. So the probe is a whole exchange, as for a round trip.
+async fn report_crash(shared: &Shared, peer: NodeId) {
+    let Some(addr) = shared.peer(peer).map(|known| known.control.borrow().addr.clone()) else { return };
+    let within = Duration::from_millis(shared.config.connect_ms);
+    let hello = Hello { payload: Bytes::new(), ..shared.hello(peer) };
+    let answer = exchange_over(shared.connect(&addr, within), &hello, within).await;
+    if answer.is_err_and(|error| error.suggests_crash()) {
+        debug!(%peer, addr, "the peer seems to have crashed: its address no longer accepts connections");
+        deliver(shared, &mut vec![Event::CrashHint { peer }]).await;
+    }
 }
 
 async fn read_until_end(

@@ -135,6 +135,10 @@ impl Clients {
         if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
             self.close_subscribers();
         }
+        // An idle owner on this member has a lease only if it asks for one.
+        if self.router.time.now.since(self.contact_at).0 >= CLOSE_AFTER.0 / 2 {
+            self.router.with_owner(FIRST, |owner, _| owner.is_used = true);
+        }
         let first = &self.router.by_group[FIRST];
         if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             self.contact_at = self.router.time.now;

@@ -36,7 +36,7 @@ pub use crate::memory::messages::{
     Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
 use crate::memory::owner::Owner;
-pub use crate::memory::owner::{Effect, Question, Round, ScriptHost};
+pub use crate::memory::owner::{Effect, LeaseKind, Question, Round, ScriptHost};
 use crate::memory::router::Router;
 use crate::memory::transfer::Transfers;
 use crate::{EventClasses, Splices, Stats};
@@ -299,7 +299,7 @@ impl Server {
             self.clients.check_contact();
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;
-            router.for_each_owner(|owner, _| owner.allow_keep_awake());
+            router.for_each_owner(|owner, _| owner.allow_lease_request());
             for group in router.groups() {
                 router.tick_links(group, is_listening);
             }

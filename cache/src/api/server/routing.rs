@@ -195,7 +195,9 @@ impl Server {
 
     fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
         let router = &mut self.clients.router;
-        let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
+        // The previous owner has lost both its connection and its quorum, so its subscriptions are not worth a wait.
+        let is_awaited = |node: &NodeId| *node != router.settings.node && Some(*node) != lost;
+        let others = router.members.iter().map(|member| member.node).filter(is_awaited);
         let owner =
             Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
         router.by_group[group].owner = Some(owner);

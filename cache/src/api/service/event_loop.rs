@@ -32,7 +32,7 @@ use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, saved};
 use crate::api::hosting::{self, SERVICE};
-use crate::api::server::{DurableRequest, Effect, Input, Settings};
+use crate::api::server::{Effect, Input, Settings};
 use crate::memory::messages::{Mode, SourceEvent};
 
 pub(super) struct EventLoop {
@@ -245,14 +245,7 @@ impl EventLoop {
                 }
             }
             Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
-            Effect::KeepAwake(group) => {
-                // An idle group sleeps and has no lease. A linearizable read wakes it, and the result is not needed.
-                let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp);
-                self.tasks.spawn_local(async move {
-                    read.await;
-                    Ok(None)
-                });
-            }
+            Effect::Lease(group, kind) => self.tell_member(move || hosting::lease(group, kind)),
             Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
             Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {

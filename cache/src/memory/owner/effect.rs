@@ -42,9 +42,17 @@ pub enum Effect {
     Resign(GroupId),
     /// Write this warning to the log.
     Warn(String),
-    /// The group is in use and needs its lease. An idle group stops its heartbeats, and so has none. Wake it, or
-    /// postpone its sleep.
-    KeepAwake(GroupId),
+    /// The owner needs its lease. A leader gets one only on request, and an idle group sleeps and has none.
+    Lease(GroupId, LeaseKind),
     /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
     HandedOver(GroupId, u64, Option<NodeId>),
+}
+
+/// Which lease an owner asks for. After a crash of its member, the next election waits until that lease has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseKind {
+    /// A very short lease, which is renewed for a few ticks after each request.
+    Brief,
+    /// A longer lease, which is renewed for the rest of the term.
+    Standing,
 }

@@ -53,7 +53,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::client_lists::ClientListQueries;
 use self::coherence::Coherence;
-pub use self::effect::Effect;
+pub use self::effect::{Effect, LeaseKind};
 use self::interests::Interests;
 use self::key_locks::KeyLocks;
 use self::memory::Backlogs;
@@ -69,7 +69,9 @@ use crate::memory::messages::{
 use crate::model::partition::SlotMap;
 use crate::model::waiters::{WaitQueue, Waiters, queues_of};
 use crate::store::txn::Txn;
-use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
+use crate::{
+    Batch, Call, Class, Classes, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer,
+};
 
 /// One group's values of the memory class, and the work that waits for them.
 #[derive(Debug)]
@@ -82,10 +84,12 @@ pub(crate) struct Owner {
     /// Whether the leader has applied all entries of earlier terms.
     begun: bool,
     pub(crate) transfer: TransferState,
-    /// Whether something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
+    /// Whether something has needed the lease since the last [`Effect::Lease`], which is sent at most once a tick.
     pub(crate) is_used: bool,
-    /// Whether `Effect::KeepAwake` may be sent in this tick. An idle group sleeps, and has no lease then.
-    may_keep_awake: bool,
+    /// Whether `Effect::Lease` may be sent in this tick.
+    may_request_lease: bool,
+    /// Whether the leader was asked to keep a lease for the whole term.
+    has_standing_lease: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
     /// Whether expired keys are left over from the last slice of deletions, so that the next one is due at once.
@@ -161,7 +165,8 @@ impl Owner {
             begun: false,
             transfer: TransferState::default(),
             is_used: false,
-            may_keep_awake: false,
+            may_request_lease: true,
+            has_standing_lease: false,
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
@@ -206,9 +211,13 @@ impl Owner {
     }
 
     /// Whether commands may run and replies may leave. A near copy that may be stale stops the owner like a missing
-    /// lease.
+    /// lease. Without a memory database it shows no such key, and so need not wait for an earlier owner's copies.
     pub(crate) fn serves(&self, time: &Reading) -> bool {
-        self.has_lease(time) && self.coherence.directory.is_coherent()
+        self.has_lease(time) && (self.coherence.directory.is_coherent() || !self.has_memory_databases())
+    }
+
+    fn has_memory_databases(&self) -> bool {
+        self.transfer.layout.classes() != Classes::ALL_DURABLE
     }
 
     pub(crate) fn has_lease(&self, time: &Reading) -> bool {
@@ -217,10 +226,10 @@ impl Owner {
             && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
-    /// Allows one [`Effect::KeepAwake`] until the next tick. Group 0 never sleeps, and needs none.
-    pub(crate) fn allow_keep_awake(&mut self) {
-        self.may_keep_awake = self.group != FIRST;
-        // Changes reach tracking clients only under the lease, so the group stays awake while there are any.
+    /// Allows one [`Effect::Lease`] until the next tick.
+    pub(crate) fn allow_lease_request(&mut self) {
+        self.may_request_lease = true;
+        // Changes reach tracking clients only under the lease, so the owner keeps it while there are any.
         if !self.coherence.tracking_members.is_empty() {
             self.is_used = true;
         }
@@ -362,11 +371,7 @@ impl Owner {
     pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
-        if self.may_keep_awake && self.is_used {
-            self.is_used = false;
-            self.may_keep_awake = false;
-            effects.push(Effect::KeepAwake(self.group));
-        }
+        self.request_lease(effects);
 
         if !self.queue.is_empty() {
             let time = clock.read();
@@ -400,6 +405,26 @@ impl Owner {
             self.outbox.append(&mut self.unconfirmed);
         }
         mem::take(&mut self.outbox)
+    }
+
+    /// Asks the leader for the lease that this owner needs.
+    ///
+    /// After a crash, the next election waits for the lease. So an owner without memory databases asks only for a brief
+    /// one, while `PUBLISH`, scripts or tracking clients use it. Memory databases get a longer one, which a short stall
+    /// of the followers does not interrupt. Group 0 never sleeps, so it asks for that without waiting for a use.
+    fn request_lease(&mut self, effects: &mut Vec<Effect>) {
+        // A starting owner does not know the classes of the databases yet.
+        if self.transfer.stage == Stage::Starting {
+            return;
+        }
+        let is_standing = self.has_memory_databases();
+        let is_due_without_use = self.group == FIRST && is_standing && !self.has_standing_lease;
+        if (self.may_request_lease && self.is_used) || is_due_without_use {
+            self.is_used = false;
+            self.may_request_lease = false;
+            self.has_standing_lease |= is_standing;
+            effects.push(Effect::Lease(self.group, if is_standing { LeaseKind::Standing } else { LeaseKind::Brief }));
+        }
     }
 
     /// Whether new transactions must wait behind this deferred task. Otherwise their locks could starve it.
@@ -716,7 +741,7 @@ fn database(index: i64) -> u8 {
     index.clamp(0, i64::from(DATABASES) - 1) as u8
 }
 
-/// How long a new owner defers `PUBLISH` for a member that may be down.
+/// How long a new owner defers `PUBLISH` for a member that may be down. It does not wait for a crashed predecessor.
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 /// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);

@@ -107,7 +107,9 @@ impl Layout {
         self.moving.is_none() && self.map.sole_group() == Some(GroupId(0))
     }
 
-    pub(crate) fn with_classes(&self, classes: Classes) -> Self {
+    /// The layout that follows this one when the databases get these classes.
+    #[must_use]
+    pub fn with_classes(&self, classes: Classes) -> Self {
         Self { version: self.version + PHASES, memory_databases: classes.to_field(), ..self.clone() }
     }
 

@@ -98,7 +98,7 @@ fn small() -> impl Strategy<Value = ZabMsg> {
                 10 => ZabMsg::Commit { epoch, sync, commit: index },
                 11 => {
                     let leader_phase = if flag { LeaderPhase::Established } else { LeaderPhase::Elected };
-                    ZabMsg::Ping { epoch, leader_phase, round, sync, matched: index }
+                    ZabMsg::Ping { epoch, leader_phase, round, sync, matched: index, lease: Nanos(n) }
                 }
                 12 => ZabMsg::Pong { epoch, round, vote_delay: Nanos(n), commit: index },
                 13 => ZabMsg::SyncReply { ctx: round, index },

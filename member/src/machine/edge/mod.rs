@@ -279,6 +279,10 @@ impl Edge {
         {
             self.on_first_role(*role);
         }
+        // Members without a replica learn of a new leader only from its gossip, and their clients wait until then.
+        if matches!(&message, ToLane::Role(role) if role.leads()) {
+            self.gossip.hurry(group);
+        }
         let lane = self.lane(group);
         match message {
             ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),

@@ -178,6 +178,7 @@ impl Order {
             ToOrder::Replica(group, message) => self.step_replica(turn, group, message),
             ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
+            ToOrder::CrashHint(peer) => self.on_crash_hint(turn, peer),
             ToOrder::Timeout => self.on_timeout(turn),
             ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
             ToOrder::DiskSpace(space) => {
@@ -336,6 +337,7 @@ impl Order {
             }
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
+            ToReplica::Lease(need) => self.input(turn, group, Input::Lease(need)),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
             ToReplica::Compact { upto, disk_full: false } => {
@@ -418,6 +420,13 @@ impl Order {
         self.placement.set_stopping(peer, false);
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
+        }
+    }
+
+    fn on_crash_hint(&mut self, turn: &mut Turn<'_>, peer: NodeId) {
+        let groups: Vec<_> = self.slots.keys().copied().collect();
+        for group in groups {
+            self.input_about(turn, group, peer, Input::CrashHint);
         }
     }
 
@@ -538,12 +547,15 @@ impl Order {
     }
 
     /// Tells the host of a change of the lease. This must precede the step's frames, because a leadership transfer ends
-    /// the lease at once. Small extensions are left out, because every round of reads causes one.
+    /// the lease at once. Small extensions are left out, because every round of reads causes one. So are those that end
+    /// in the past, which every heartbeat causes while nobody has asked for a lease.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(ReplicaSlot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
         let has_changed = match (*lease, until) {
-            (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
+            (Some(old), Some(new)) if new < old => true,
+            (Some(old), Some(new)) if old <= turn.now => new > turn.now,
+            (Some(old), Some(new)) => new.since(old).0 >= self.factory.config.heartbeat.0 / 4,
             (old, new) => old != new,
         };
         if has_changed {

@@ -401,6 +401,11 @@ impl World {
         let input = match arrival.event {
             NetEvent::Up { lane, session } => MachineInput::Link { peer, lane, session, up: true },
             NetEvent::Down { lane, session } => MachineInput::Link { peer, lane, session, up: false },
+            NetEvent::CrashHint => {
+                let is_false = self.nodes.iter().any(|node| node.id == peer && node.member.is_some());
+                self.counters.hit(if is_false { "false crash hint" } else { "true crash hint" });
+                MachineInput::CrashHint { peer }
+            }
             NetEvent::Frame { channel, session, frame } => MachineInput::Frame { from: peer, session, channel, frame },
         };
         self.input(n, input)

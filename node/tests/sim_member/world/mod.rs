@@ -32,7 +32,7 @@ use triune_member::api::{Request, RequestId, StoreFile};
 use triune_member::placement::is_data_group;
 use triune_member::testing::FormedMember;
 use triune_sim::checker::order::Revision;
-use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
+use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, NetConfig, Ppm, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::moves::Moves;
@@ -59,7 +59,9 @@ use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 44] = [
+pub const SOMETIMES: [&str; 46] = [
+    "true crash hint",
+    "false crash hint",
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -271,6 +273,8 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     let about =
         format!("{count} members, {groups} + {data} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}", protocols());
     let spanning = SpanningClients::new(&rng, groups);
+    // Whatever ends a link may look like a crash, so partitions and lost frames cause false hints.
+    let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
     let mut world = World {
         now: Nanos::ZERO,
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
@@ -278,7 +282,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         moves,
         zones,
         tasks: BTreeMap::new(),
-        net: Net::new(swarm.net_config(true), &rng),
+        net: Net::new(NetConfig { crash_hints, ..swarm.net_config(true) }, &rng),
         nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
         // A sync takes 200 µs, or up to 50 ms where slow disks are on.
         sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),

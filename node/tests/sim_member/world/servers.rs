@@ -205,7 +205,7 @@ impl World {
                 let id = self.call_member(n, call);
                 self.server_calls.insert(id, (n, number, durable));
             }
-            Effect::KeepAwake(group) => _ = self.call_member(n, self.durable_call(n, group, DurableRequest::CatchUp).1),
+            Effect::Lease(group, kind) => self.tell_member(n, hosting::lease(group, kind)),
             Effect::Cancel(number) => {
                 let cancelled = self.server_calls.extract_if(.., |_, call| (call.0, call.1) == (n, number)).next();
                 cancelled.into_iter().for_each(|(id, _)| self.tell_member(n, Request::Cancel(id)));

@@ -5,7 +5,7 @@
 //!
 //! | frame | from | says | sent |
 //! |---|---|---|---|
-//! | [`LeaderGossip`] | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
+//! | [`LeaderGossip`] | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, after its election, and when the store publishes |
 //! | `MemberGossip` | every member | its spare disk space, and whether it is shutting down | each second |
 //!
 //! The highest term wins, and gossip that is not repeated expires. An outdated leader costs a client one hop.
@@ -30,7 +30,7 @@ pub(crate) struct GossipTable {
     short: BTreeSet<GroupId>,
     /// When all gossip is sent next. `None` means at once.
     pub(crate) repeat_at: Option<Nanos>,
-    /// Whether a store has published something that must be sent in this turn.
+    /// Whether the gossip about some group must be sent in this turn.
     pub(crate) is_urgent: bool,
 }
 
@@ -43,8 +43,8 @@ struct Heard {
     at: Nanos,
 }
 
-/// This member's gossip about one group. It is *urgent* if the group's store has published something since the last
-/// frame: that is sent at once, and not with the next repetition.
+/// This member's gossip about one group. It is *urgent* after an election, or if the group's store has published
+/// something since the last frame. It is then sent at once, and not with the next repetition.
 #[derive(Debug, Default)]
 struct Own {
     gossip: LeaderGossip,
@@ -72,6 +72,14 @@ impl GossipTable {
                 own.is_urgent = true;
                 self.is_urgent = true;
             }
+        }
+    }
+
+    /// Makes this member's gossip about `group` leave in this turn, if it has any.
+    pub(crate) fn hurry(&mut self, group: GroupId) {
+        if let Some(own) = self.own.get_mut(&group) {
+            own.is_urgent = true;
+            self.is_urgent = true;
         }
     }
 

@@ -1,0 +1,60 @@
+//! Which lease a leader asks its followers for.
+//!
+//! A follower keeps a promise even after a crash hint (see `failover`), so every promise delays the election that
+//! follows a crash. A leader therefore asks only for a lease that is used, and for little more than it takes to renew
+//! it. Each heartbeat names the length:
+//!
+//! | the lease is needed | renewed every | length, by default |
+//! |--|--|--|
+//! | not at all | | 0 |
+//! | for lease reads, or as [`LeaseNeed::Standing`] | heartbeat interval | 250 ms and a round trip |
+//! | as [`LeaseNeed::Brief`] | third of that interval | 83 ms and a round trip |
+//!
+//! Safety does not depend on this file. A lease is computed from what the followers have granted (see `reads`).
+
+use triune_transport::Nanos;
+
+use super::Progress;
+use crate::{Config, LeaseNeed, ReadMode};
+
+/// The number of rounds in a heartbeat interval while a brief lease is needed.
+const BRIEF_ROUNDS: u64 = 3;
+
+/// What the embedder has asked of one leader with [`Input::Lease`](crate::Input::Lease).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LeaseDemand {
+    is_standing: bool,
+    /// A brief lease is renewed until this time.
+    brief_until: Nanos,
+}
+
+impl LeaseDemand {
+    /// Takes a request. Returns whether the heartbeats so far have asked for less, so that a round is due at once.
+    pub(crate) fn add(&mut self, need: LeaseNeed, now: Nanos, cfg: &Config) -> bool {
+        let before = self.renewal_interval(now, cfg);
+        match need {
+            LeaseNeed::Standing => self.is_standing = true,
+            LeaseNeed::Brief => self.brief_until = now.after(LeaseNeed::BRIEF_FOR),
+        }
+        self.renewal_interval(now, cfg) != before
+    }
+
+    /// When the heartbeat after this one is due.
+    pub(crate) fn next_heartbeat(&self, now: Nanos, cfg: &Config) -> Nanos {
+        now.after(self.renewal_interval(now, cfg).unwrap_or(cfg.heartbeat))
+    }
+
+    /// The promise that a heartbeat asks of `peer`. It outlasts the loss of one round, also on a slow link.
+    pub(crate) fn length(&self, peer: &Progress, now: Nanos, cfg: &Config) -> Nanos {
+        let length = |interval: Nanos| Nanos(interval.0 / 2 * 5).after(peer.round_trip);
+        self.renewal_interval(now, cfg).map_or(Nanos::ZERO, length)
+    }
+
+    /// The time between two rounds that renew the lease. `None` if no lease is needed.
+    fn renewal_interval(&self, now: Nanos, cfg: &Config) -> Option<Nanos> {
+        if self.is_standing || cfg.read == ReadMode::Lease {
+            return Some(cfg.heartbeat);
+        }
+        (now < self.brief_until).then_some(Nanos(cfg.heartbeat.0 / BRIEF_ROUNDS))
+    }
+}

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
+use triune_member::Presence;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
@@ -60,6 +61,10 @@ impl KafkaApi {
             && run.iter().all(|(_, request)| request.transactional_id.as_deref().is_none_or(str::is_empty));
         if !is_plain {
             order.wait_until_first().await;
+            // The producer may have left meanwhile, and have sent newer batches to another member.
+            if Presence::current().has_hung_up() {
+                return Err(Closed::ByClient);
+            }
         }
         for requests in run.chunk_by(is_same_sender) {
             results.extend(self.produce_as_one_sender(rights, requests, is_plain.then_some(order)).await);

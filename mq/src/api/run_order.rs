@@ -12,13 +12,13 @@
 //! 1. A run *announces* the call of its last entry in a group, again after each retry.
 //! 2. An entry is sent only behind an announced call, or after the run ahead has ended.
 //! 3. A run ends when its [`RunOrder`] is dropped. The connection drops them in order.
+//! 4. A Produce is never refused as busy when it is applied, so its retry cannot come after a successor.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use triune_member::Presence;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
@@ -31,16 +31,12 @@ use crate::store::{Op, QueueReply};
 pub(super) struct Line {
     /// The announcements of the newest run.
     newest: Option<watch::Receiver<LastCalls>>,
-    /// The groups that have applied an entry of this connection. A new group answers `Busy` when it applies an entry,
-    /// and the retry would then come after a successor. So a run announces nothing in any other group.
-    ready: Arc<Mutex<BTreeSet<GroupId>>>,
 }
 
 /// One run's place in its [`Line`].
 pub(super) struct RunOrder {
     ahead: Option<watch::Receiver<LastCalls>>,
     own: watch::Sender<LastCalls>,
-    ready: Arc<Mutex<BTreeSet<GroupId>>>,
 }
 
 /// The announced call in each group.
@@ -50,7 +46,7 @@ impl Line {
     /// Adds a run behind all others.
     pub(super) fn join(&mut self) -> RunOrder {
         let (own, announcements) = watch::channel(LastCalls::new());
-        RunOrder { ahead: self.newest.replace(announcements), own, ready: Arc::clone(&self.ready) }
+        RunOrder { ahead: self.newest.replace(announcements), own }
     }
 }
 
@@ -70,9 +66,7 @@ impl RunOrder {
     }
 
     fn announce(&self, group: GroupId, call: RequestId) {
-        if self.ready.lock().contains(&group) {
-            self.own.send_modify(|calls| _ = calls.insert(group, call));
-        }
+        self.own.send_modify(|calls| _ = calls.insert(group, call));
     }
 }
 
@@ -95,6 +89,10 @@ impl KafkaApi {
         let ops = Ops::One(op.into());
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
+            // The producer may have left while this entry waited, and have sent newer batches to another member.
+            if Presence::current().has_hung_up() {
+                return Err(Refusal::NeverProposed);
+            }
             let call = match previous {
                 Some(previous) => Call::WriteAfter { previous, group, ops: ops.clone() },
                 None => Call::Write { group, ops: ops.clone() },
@@ -107,10 +105,7 @@ impl KafkaApi {
             }
 
             match result.await.map_err(|error| error.refusal) {
-                Ok((_, reply)) => {
-                    order.ready.lock().insert(group);
-                    return Ok(reply.answer().expect("the queue answers its own calls"));
-                }
+                Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
                 Err(Refusal::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
                 Err(Refusal::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
                 Err(refusal) => {

@@ -248,13 +248,36 @@ fn pipelined_transactions_that_only_read_need_no_entry() {
     let mut busy = Busy::new("SET n 10");
     busy.run(busy.ahead.clone());
     let conn = busy.send("MULTI;GET n;EXISTS a;EXEC;STRLEN n;MULTI;GET a;EXEC;MULTI;INCR n;EXEC");
-    assert!(matches!(busy.cluster.effects[..], [(_, Effect::Durable(_, _, DurableRequest::Read(_)))]));
+    assert!(matches!(busy.cluster.effects[..], [(_, Effect::Durable(_, _, DurableRequest::TryRead(_)))]));
     for _ in ["the reads", "the write"] {
         let [request] = busy.requests();
         busy.run(request);
     }
     let replies = "+OK +QUEUED +QUEUED *2 $2 10 :0 :2 +OK +QUEUED *1 $-1 +OK +QUEUED *1 :11";
     assert_eq!(busy.cluster.output(conn), replies);
+}
+
+#[test]
+fn pipelined_transactions_that_are_a_long_read_together_run_one_by_one() {
+    let mut busy = Busy::new("SET n 10");
+    busy.run(busy.ahead.clone());
+    let conn = busy.send("MULTI;GET n;EXEC;MULTI;STRLEN n;EXEC");
+    let [(call, _)] = busy.requests();
+    busy.answer(call, DurableResult::Replies(Replies::default()));
+    for _ in ["GET", "STRLEN"] {
+        let [request] = busy.requests();
+        busy.run(request);
+    }
+    assert_eq!(busy.cluster.output(conn), "+OK +QUEUED *1 $2 10 +OK +QUEUED *1 :2");
+}
+
+#[test]
+fn a_key_with_a_waiter_ends_the_entry_of_pipelined_transactions() {
+    let mut busy = Busy::new("BLPOP q 0");
+    busy.run(busy.ahead.clone());
+    busy.send("MULTI;INCR n;EXEC;MULTI;INCR n;EXEC;MULTI;LPUSH q x;EXEC;RPOP q");
+    let [(_, batch)] = busy.requests();
+    assert_eq!(batch.sections.len(), 2);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl Clients {
         self.require_leader(conn)?;
         let (writes, batch) = match &request {
             DurableRequest::Write(batch) => (true, Some(batch)),
-            DurableRequest::Read(batch) => (false, Some(batch)),
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => (false, Some(batch)),
             _ => (false, None),
         };
         let call = self.start_call(conn, |call| Progress::InLog(Sent::new(call, writes, batch)));

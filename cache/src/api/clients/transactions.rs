@@ -3,21 +3,22 @@
 //! `commands/multi.rs` runs one transaction at a time, and waits for the log at each `EXEC`. If the input has a whole
 //! transaction and more behind it, `MULTI` comes here first. Each *unit*, a transaction or a single command between
 //! two, becomes a [`Section`] of one batch. The replies to `MULTI` and to the queued commands are written afterwards.
-//! Units that only read need no log entry, and run as one transaction instead.
+//! Units that only read need no log entry, and run as one transaction instead, unless that would be a long read.
 //!
 //! ```text
 //! input     │ MULTI  INCR a  INCR b  EXEC    │ GET a │ MULTI  DEL a  EXEC │ MULTI  PUBLISH …
 //! sections  │ INCR a  INCR b                 │ GET a │ DEL a              │
 //! output    │ +OK  +QUEUED  +QUEUED  [1, 1]  │ "1"   │ +OK  +QUEUED  [1]  │
 //! ```
-//! 1. Units have only valid, allowed commands on durable keys of one group. Anything else ends the batch.
+//! 1. Units have only valid, allowed commands on durable keys of one group. Anything else ends the batch. So does a
+//!    key at which a command is blocked, because that command must be served before the next unit.
 //! 2. A unit stays in the input until it has its result. One without a result has not run, and neither has a later one.
 //! 3. No error is reported here for a unit that has not run. After an error for its `MULTI`, its commands would run
 //!    outside a transaction. The first unit takes the usual way instead, and gets its own result there.
 
 use std::mem;
 
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
@@ -29,15 +30,17 @@ use super::dispatch::{Pipeline, batchable};
 use super::progress::{Stop, Unit};
 use super::route::{common, locate};
 use super::sharing::replies_of;
-use crate::memory::messages::{DurableResult, Mode};
+use crate::memory::messages::{ConnectionId, DurableRequest, DurableResult, Mode};
 use crate::model::error::LOADING;
 use crate::model::partition::SlotMap;
+use crate::model::waiters::Waiters;
 use crate::{Batch, Class, Command, End, Error, Flags, Parser, Replies, Section, slot};
 
 /// Reads units from a connection's input.
 struct UnitReader<'a> {
     conn: &'a Connection,
     map: &'a SlotMap,
+    waiters: &'a Waiters<ConnectionId>,
     parser: Parser,
     /// The input behind the last unit.
     rest: &'a [u8],
@@ -54,8 +57,14 @@ impl Clients {
         }
         let limit = self.durable_batch_limit(conn);
         let rest = input.get(..limit.bytes()).unwrap_or(input);
-        let mut reader =
-            UnitReader { conn, map: &self.router.layout.map, parser: Parser::default(), rest, group: None };
+        let mut reader = UnitReader {
+            conn,
+            map: &self.router.layout.map,
+            waiters: &self.durable_waiters,
+            parser: Parser::default(),
+            rest,
+            group: None,
+        };
 
         let mut all = Pipeline::default();
         let mut units = Vec::new();
@@ -83,8 +92,12 @@ impl Clients {
         conn.pending.units = units;
         conn.pending.may_share = writes && self.may_share(conn, &all, writes);
         let batch = Batch { flags: Some(all.flags), ..conn.batch(all.commands) };
-        let batch = if writes { Batch { sections, ..batch } } else { Batch { multi: true, ..batch } };
-        let sent = self.ask(conn, Class::Durable, batch, writes);
+        let sent = if writes {
+            self.ask(conn, Class::Durable, Batch { sections, ..batch }, writes)
+        } else {
+            // A long read gets no replies. Together, the units could exceed a limit that each of them keeps.
+            self.ask_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
+        };
         assert!(matches!(sent, Err(Stop::Wait)), "a command with a leader is refused only when it is overdue");
         Err(Stop::Wait)
     }
@@ -190,7 +203,8 @@ impl UnitReader<'_> {
             if let Some(command) = batchable(self.conn, Class::Durable, &args) {
                 let group = locate(self.map, command, &args).ok()?;
                 let fits = command.is_data() && !command.flags.contains(Flags::NO_MULTI);
-                if !fits || *self.group.get_or_insert(group) != group {
+                let is_awaited = has_waiters(self.waiters, self.conn.db, command, &args);
+                if !fits || is_awaited || *self.group.get_or_insert(group) != group {
                     return None;
                 }
                 if self.conn.client.mode == Mode::Cluster {
@@ -216,6 +230,12 @@ impl UnitReader<'_> {
         self.rest = rest;
         Some((unit, own))
     }
+}
+
+/// Whether a command of this member's clients is blocked at one of the keys.
+fn has_waiters(waiters: &Waiters<ConnectionId>, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+    let is_awaited = |key: &[u8]| !waiters.queues_at(&(db, Bytes::copy_from_slice(key))).is_empty();
+    !waiters.is_empty() && command.keys(args).any(is_awaited)
 }
 
 /// Whether input follows the first `EXEC`. Most clients send one transaction at a time, and pay only for this check.

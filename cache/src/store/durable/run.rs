@@ -254,6 +254,7 @@ impl Run {
         if self.batch.multi {
             self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.spare_work.for_writes));
         }
+        sections.reply_bytes += replies.total_bytes();
         sections.results.push(replies);
         self.begin_section(keyspace, sections);
     }
@@ -476,7 +477,8 @@ impl Run {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
-        let has_too_many_replies = self.replies.total_bytes() > BULK_BYTES_MAX;
+        let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
+        let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
         let Batch { resp3, bytes_max, .. } = self.batch;
         // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };

@@ -46,6 +46,8 @@ pub struct Section {
 pub(super) struct Sections {
     /// The results of the sections that have ended.
     pub(super) results: Vec<Replies>,
+    /// The size of their replies. It differs between replicas, so no write may depend on it.
+    pub(super) reply_bytes: usize,
     later: vec::IntoIter<Section>,
     later_commands: Bytes,
 }
@@ -82,6 +84,7 @@ impl Sections {
         batch.flags = None;
         Self {
             results: Vec::with_capacity(batch.sections.len()),
+            reply_bytes: 0,
             later: mem::take(&mut batch.sections).into_iter(),
             later_commands: mem::take(&mut batch.commands),
         }

@@ -135,12 +135,19 @@ fn an_owner_without_memory_databases_asks_for_a_lease_only_to_publish() {
 }
 
 #[test]
-fn a_new_owner_does_not_wait_for_the_subscriptions_of_a_crashed_one() {
+fn a_new_owner_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crashed() {
     let mut cluster = Cluster::new();
+    let [subscriber, publisher] = [0, 2].map(|member| cluster.connect(member));
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
     kill_owner(&mut cluster);
     cluster.elect(1);
-    let conn = cluster.connect(2);
-    cluster.check(conn, "PUBLISH channel message", ":0");
+    cluster.check(publisher, "PUBLISH ch x", "");
+    cluster.nodes[0].isolated = false;
+    cluster.step(0, Input::Leader(FIRST, Some(id(1)), cluster.epoch));
+    cluster.deliver();
+    cluster.advance(400);
+    cluster.expect(publisher, ":1");
+    cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl Server {
             None => self.end_term(group, "this member no longer leads"),
             Some(_) if (leader, epoch) == (followed, state.epoch) => {}
             Some(node) => {
-                // A previous owner whose connection broke cannot offer its values, so the new one does not wait for it.
+                // A previous owner whose connection broke has probably crashed.
                 let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
                 // Term 0 means that this is the first leader that the member has seen since its start.
                 let is_cold = state.epoch == 0;
@@ -195,9 +195,8 @@ impl Server {
 
     fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
         let router = &mut self.clients.router;
-        // The previous owner has lost both its connection and its quorum, so its subscriptions are not worth a wait.
-        let is_awaited = |node: &NodeId| *node != router.settings.node && Some(*node) != lost;
-        let others = router.members.iter().map(|member| member.node).filter(is_awaited);
+        // This includes `lost`. After a false crash hint, that member still has subscribers.
+        let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
         let owner =
             Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
         router.by_group[group].owner = Some(owner);

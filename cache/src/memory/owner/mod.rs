@@ -417,9 +417,11 @@ impl Owner {
         if self.transfer.stage == Stage::Starting {
             return;
         }
-        let is_standing = self.has_memory_databases();
-        let is_due_without_use = self.group == FIRST && is_standing && !self.has_standing_lease;
+        let is_due_without_use = self.group == FIRST && self.has_memory_databases() && !self.has_standing_lease;
         if (self.may_request_lease && self.is_used) || is_due_without_use {
+            // A group that has never had slots has the default layout, whose classes are not those of the cluster.
+            let knows_classes = self.group == FIRST || self.transfer.layout.map.slots_of(self.group).count() > 0;
+            let is_standing = knows_classes && self.has_memory_databases();
             self.is_used = false;
             self.may_request_lease = false;
             self.has_standing_lease |= is_standing;
@@ -741,7 +743,7 @@ fn database(index: i64) -> u8 {
     index.clamp(0, i64::from(DATABASES) - 1) as u8
 }
 
-/// How long a new owner defers `PUBLISH` for a member that may be down. It does not wait for a crashed predecessor.
+/// How long a new owner defers `PUBLISH` for a member that may be down.
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 /// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);

@@ -103,8 +103,9 @@ impl Transfers {
     }
 
     /// Makes a new owner wait for the values of the previous one. `lost` is the previous leader if its connection
-    /// broke, so that no offer is expected from it. `is_cold` is true in the first term since this member's start. The
-    /// other members may then still be loading their files, so the owner waits longer.
+    /// broke. It may be alive all the same, so it is awaited if the group has a memory class. `is_cold` is true in the
+    /// first term since this member's start. The other members may then still be loading their files, so the owner
+    /// waits longer.
     pub(crate) fn begin_succession(
         &mut self,
         router: &mut Router,
@@ -112,11 +113,12 @@ impl Transfers {
         lost: Option<NodeId>,
         is_cold: bool,
     ) {
+        let skipped = lost.filter(|_| !has_memory_class(router, group));
         let Some(owner) = &mut router.by_group[group].owner else { return };
         let succession = &mut self.successions[group];
 
         let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
-        let awaited = others.filter(|node| Some(*node) != lost).collect();
+        let awaited = others.filter(|node| Some(*node) != skipped).collect();
         let [offer_by, complete_by] =
             if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| router.time.now.after(wait));
         succession.start =

@@ -39,6 +39,11 @@ impl LeaseDemand {
         self.renewal_interval(now, cfg) != before
     }
 
+    /// Whether a brief lease is still being renewed.
+    pub(crate) fn needs_brief(&self, now: Nanos) -> bool {
+        now < self.brief_until
+    }
+
     /// When the heartbeat after this one is due.
     pub(crate) fn next_heartbeat(&self, now: Nanos, cfg: &Config) -> Nanos {
         now.after(self.renewal_interval(now, cfg).unwrap_or(cfg.heartbeat))
@@ -55,6 +60,6 @@ impl LeaseDemand {
         if self.is_standing || cfg.read == ReadMode::Lease {
             return Some(cfg.heartbeat);
         }
-        (now < self.brief_until).then_some(Nanos(cfg.heartbeat.0 / BRIEF_ROUNDS))
+        self.needs_brief(now).then_some(Nanos(cfg.heartbeat.0 / BRIEF_ROUNDS))
     }
 }

@@ -39,7 +39,8 @@ impl Raft {
         let idle = self.is_idle();
         let last = self.log.last();
         let Some(lead) = self.lead.as_mut() else { return false };
-        let active = std::mem::replace(&mut lead.active, false);
+        // Heartbeats come faster under a brief lease. Counting them would shorten the time until the group sleeps.
+        let active = std::mem::replace(&mut lead.active, false) || lead.lease_demand.needs_brief(self.now);
         lead.idle_heartbeats = if idle && !active { lead.idle_heartbeats + 1 } else { 0 };
         if lead.idle_heartbeats < self.cfg.sleep_after {
             return false;

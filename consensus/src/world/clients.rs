@@ -39,8 +39,8 @@ impl<S: Subject> World<S> {
         let coin = self.rng.coin();
         match self.rng.below(100) {
             0..50 => self.put(node),
-            50..83 => self.read(if coin { node } else { anybody }),
-            83..85 => self.ask_for_lease(node),
+            83..85 if self.leases => self.ask_for_lease(node),
+            50..85 => self.read(if coin { node } else { anybody }),
             85..92 => self.checkpoint(anybody),
             92..95 if self.transfers => self.admin(node, AdminOp::Transfer { to: coin.then_some(anybody) }),
             95.. if self.changes => self.change(node),

@@ -119,9 +119,9 @@ pub struct Plan {
     pub faults: Option<Vec<FaultClass>>,
     /// How many of the last events a failure shows. Default 0.
     pub lines_max: usize,
-    /// Whether no seed makes its leaders batch eagerly. All draws stay the same, so a seed that was found without such
-    /// batching replays its history. Default false.
-    pub keeps_default_batching: bool,
+    /// Whether no seed makes its leaders batch eagerly, sends crash hints or asks for leases. All draws stay the same,
+    /// so a seed that was found without these gets the same faults and requests. Default false.
+    pub is_pinned: bool,
     /// The bug that every replica runs with.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::Mutant>,
@@ -280,6 +280,8 @@ struct World<S: Subject> {
     sync_mean: Nanos,
     /// Whether clients request leadership transfers.
     transfers: bool,
+    /// Whether clients ask for leases.
+    leases: bool,
     /// Whether clients request membership changes.
     changes: bool,
     /// Whether idle groups sleep.
@@ -332,6 +334,7 @@ impl<S: Subject> World<S> {
             client_mean: setup.client_mean,
             sync_mean: setup.sync_mean,
             transfers: setup.transfers,
+            leases: setup.leases,
             changes: setup.changes,
             sleeps: S::SLEEPS && setup.config.sleep_after > 0,
             differ: setup.differ,

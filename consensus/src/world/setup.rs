@@ -26,6 +26,8 @@ pub(super) struct Setup {
     pub(super) sync_mean: Nanos,
     /// Whether clients request leadership transfers.
     pub(super) transfers: bool,
+    /// Whether clients ask for leases.
+    pub(super) leases: bool,
     /// Whether clients request membership changes.
     pub(super) changes: bool,
     /// Whether members get different settings.
@@ -53,9 +55,10 @@ impl Setup {
         let uses_codec = rng.below(4) == 0;
         let batches = rng.below(4) == 0;
         let crash_hints = one_of(&mut rng.fork("hints"), &[Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS, Ppm::ALWAYS]);
+        let crash_hints = if plan.is_pinned { Ppm::NEVER } else { crash_hints };
         let net = NetConfig { queue_frames_max, crash_hints, ..swarm.net_config(sessions) };
         let mut config = draw_config(rng, plan);
-        if batches && !plan.keeps_default_batching {
+        if batches && !plan.is_pinned {
             // The clients are far slower than real ones. With these values, the leader still batches most of the time.
             config.batch_after = 1;
             config.batch_delay = Nanos::from_millis(40);
@@ -71,6 +74,7 @@ impl Setup {
             client_mean,
             sync_mean,
             transfers: true,
+            leases: !plan.is_pinned,
             changes,
             differ,
             uses_codec,
@@ -91,6 +95,7 @@ impl Setup {
             client_mean: Nanos::from_millis(20),
             sync_mean: Nanos::from_millis(1),
             transfers: false,
+            leases: true,
             changes: false,
             differ: false,
             uses_codec: false,

@@ -34,7 +34,7 @@ pub(crate) fn keep_every_promise<S: Subject>(test: &str) {
 
 /// Seeds that a search found to fail.
 pub(crate) fn hold_where_they_failed<S: Subject>(seeds: &[u64]) {
-    let how = Plan { keeps_default_batching: true, ..Plan::of(5_000) };
+    let how = Plan { is_pinned: true, ..Plan::of(5_000) };
     for seed in seeds {
         if let Err(failure) = world::run::<S>(*seed, &how) {
             panic!("seed {seed}: {failure}");

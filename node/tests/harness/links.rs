@@ -14,6 +14,8 @@ use super::ports::free_port;
 pub enum LinkFault {
     /// Connections break, and new ones are closed.
     Down,
+    /// Connections break, and new ones get no answer until the repair. Unlike `Down`, this does not look like a crash.
+    Unanswered,
     /// This share of the packets is lost. A program sees that as TCP's waits before it sends them again.
     Lossy { percent: u64 },
 }
@@ -78,10 +80,16 @@ impl Links {
         let mut buffer = vec![0; 64 << 10];
         let mut random = triune_sim::Rng::new(from.local_addr().map_or(0, |addr| addr.port().into()));
         let _closed = to.set_nodelay(true);
+        let fault = || self.fault.lock().unwrap().filter(|(at, _)| ends.contains(&Some(*at)));
+        let mut is_new = true;
         while let Ok(len @ 1..) = from.read(&mut buffer) {
-            let fault = self.fault.lock().unwrap().filter(|(at, _)| ends.contains(&Some(*at)));
-            match fault {
-                Some((_, LinkFault::Down)) => break,
+            match fault() {
+                Some((_, LinkFault::Unanswered)) if is_new => {
+                    while fault().is_some() {
+                        thread::sleep(Duration::from_millis(10));
+                    }
+                }
+                Some((_, LinkFault::Down | LinkFault::Unanswered)) => break,
                 Some((_, LinkFault::Lossy { percent })) => {
                     let mut wait = RETRANSMISSION_WAIT;
                     while random.below(100) < percent {
@@ -91,6 +99,7 @@ impl Links {
                 }
                 None => {}
             }
+            is_new = false;
             if to.write_all(&buffer[..len]).is_err() {
                 break;
             }

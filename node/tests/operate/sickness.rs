@@ -23,7 +23,7 @@ enum Sickness {
     HangingDisk,
     SlowDisk,
     LossyLinks,
-    FlappingLinks,
+    FlappingLinks(LinkFault),
 }
 
 #[test]
@@ -35,7 +35,13 @@ fn a_leader_whose_disk_hangs_gives_way_and_is_reported() {
 #[ignore = "minutes: .ci/long has it, optimised"]
 fn the_others_serve_beside_each_sickness_on_each_protocol() {
     for protocol in ["raft", "paxos", "zab"] {
-        for sickness in [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks] {
+        for sickness in [
+            Sickness::HangingDisk,
+            Sickness::SlowDisk,
+            Sickness::LossyLinks,
+            Sickness::FlappingLinks(LinkFault::Down),
+            Sickness::FlappingLinks(LinkFault::Unanswered),
+        ] {
             run(protocol, sickness);
         }
     }
@@ -112,7 +118,7 @@ fn run(protocol: &'static str, sickness: Sickness) {
                 links.damage(sick, LinkFault::Lossy { percent: 30 });
                 thread::sleep(LINKS_SICK_FOR);
             }
-            Sickness::FlappingLinks => flap(&links, sick),
+            Sickness::FlappingLinks(fault) => flap(&links, sick, fault),
         }
         clients.await_each();
     });
@@ -139,10 +145,10 @@ fn delay_disk(cluster: &Cluster, sick: usize, delay_ms: u64, problem: &str) {
     until(&line, || triune(&[&"status", &endpoints]).ok().filter(|text| text.contains(&line)));
 }
 
-fn flap(links: &Links, sick: usize) {
+fn flap(links: &Links, sick: usize, fault: LinkFault) {
     let started = Instant::now();
     while started.elapsed() < LINKS_SICK_FOR {
-        links.damage(sick, LinkFault::Down);
+        links.damage(sick, fault);
         thread::sleep(Duration::from_millis(300));
         links.repair();
         thread::sleep(Duration::from_millis(500));

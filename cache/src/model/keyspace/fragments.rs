@@ -20,8 +20,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::entry::Entry;
-use super::journal::FRAGMENT;
-use super::record::Record;
+use super::record::{Record, is_long};
 use crate::model::error::FormatError;
 use crate::model::table::Item;
 use crate::model::value::Value;
@@ -139,11 +138,6 @@ impl PartialString {
     }
 }
 
-/// Whether a string of this length has fragments.
-pub(crate) const fn is_long(len: usize) -> bool {
-    len > SHORT_BYTES_MAX
-}
-
 /// The length of the entry's string if that is long, or else 0.
 #[inline]
 pub(super) fn long_len(entry: &Entry) -> u64 {
@@ -170,8 +164,8 @@ pub(super) fn split_fragment_row(row: &[u8]) -> Option<(u8, &[u8], u32)> {
     (u32::from_be_bytes(*key_len) as usize == key.len()).then_some((*db, key, u32::from_be_bytes(*number)))
 }
 
-/// The longest string that is saved in the row of its key.
-const SHORT_BYTES_MAX: usize = 4096;
+/// The first byte of a fragment's row. `journal.rs` has those of the other rows.
+pub(super) const FRAGMENT: u8 = 4;
 /// What one changed bit costs a flush. Smaller fragments would take more space and more time to load.
 pub(crate) const FRAGMENT_BYTES_MIN: usize = 256;
 /// A long write counts as a change only in the parts of this size in which it differs from the old bytes.

@@ -10,8 +10,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::entry::Entry;
-use super::fragments::{ChangedBytes, is_long};
-use super::record::Record;
+use super::fragments::ChangedBytes;
+use super::record::{Record, is_long};
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::{Row, Value};
@@ -156,9 +156,8 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;
 
-// The first byte of a row's key.
+// The first byte of a row's key. `fragments.rs` has one more.
 pub(super) const HEADER: u8 = 0;
 pub(super) const TOMBSTONE: u8 = 1;
 pub(super) const KEY: u8 = 2;
 pub(super) const ELEMENT: u8 = 3;
-pub(super) const FRAGMENT: u8 = 4;

@@ -6,7 +6,6 @@
 use prost::Message;
 
 use super::entry::{Entry, Key};
-use super::fragments::is_long;
 use super::marks::VERSION_MAX;
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
@@ -97,6 +96,11 @@ impl Record {
     }
 }
 
+/// Whether a string of this length has fragments.
+pub(crate) const fn is_long(len: usize) -> bool {
+    len > SHORT_BYTES_MAX
+}
+
 pub(super) fn sequence_of(entry: &Entry) -> u64 {
     if let Some(Value::Hash(hash)) = entry.value() { hash.sequence() } else { 0 }
 }
@@ -106,3 +110,6 @@ pub(super) fn set_sequence(entry: &mut Entry, sequence: u64) {
         hash.set_sequence(sequence);
     }
 }
+
+/// The longest string that is saved in the row of its key.
+const SHORT_BYTES_MAX: usize = 4096;

@@ -26,10 +26,10 @@ use prost::Message;
 
 use super::accounting::Footprint;
 use super::entry::Entry;
-use super::fragments::{Division, PartialString, fragment_prefix, fragment_row, is_long, split_fragment_row};
+use super::fragments::{Division, FRAGMENT, PartialString, fragment_prefix, fragment_row, split_fragment_row};
 use super::garbage::DeadRows;
-use super::journal::{ELEMENT, FRAGMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
-use super::record::Record;
+use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
+use super::record::{Record, is_long};
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;

@@ -428,6 +428,8 @@ impl<'a> Estimate<'a> {
                 up_to(fields.map(end).max().unwrap_or(0))
             }
             "pfadd" => up_to(1 << 14),
+            // With elements added, later estimates would not take the key for a string.
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => Size::default(),
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => self.first().size.part(1),
             "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::max),
             "xautoclaim" => self.touched(self.first()),

@@ -57,7 +57,8 @@ pub struct Config {
     pub sleep_after: u32,
     /// A leader begins to batch its messages after this many commits in a row that new entries have followed within
     /// `batch_delay`. A commit index then waits for the next append, and a follower that the quorum does not need gets
-    /// several entries at once. 0, the default, disables this. If it is enabled, the embedder should report forwarded
+    /// several entries at once. After as many rounds of reads that have ended within `batch_delay`, it sends its rounds
+    /// only to a quorum. 0, the default, disables this. If it is enabled, the embedder should report forwarded
     /// proposals with [`crate::Input::Waiting`].
     pub batch_after: u32,
     /// The longest time for which `batch_after` delays a message. Default 2 ms.

@@ -13,6 +13,7 @@
 //! | `uncommitted` | the limit on bytes that are proposed and not yet committed |
 //! | `apply` | passing committed entries to the state machine |
 //! | `reads` | linearizable reads: heartbeat rounds and leases |
+//! | `thrift` | which peers a round of reads goes to |
 //! | `lease` | which lease a leader asks for |
 //! | `failover` | a follower's promises, and the election after a crash hint |
 //! | `snapshots` | sending and receiving snapshots |
@@ -51,6 +52,7 @@ mod recovery;
 mod repair;
 mod send_context;
 mod snapshots;
+mod thrift;
 #[cfg(any(feature = "raft", feature = "zab"))]
 mod timer;
 mod transfer;
@@ -81,6 +83,7 @@ pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
 pub(crate) use repair::{Intact, Repair, intact};
 pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};
+pub(crate) use thrift::Audience;
 #[cfg(any(feature = "raft", feature = "zab"))]
 pub(crate) use timer::ElectionTimer;
 pub(crate) use transfer::{Transfer, answer_step_down};

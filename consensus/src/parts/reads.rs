@@ -5,6 +5,7 @@
 //!
 //! - All reads that arrive during a round share the next one. That starts when the round ends, or after 2 ms. So rounds
 //!   overlap between distant members, where a read would otherwise wait for two, and a busy member sends few.
+//! - A busy leader sends its rounds only to a quorum: see `thrift`.
 //! - A follower asks its leader for the read index in the same rhythm, and serves the read itself.
 //! - The answer to a round or a request also confirms the reads of all earlier ones.
 //! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*: the time that the heartbeat has
@@ -25,7 +26,8 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
 use super::StateHash;
-use super::{RoundId, SendContext};
+use super::thrift::Thrift;
+use super::{Audience, RoundId, SendContext};
 use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId};
 
 /// The limit on reads that wait in one replica.
@@ -66,7 +68,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
     fn read_role(&self) -> ReadRole;
 
     /// Sends this round of heartbeats.
-    fn send_round(&mut self, round: u64, out: &mut Effects<Self::Msg>);
+    fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<Self::Msg>);
 
     /// Whether this replica leads, and a quorum has answered this round or a later one.
     fn quorum_answered(&self, round: u64) -> bool;
@@ -83,8 +85,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
         let role = self.read_role();
         let reused = self.reuses_rounds();
         let (reads, send_context) = self.reads_mut();
-        if let Some(round) = reads.drive(role, &send_context, reused, out) {
-            self.send_round(round, out);
+        if let Some((round, audience)) = reads.drive(role, &send_context, reused, out) {
+            self.send_round(round, audience, out);
         }
     }
 
@@ -94,7 +96,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
         while let Some(round) = self.reads_mut().0.oldest_round()
             && self.quorum_answered(round)
         {
-            self.reads_mut().0.confirm_oldest(out);
+            let (reads, send_context) = self.reads_mut();
+            reads.confirm_oldest(&send_context, out);
             has_confirmed = true;
         }
         if has_confirmed {
@@ -113,7 +116,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
         }
     }
 
-    /// Fails reads after an election timeout, and retransmits a follower's request.
+    /// Fails reads after an election timeout, retransmits a follower's request, and sends a late thrifty round to all.
     fn expire_reads(&mut self, out: &mut Effects<Self::Msg>) {
         let role = self.read_role();
         let reused = self.reuses_rounds();
@@ -122,7 +125,13 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
         if let ReadRole::Follower(leader) = role {
             reads.repeat(leader, &send_context, reused, out);
         }
+        // This may begin a round that overlaps the late one, and so takes its place.
         self.drive_reads(out);
+
+        let (reads, send_context) = self.reads_mut();
+        if let Some(round) = reads.widen(send_context.now, reused) {
+            self.send_round(round, Audience::All, out);
+        }
     }
 }
 
@@ -185,6 +194,8 @@ struct PendingRound {
     index: Index,
     /// When the request was sent.
     sent_at: Nanos,
+    /// When all peers are asked. `None` unless the round is thrifty.
+    widen_at: Option<Nanos>,
 }
 
 /// A replica's waiting reads and its round counter.
@@ -199,12 +210,20 @@ pub(crate) struct Reads {
     in_flight: VecDeque<PendingRound>,
     /// When the waiting reads get a round, even if those in flight have not ended.
     overlap_at: Option<Nanos>,
+    thrift: Thrift,
 }
 
 impl Reads {
     /// Starts without reads. `boot` makes the round ids differ from those before a restart.
     pub(crate) fn new(boot: u64) -> Self {
-        Self { boot, count: 0, waiting: ReadBatch::default(), in_flight: VecDeque::new(), overlap_at: None }
+        Self {
+            boot,
+            count: 0,
+            waiting: ReadBatch::default(),
+            in_flight: VecDeque::new(),
+            overlap_at: None,
+            thrift: Thrift::default(),
+        }
     }
 
     /// Allocates a round number. `reused` plants a bug for the simulator: every round gets the number 1.
@@ -258,13 +277,14 @@ impl Reads {
         send_context: &SendContext<'_>,
         reused: bool,
         out: &mut Effects<M>,
-    ) -> Option<u64> {
+    ) -> Option<(u64, Audience)> {
+        let SendContext { cfg, now, .. } = *send_context;
         self.overlap_at = None;
         if self.waiting.is_empty() || self.in_flight.len() == IN_FLIGHT_MAX {
             return None;
         }
         let due = self.in_flight.back().map(|newest| newest.sent_at.after(OVERLAP_AFTER));
-        if due.is_some_and(|due| send_context.now < due) {
+        if due.is_some_and(|due| now < due) {
             self.overlap_at = due;
             return None;
         }
@@ -275,21 +295,32 @@ impl Reads {
                 std::mem::take(&mut self.waiting).confirm(commit, out);
                 None
             }
-            ReadRole::Leader { commit, at_once: false } => Some(self.begin_round(commit, send_context.now, reused)),
+            ReadRole::Leader { commit, at_once: false } => {
+                let audience = if self.in_flight.is_empty() { self.thrift.audience(cfg) } else { Audience::All };
+                let widen_at = (audience != Audience::All).then(|| now.after(cfg.batch_delay));
+                Some((self.begin_round(commit, now, widen_at, reused), audience))
+            }
             ReadRole::Follower(leader) => {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
                 // The index is a placeholder. The leader's reply supplies the read index.
-                let round = self.begin_round(Index::ZERO, send_context.now, reused);
+                let round = self.begin_round(Index::ZERO, now, None, reused);
                 send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
                 None
             }
         }
     }
 
-    fn begin_round(&mut self, index: Index, now: Nanos, reused: bool) -> u64 {
+    fn begin_round(&mut self, index: Index, now: Nanos, widen_at: Option<Nanos>, reused: bool) -> u64 {
         let round = self.next_round(reused);
-        self.in_flight.push_back(PendingRound { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
+        let batch = std::mem::take(&mut self.waiting);
+        self.in_flight.push_back(PendingRound { batch, round, index, sent_at: now, widen_at });
         round
+    }
+
+    /// Returns a round for all peers, if the newest one is thrifty and late. Its answers also confirm the late one.
+    fn widen(&mut self, now: Nanos, reused: bool) -> Option<u64> {
+        self.in_flight.back_mut()?.widen_at.take_if(|at| *at <= now)?;
+        Some(self.next_round(reused))
     }
 
     /// Handles the leader's response. Returns whether it matches a pending request.
@@ -308,8 +339,9 @@ impl Reads {
     }
 
     /// Confirms the reads of the oldest round, after a quorum has answered it.
-    fn confirm_oldest<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
+    fn confirm_oldest<M: ReadMsg>(&mut self, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         if let Some(in_flight) = self.in_flight.pop_front() {
+            self.thrift.on_confirmed(in_flight.round, send_context.now.since(in_flight.sent_at), send_context.cfg);
             in_flight.batch.confirm(in_flight.index, out);
         }
     }
@@ -317,6 +349,7 @@ impl Reads {
     /// Moves the reads of the rounds in progress back into the waiting batch. A new leader calls it for the reads that
     /// it had sent to its predecessor.
     pub(crate) fn requeue(&mut self) {
+        self.thrift = Thrift::default();
         self.overlap_at = None;
         while let Some(in_flight) = self.in_flight.pop_back() {
             // The older batch keeps its timeout. Newer requests of followers are dropped, and they repeat them.
@@ -380,7 +413,9 @@ impl Reads {
         let in_flight = self.in_flight.front().map(|in_flight| &in_flight.batch);
         let batches = in_flight.into_iter().chain(Some(&self.waiting));
         let timeouts = batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout));
-        timeouts.chain(self.overlap_at.filter(|_| !self.waiting.is_empty())).min()
+        let overlap_at = self.overlap_at.filter(|_| !self.waiting.is_empty());
+        let widen_at = self.in_flight.back().and_then(|newest| newest.widen_at);
+        timeouts.chain(overlap_at).chain(widen_at).min()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -393,11 +428,12 @@ impl Reads {
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { boot: _, count, waiting, in_flight, overlap_at } = self;
+        // The exhaustive search runs without batching, and so without thrifty rounds.
+        let Self { boot: _, count, waiting, in_flight, overlap_at, thrift: _ } = self;
         hash.number(*count);
         waiting.hash_into(hash);
         hash.option(*overlap_at, StateHash::until);
-        hash.each(in_flight.iter(), |hash, PendingRound { batch, round, index, sent_at }| {
+        hash.each(in_flight.iter(), |hash, PendingRound { batch, round, index, sent_at, widen_at: _ }| {
             batch.hash_into(hash);
             hash.number(*round);
             hash.index(*index);

@@ -24,7 +24,8 @@ use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMs
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{
-    LeaseDemand, LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse,
+    Audience, LeaseDemand, LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug,
+    refuse,
 };
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
@@ -321,11 +322,11 @@ impl Paxos {
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<PaxosMsg>) {
         let round = self.reads.next_round(has_bug!(self.cfg, PaxosReadIdReused));
-        self.send_heartbeats(round, out);
+        self.send_heartbeats(round, Audience::All, out);
     }
 
-    /// Sends heartbeat round `count` to all peers.
-    pub(super) fn send_heartbeats(&mut self, count: u64, out: &mut Effects<PaxosMsg>) {
+    /// Sends heartbeat round `count`.
+    pub(super) fn send_heartbeats(&mut self, count: u64, audience: Audience, out: &mut Effects<PaxosMsg>) {
         let ballot = self.promised;
         let now = self.now;
         let decided = self.decided;
@@ -333,9 +334,11 @@ impl Paxos {
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        if audience == Audience::All {
+            lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        }
         lead.rounds.sent(count, now);
-        for (&to, peer) in &lead.peers {
+        for (&to, peer) in lead.peers.iter().filter(|(_, peer)| audience.includes(peer)) {
             // Beyond `matched`, the acceptor may have other entries, which it must not treat as decided.
             let decided = decided.min(peer.matched);
             let lease = lead.lease_demand.length(peer, now, &self.cfg);

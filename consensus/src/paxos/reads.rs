@@ -11,7 +11,7 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
-use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
 use crate::{Effect, Effects, LeaseNeed, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
@@ -40,8 +40,8 @@ impl ServesReads for Paxos {
         }
     }
 
-    fn send_round(&mut self, round: u64, out: &mut Effects<PaxosMsg>) {
-        self.send_heartbeats(round, out);
+    fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<PaxosMsg>) {
+        self.send_heartbeats(round, audience, out);
     }
 
     fn quorum_answered(&self, round: u64) -> bool {

@@ -10,7 +10,7 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
 use crate::{Effect, Effects, LeaseNeed, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
@@ -39,8 +39,8 @@ impl ServesReads for Raft {
         }
     }
 
-    fn send_round(&mut self, round: u64, out: &mut Effects<RaftMsg>) {
-        self.send_heartbeats(round, out);
+    fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<RaftMsg>) {
+        self.send_heartbeats(round, audience, out);
     }
 
     fn quorum_answered(&self, round: u64) -> bool {

@@ -15,7 +15,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
 use crate::parts::{
-    AppendOutcome, Fetched, LogEnds, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release,
+    AppendOutcome, Audience, Fetched, LogEnds, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release,
 };
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
 
@@ -124,20 +124,22 @@ impl Raft {
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<RaftMsg>) {
         let round = self.reads.next_round(has_bug!(self.cfg, ReadIdReused));
-        self.send_heartbeats(round, out);
+        self.send_heartbeats(round, Audience::All, out);
     }
 
-    /// Sends heartbeat round `count` to all peers.
-    pub(super) fn send_heartbeats(&mut self, count: u64, out: &mut Effects<RaftMsg>) {
+    /// Sends heartbeat round `count`.
+    pub(super) fn send_heartbeats(&mut self, count: u64, audience: Audience, out: &mut Effects<RaftMsg>) {
         let term = self.term;
         let now = self.now;
         let round = self.reads.id(count);
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        if audience == Audience::All {
+            lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        }
         lead.rounds.sent(count, now);
-        for (&node, peer) in &lead.peers {
+        for (&node, peer) in lead.peers.iter().filter(|(_, peer)| audience.includes(peer)) {
             // Beyond `matched`, the follower may have other entries, which it must not commit.
             let commit = self.commit.min(peer.matched);
             let lease = lead.lease_demand.length(peer, now, &self.cfg);

@@ -39,7 +39,7 @@ use super::observer::inform;
 use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{LogEnds, Progress, SendContext, ServesReads, State, has_bug, refuse};
+use crate::parts::{Audience, LogEnds, Progress, SendContext, ServesReads, State, has_bug, refuse};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
 // The leader.
@@ -295,20 +295,24 @@ impl Zab {
 
     pub(super) fn broadcast_ping(&mut self, out: &mut Effects<ZabMsg>) {
         let count = self.next_round().count;
-        self.send_pings(count, out);
+        self.send_pings(count, Audience::All, out);
     }
 
-    /// Sends ping round `count` to all peers. Before its election, a leader pings only those that have promised.
-    pub(super) fn send_pings(&mut self, count: u64, out: &mut Effects<ZabMsg>) {
+    /// Sends ping round `count`. Before its election, a leader pings only those that have promised.
+    pub(super) fn send_pings(&mut self, count: u64, audience: Audience, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
-        lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        if audience == Audience::All {
+            lead.heartbeat_at = lead.lease_demand.next_heartbeat(now, &self.cfg);
+        }
         lead.rounds.sent(count, now);
         let nodes: Vec<NodeId> = match lead.phase {
             Phase::Discovery => lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, _)| *node).collect(),
-            _ => lead.peers.keys().copied().collect(),
+            _ => {
+                lead.peers.iter().filter(|(_, peer)| audience.includes(&peer.progress)).map(|(node, _)| *node).collect()
+            }
         };
         for node in nodes {
             self.ping(node, count, out);

@@ -16,7 +16,7 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
-use crate::parts::{ReadMsg, ReadRole, Reads, SendContext, ServesReads, has_bug, lease_until};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, SendContext, ServesReads, has_bug, lease_until};
 use crate::{Effects, LeaseNeed, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
@@ -43,8 +43,8 @@ impl ServesReads for Zab {
         }
     }
 
-    fn send_round(&mut self, round: u64, out: &mut Effects<ZabMsg>) {
-        self.send_pings(round, out);
+    fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<ZabMsg>) {
+        self.send_pings(round, audience, out);
     }
 
     fn quorum_answered(&self, round: u64) -> bool {

@@ -1,8 +1,9 @@
-//! What an entry costs in frames on each protocol, and how long a busy leader may hold one back.
+//! What an entry and a read cost in frames on each protocol, and how long a busy leader may hold one back.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "paxos", feature = "zab"), feature = "check"))]
 
 use triune_consensus::invariants::Subject;
+use triune_consensus::world::Notification;
 use triune_consensus::{Index, Input};
 use triune_transport::{Channel, Nanos, NodeId};
 
@@ -61,6 +62,23 @@ impl<S: Subject> Cluster<S> {
             self.settle();
         }
         self.frames - before
+    }
+
+    /// Lets a read arrive during each round, and returns the peers that each of `count` rounds goes to.
+    fn read_many(&mut self, count: usize) -> Vec<Vec<NodeId>> {
+        self.pump.read(self.leader);
+        let mut audiences = Vec::new();
+        for _ in 0..count {
+            self.pump.read(self.leader);
+            audiences.push(self.pump.net.iter().map(|flying| flying.to).collect());
+            // The requests, and then their replies. The first reply starts the next round.
+            for _ in 0..2 {
+                for flying in std::mem::take(&mut self.pump.net) {
+                    self.pump.deliver(flying);
+                }
+            }
+        }
+        audiences
     }
 
     /// The followers, the one with the longer log first.
@@ -129,6 +147,41 @@ fn the_spare_follower_replaces_a_late_one_after_one_delay<S: Subject>() {
     }
 }
 
+fn a_busy_leader_asks_one_follower_to_confirm_reads<S: Subject>() {
+    let mut cluster = Cluster::<S>::busy();
+    cluster.pass(DELAY);
+    let sizes: Vec<_> = cluster.read_many(8).iter().map(Vec::len).collect();
+    assert_eq!(sizes, [2, 2, 2, 2, 1, 1, 1, 1]);
+}
+
+fn a_late_round_of_reads_goes_to_all_after_one_delay<S: Subject>() {
+    let mut cluster = Cluster::<S>::busy();
+    cluster.pass(DELAY);
+    cluster.read_many(8);
+    let lost = cluster.pump.net.pop_front().unwrap();
+    cluster.pump.isolate(lost.to);
+    cluster.pump.notifications.clear();
+
+    cluster.pass(GAP);
+    assert!(cluster.pump.notifications.is_empty());
+    cluster.pass(DELAY);
+    assert!(matches!(cluster.pump.notifications[..], [(_, Notification::Read(_, Ok(_)))]));
+}
+
+fn rounds_of_reads_do_not_replace_the_spare_follower_s_heartbeats<S: Subject>() {
+    let mut cluster = Cluster::<S>::busy();
+    cluster.pass(DELAY);
+    cluster.read_many(8);
+    let due = cluster.pump.now.after(Nanos::from_secs(1));
+    let mut rounds_for_all = 0;
+    while cluster.pump.now < due {
+        cluster.pump.now = cluster.pump.now.after(Nanos(DELAY.0 / 2));
+        cluster.pump.step(cluster.leader, Input::Timeout);
+        rounds_for_all += usize::from(cluster.read_many(1)[0].len() > 1);
+    }
+    assert!((9..=30).contains(&rounds_for_all), "{rounds_for_all} of 1,000 rounds");
+}
+
 macro_rules! on_each_protocol {
     ($($test:ident),*) => {$(
         mod $test {
@@ -157,5 +210,8 @@ on_each_protocol!(
     a_busy_leader_sends_two_frames_and_a_quarter_for_an_entry,
     a_single_write_reaches_all_at_once,
     a_follower_with_clients_does_not_wait,
-    the_spare_follower_replaces_a_late_one_after_one_delay
+    the_spare_follower_replaces_a_late_one_after_one_delay,
+    a_busy_leader_asks_one_follower_to_confirm_reads,
+    a_late_round_of_reads_goes_to_all_after_one_delay,
+    rounds_of_reads_do_not_replace_the_spare_follower_s_heartbeats
 );

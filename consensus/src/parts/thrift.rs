@@ -1,0 +1,59 @@
+//! Decides which peers a busy leader asks to confirm its reads.
+//!
+//! A round of reads needs the answers of a quorum only. While rounds end quickly, the leader sends the next one just to
+//! the peers that have answered the last. Such a round is *thrifty* (Moraru, Andersen and Kaminsky, EPaxos, 6.2).
+//!
+//! ```text
+//!            `batch_after` rounds in a row have ended within `batch_delay`
+//! all peers ───────────────────────────────────────────────────────────────▶ a quorum
+//!     ▲───────────── a round has not, and is sent again to all ─────────────────┘
+//! ```
+//! 1. A peer that fails costs the reads one [`Config::batch_delay`].
+//! 2. A thrifty round does not replace a heartbeat, so every peer still hears from its leader.
+//!
+//! Safety does not depend on this file. Whoever is asked, only a quorum's answers confirm a read.
+
+use triune_transport::Nanos;
+
+use super::Progress;
+use crate::Config;
+
+/// The peers that a round of heartbeats goes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    All,
+    /// Those that have answered this round or a later one.
+    Answered(u64),
+}
+
+impl Audience {
+    pub(crate) const fn includes(self, peer: &Progress) -> bool {
+        match self {
+            Self::All => true,
+            Self::Answered(round) => peer.round >= round,
+        }
+    }
+}
+
+/// How a leader's last rounds of reads have ended.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Thrift {
+    /// The number of rounds in a row that were confirmed within the delay.
+    streak: u32,
+    /// The last round that was confirmed.
+    confirmed: u64,
+}
+
+impl Thrift {
+    /// Takes note that a quorum has answered `round`, which has taken `duration`.
+    pub(super) fn on_confirmed(&mut self, round: u64, duration: Nanos, cfg: &Config) {
+        self.confirmed = round;
+        self.streak = if duration < cfg.batch_delay { self.streak.saturating_add(1) } else { 0 };
+    }
+
+    /// The peers to ask, if no other round is in flight.
+    pub(super) const fn audience(&self, cfg: &Config) -> Audience {
+        let is_thrifty = cfg.batch_after > 0 && self.streak >= cfg.batch_after;
+        if is_thrifty { Audience::Answered(self.confirmed) } else { Audience::All }
+    }
+}

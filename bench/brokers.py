@@ -3,8 +3,10 @@
 import itertools
 import json
 import os
+import shutil
 from collections import namedtuple
-from subprocess import DEVNULL
+from functools import cached_property
+from subprocess import DEVNULL, run
 
 from common import HOST, ROOT, install, output, triune_binary, until
 
@@ -14,8 +16,15 @@ SMALL, LARGE, BULK = Load(64, 0), Load(1024, 5), Load(20000, 20)
 TOPIC_SETTINGS = "auto.create.topics.enable=false", "log.segment.delete.delay.ms=0", "log.initial.task.delay.ms=0"
 
 
-def java(jars, *arguments):
-    return ["java", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{jars}/*", *arguments]
+def java(jars, *arguments, classes=None):
+    path = f"{jars}/*:{classes}" if classes else f"{jars}/*"
+    return ["java", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", path, *arguments]
+
+
+def install_load():
+    """Installs kcat, and what kafka.c needs, if they are missing."""
+    if not shutil.which("kcat") or run(["cc", "-E", ROOT / "bench/kafka.c"], capture_output=True).returncode:
+        output(ROOT / "scripts/install-debian", "kcat", "librdkafka-dev")
 
 
 def kafka_broker(directory, number, ports, settings=TOPIC_SETTINGS):
@@ -44,8 +53,12 @@ class Brokers:
 
     def __init__(self, addresses, pids, directory):
         self.addresses, self.pids, self.directory = ",".join(addresses), pids, directory
-        output("cc", "-O2", "-Wall", "-o", directory / "load", ROOT / "bench/kafka.c", "-lrdkafka", "-pthread")
         until("all brokers serve", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == len(pids))
+
+    @cached_property
+    def generator(self):
+        output("cc", "-O2", "-Wall", "-o", self.directory / "load", ROOT / "bench/kafka.c", "-lrdkafka", "-pthread")
+        return self.directory / "load"
 
     def kcat(self, *arguments):
         return output("kcat", "-b", self.addresses, *arguments, stderr=DEVNULL)
@@ -72,6 +85,12 @@ class Topic:
         [topic] = json.loads(self.brokers.kcat("-LJ", "-t", self.name))["topics"]
         return sum(len(partition["isrs"]) for partition in topic["partitions"])
 
+    def leader(self):
+        """The address of the broker that leads the first partition."""
+        metadata = json.loads(self.brokers.kcat("-LJ", "-t", self.name))
+        addresses = {broker["id"]: broker["name"] for broker in metadata["brokers"]}
+        return addresses[metadata["topics"][0]["partitions"][0]["leader"]]
+
     def stored(self):
         ends = self.brokers.kcat("-Q", *(f"-t{self.name}:{partition}:-1" for partition in range(self.partitions)))
         return sum(int(line.split()[-1]) for line in ends.splitlines())
@@ -82,7 +101,7 @@ class Topic:
 
     def run(self, size, seconds, *options, **environment):
         brokers = self.brokers
-        command = [brokers.directory / "load", *options, brokers.addresses, self.name, size, seconds, *brokers.pids]
+        command = [brokers.generator, *options, brokers.addresses, self.name, size, seconds, *brokers.pids]
         result = json.loads(output(*command, env=os.environ | environment))
         self.acknowledged += result["acknowledged"]
         # Otherwise the next run would pay for writing back this one's pages.

@@ -34,6 +34,8 @@ def report(records, out):
         print_speeds(works)
         for figure in RATE, P50, P99, CPU, WRITTEN, DEVICE:
             (out / f"{figure.file}.svg").write_text(plot(figure, works), encoding="utf-8")
+    if windows := [record for record in records if "window_seconds" in record]:
+        print_setbit(group(windows, name))
     if footprints := [record for record in records if "ready_seconds" in record]:
         print_footprints(group(footprints, name))
     for machine, runs in group(records, lambda run: run["machine"]).items():
@@ -75,23 +77,46 @@ def print_table(head, lines):
     print()
 
 
+def ratio(field, our_runs, their_runs):
+    ratios = [ours[field] / theirs[field] for ours, theirs in zip(our_runs, their_runs)]
+    return f"{median(ratios):.2f} × ({min(ratios):.2f}–{max(ratios):.2f} in {len(ratios)})"
+
+
 def print_speeds(works):
     def line(work, *both):
-        ratios = [ours["rate"] / theirs["rate"] for ours, theirs in zip(*both)]
         yield ", ".join(filter(None, (work, both[0][0]["variant"])))
         yield both[1][0]["server"]
         yield from (number(RATE.of(runs)) for runs in both)
-        yield f"{median(ratios):.2f} × ({min(ratios):.2f}–{max(ratios):.2f} in {len(ratios)})"
+        yield ratio("rate", *both)
         yield from (f"{number(P50.of(runs))} / {number(P99.of(runs))}" for runs in both)
+        yield ratio("p99_ms", *both)
         yield from (number(CPU.of(runs)) for runs in both)
+        yield f"{CPU.of(both[0]) / CPU.of(both[1]):.2f} ×"
         yield from (f"{WRITTEN.of(runs):,.0f} ({DEVICE.of(runs):,.0f})" for runs in both)
         yield from (runs[0]["sync"] for runs in both)
 
-    head = ["work", "against", "per second", "peer", "ratio (range in pairs)", "p50 / p99 in ms", "peer", "CPU in µs", "peer"]
+    head = ["work", "against", "per second", "peer", "ratio (range in pairs)", "p50 / p99 in ms", "peer"]
+    head += ["ratio of p99", "CPU in µs", "peer", "ratio of CPU"]
     head += ["bytes written (at the disk)", "peer", "syncs before the reply", "peer"]
     print_table(head, (line(work, *both) for work, sides in works.items() for both in pairs(sides)))
     print("Rates, ratios and latencies are medians. CPU time covers all servers, and bytes are for one member. Both are")
     print("totals of all runs, divided by their operations. The disk's own count includes the file system's journal.\n")
+
+
+def print_setbit(sides):
+    def per_second(field, windows):
+        return sum(window[field] for window in windows) / sum(window["window_seconds"] for window in windows)
+
+    def line(server, windows):
+        yield from (server, f"{sum(window['window_seconds'] for window in windows):.0f}")
+        yield number(per_second("operations", windows))
+        for field in "written_bytes", "device_bytes":
+            singles = [per_second(field, [window]) / 1e6 for window in windows]
+            yield f"{per_second(field, windows) / 1e6:.2f} ({min(singles):.2f}–{max(singles):.2f} in {len(singles)})"
+        yield f"{per_second('written_bytes', windows) / 1e6 / MEMBERS:.2f}"
+
+    head = ["SETBIT on 50 bitmaps of 1 MiB", "seconds", "per second", "MB/s written by all members (range in windows)"]
+    print_table([*head, "at the disk", "by one member"], (line(*side) for side in sides.items()))
 
 
 def print_footprints(sides):

@@ -1,7 +1,10 @@
-"""What `durable` and `apps` do with the servers that they compare."""
+"""What the benchmarks do with the Redis and etcd servers that they compare."""
 
+import http.client
+import json
 import tempfile
 import time
+from contextlib import closing, suppress
 from subprocess import DEVNULL
 
 from common import HOST, install, log, output, until, usage
@@ -31,6 +34,11 @@ def redis_cli(port, *arguments, **options):
     return output(install("redis") / "redis-cli", "-p", port, *arguments, **options)
 
 
+def redis_benchmark(port, command, keys, value_bytes, clients=50, pipeline=1):
+    flags = ["-p", port, "-t", command, "-P", pipeline, "-r", keys, "-d", value_bytes, "-c", clients, "--csv"]
+    return [install("redis") / "redis-benchmark", *map(str, flags)]
+
+
 def start_redis(host):
     """Starts a Redis that syncs every write, with two replicas. `host` is a Cluster without members. Returns the port."""
     server, ports = install("redis") / "redis-server", [ports["redis"] for ports in host.ports]
@@ -42,3 +50,26 @@ def start_redis(host):
         host.spawn(f"redis{number}", [server, "--bind", HOST, "--port", str(port), "--dir", directory, *flags])
     until("both replicas follow", lambda: redis_cli(ports[0], "info", stderr=DEVNULL).count("state=online") == 2)
     return ports[0]
+
+
+def start_etcd(host, member):
+    """Starts one etcd member as the process `mN` of `host`, or starts it again on its data."""
+    client, peers = host.addresses("etcd")[member], host.addresses("peer")
+    members = ",".join(f"e{n}=http://{peer}" for n, peer in enumerate(peers))
+    flags = [f"--name=e{member}", f"--data-dir={host.directory}/e{member}", f"--initial-cluster={members}"]
+    flags += [f"--{role}-client-urls=http://{client}" for role in ("listen", "advertise")]
+    flags += [f"--{role}-peer-urls=http://{peers[member]}" for role in ("listen", "initial-advertise")]
+    host.spawn(f"m{member}", [install("etcd") / "etcd", *flags])
+
+
+def etcd_leader(host):
+    statuses = [post(ports, "maintenance/status", {}, timeout=5) for ports in host.ports]
+    return next(n for n, status in enumerate(statuses) if status["header"]["member_id"] == status["leader"])
+
+
+def post(ports, call, request, timeout):
+    """Returns the response of a call to the etcd port, or None if it fails."""
+    with suppress(OSError), closing(http.client.HTTPConnection(HOST, ports["etcd"], timeout=timeout)) as connection:
+        connection.request("POST", f"/v3/{call}", json.dumps(request))
+        response = connection.getresponse()
+        return json.load(response) if response.status == 200 else None

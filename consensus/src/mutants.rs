@@ -117,7 +117,7 @@ known_bugs! {
         story: "A commit counts voters and ignores weights, quorum sizes and zones."
     }
     HintEndsLease {
-        protocol: "raft", source: "LeaseGuard, 2025", seeds: 3_000,
+        protocol: "raft", source: "LeaseGuard, 2025", seeds: 100,
         story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
     ZabAckBeforeHistory {
@@ -173,7 +173,7 @@ known_bugs! {
         story: "A damaged history counts in discovery, so acknowledged entries are missing from the next epoch."
     }
     ZabHintEndsLease {
-        protocol: "zab", source: "LeaseGuard, 2025", seeds: 3_000,
+        protocol: "zab", source: "LeaseGuard, 2025", seeds: 100,
         story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
     PromiseBeforeDurable {
@@ -237,7 +237,7 @@ known_bugs! {
         story: "An acceptor with a damaged log promises based on the intact part, so a new leader misses chosen entries."
     }
     PaxosHintEndsLease {
-        protocol: "paxos", source: "LeaseGuard, 2025", seeds: 3_000,
+        protocol: "paxos", source: "LeaseGuard, 2025", seeds: 100,
         story: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
 }

@@ -1,4 +1,4 @@
-//! Fault injection: crashes, power loss, pauses, broken and clogged links, and clock drift.
+//! Fault injection: crashes, power loss, pauses, broken and clogged links, feigned crashes, and clock drift.
 //!
 //! `triune_sim::Chaos` decides which fault comes when. This file applies each one to the members and the network.
 //!
@@ -8,7 +8,7 @@
 //! A member's `image` is the durable contents of its disk, and `life` counts its crashes, so that events from before
 //! one are ignored.
 
-use triune_sim::Fault;
+use triune_sim::{Arrival, Fault, NetEvent};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Event, Member, World, trace};
@@ -49,7 +49,12 @@ impl<S: Subject> World<S> {
                 self.counters.hit("partitions");
             }
             Fault::Heal => self.net.heal(self.now, &mut deliveries),
-            Fault::Clog { from, to, until } => self.net.clog(from, to, until),
+            Fault::Clog { from, to, until } => {
+                self.net.clog(from, to, until);
+                if self.feigns_crashes {
+                    self.feign_crash_of_leader(until);
+                }
+            }
             Fault::Drift(id, ppm) => {
                 let member = self.members.at_mut(id);
                 member.clock.set_drift(self.now, ppm * DRIFT_SCALE);
@@ -60,6 +65,27 @@ impl<S: Subject> World<S> {
             _ => {}
         }
         self.schedule(deliveries);
+    }
+
+    /// Clogs all links of the leader, and gives every other member a false crash hint at once. The leader goes on serving
+    /// under its lease.
+    ///
+    /// The network's own hints seldom do this. They need a partition around the leader, and arrive up to 200 ms after
+    /// it, when most of a lease has passed.
+    fn feign_crash_of_leader(&mut self, until: Nanos) {
+        let Some(leader) = self.leader() else { return };
+        let has_lease = leader.node.up().lease().is_some_and(|end| leader.clock.now_at(self.now) < end);
+        let from = leader.node.id();
+        if has_lease {
+            self.counters.hit("crashes feigned under a lease");
+        }
+        for to in self.members.ids().into_iter().filter(|id| *id != from) {
+            self.net.clog(from, to, until);
+            self.net.clog(to, from, until);
+            // A frame that is still in flight would cancel an earlier hint. Most have arrived by this time.
+            let at = self.now.after(self.rng.span(Nanos::from_millis(1), Nanos::from_millis(10)));
+            self.queue.push(at, Event::Arrived(Arrival { to, from, event: NetEvent::CrashHint }));
+        }
     }
 
     /// Damages log entries and restarts the member. The intact members always keep an election quorum, in current and

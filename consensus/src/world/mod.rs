@@ -55,9 +55,10 @@ use crate::invariants::{Cluster, Image, Observer, Subject};
 use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId};
 
 /// Events that must occur over many seeds, in every protocol.
-const SOMETIMES: [&str; 23] = [
+const SOMETIMES: [&str; 24] = [
     "true crash hints",
     "false crash hints",
+    "crashes feigned under a lease",
     "leases asked for",
     "settings differ",
     "leader changes",
@@ -282,6 +283,8 @@ struct World<S: Subject> {
     transfers: bool,
     /// Whether clients ask for leases.
     leases: bool,
+    /// Whether each clog also makes the leader seem to have crashed.
+    feigns_crashes: bool,
     /// Whether clients request membership changes.
     changes: bool,
     /// Whether idle groups sleep.
@@ -335,6 +338,7 @@ impl<S: Subject> World<S> {
             sync_mean: setup.sync_mean,
             transfers: setup.transfers,
             leases: setup.leases,
+            feigns_crashes: setup.net.crash_hints == Ppm::ALWAYS,
             changes: setup.changes,
             sleeps: S::SLEEPS && setup.config.sleep_after > 0,
             differ: setup.differ,

@@ -14,7 +14,7 @@ use triune_sim::Refused;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Call, Event, Frame, Notification, World, trace, value_of};
+use super::{Call, Event, Frame, Member, Notification, World, trace, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{
     AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake, Wire,
@@ -67,8 +67,8 @@ impl<S: Subject> World<S> {
             }
         }
         self.observer.stepped(id, &self.members);
-        if after.role == Role::Leader && before.role != Role::Leader {
-            self.check_earlier_leases(id);
+        if after.role == Role::Leader {
+            self.check_leases(id);
         }
         if let Err(reason) = self.model.stepped(id, self.members.at(id).node.up(), &out.writes) {
             panic!("refinement: {id}: {reason}");
@@ -100,16 +100,20 @@ impl<S: Subject> World<S> {
         self.schedule_member(id);
     }
 
-    /// Checks that the lease of every earlier leader has ended by its own clock. A leader with another configuration is
-    /// left out: it may have promises from voters that are replaced already, but it then serves no reads.
-    fn check_earlier_leases(&self, elected: NodeId) {
-        let successor = self.members.at(elected).node.up();
-        for (id, member) in &self.members.0 {
-            let Some(replica) = &member.node.replica else { continue };
-            let is_earlier = replica.state().epoch < successor.state().epoch;
-            if is_earlier && replica.configuration() == successor.configuration() {
-                let has_ended = replica.lease().is_none_or(|until| until <= member.clock.now_at(self.now));
-                assert!(has_ended, "{elected} is elected while the lease of {id} lasts");
+    /// Checks that of `leader` and any other leader, the earlier one has no lease by its own clock. A step of either
+    /// can break this: the later one is elected, or the earlier one receives a delayed promise.
+    ///
+    /// Leaders with different configurations are left out. The earlier one may have promises from voters that are
+    /// replaced already, but it then serves no reads.
+    fn check_leases(&self, leader: NodeId) {
+        let member = self.members.at(leader);
+        let leads = |other: &&Member<S>| other.node.is_up() && other.node.up().state().role == Role::Leader;
+        for other in self.members.0.values().filter(|other| other.node.id() != leader).filter(leads) {
+            let is_later = other.node.up().state().epoch > member.node.up().state().epoch;
+            let (earlier, later) = if is_later { (member, other) } else { (other, member) };
+            if earlier.node.up().configuration() == later.node.up().configuration() {
+                let has_ended = earlier.node.up().lease().is_none_or(|until| until <= earlier.clock.now_at(self.now));
+                assert!(has_ended, "{} leads while the lease of {} lasts", later.node.id(), earlier.node.id());
             }
         }
     }

@@ -3,7 +3,8 @@
 #![cfg(feature = "check")]
 
 use triune_consensus::invariants::Subject;
-use triune_consensus::{AdminOp, ReadMode};
+use triune_consensus::world::Notification;
+use triune_consensus::{AdminOp, ReadMode, Role};
 use triune_transport::{Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -35,10 +36,15 @@ fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
         pump.nodes.insert(target, paused);
         pump.cut.extend([(next, target), (target, next)]);
         pump.net = late;
+        pump.notifications.clear();
         pump.settle();
-        pump.pass(Nanos::from_millis(100));
-        assert!(pump.view(next).lease.is_some_and(|until| pump.now < until));
-        assert_eq!(pump.leader(), Some(next), "after {hops} hops: another leader, although the lease lasts");
+        let lease_left = pump.view(next).lease.unwrap().since(pump.now);
+        assert!(lease_left > Nanos::from_millis(100), "the lease outlasts a heartbeat, which repeats requests");
+        pump.pass(lease_left);
+        // The roles at the end would not show a leader that has stepped down again because its timers were overdue.
+        let is_elected = |it: &Notification| matches!(it, Notification::Role(change) if change.role == Role::Leader);
+        let elected = pump.notifications.iter().find(|(_, notification)| is_elected(notification));
+        assert!(elected.is_none(), "after {hops} hops: {elected:?}, although the lease lasts");
 
         pump.cut.clear();
         pump.pass(Nanos::from_secs(5));

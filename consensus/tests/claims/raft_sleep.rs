@@ -10,7 +10,8 @@ use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored};
 use triune_consensus::invariants::Subject as _;
 use triune_consensus::raft::RaftMsg;
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Input, Proposal, ProposalId, Protocol, ReadId, ReadMode, Role, Wake,
+    AdminId, AdminOp, Config, ConfigChange, Input, LeaseNeed, Proposal, ProposalId, Protocol, ReadId, ReadMode, Role,
+    Wake,
 };
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
@@ -242,6 +243,19 @@ fn a_group_that_is_used_does_not_sleep() {
         assert!(!c.nodes[&leader].up().is_asleep());
     }
     assert_eq!(c.leader(), Some(leader));
+    c.run_for(ms(2_000));
+    assert!(c.all_asleep());
+}
+
+#[test]
+fn a_group_stays_awake_while_its_brief_lease_is_renewed() {
+    let mut c = Cluster::sleeping();
+    let leader = c.leader().unwrap();
+    c.step(leader, Input::Lease(LeaseNeed::Brief));
+    for _ in 0..LeaseNeed::BRIEF_FOR.as_millis() / 10 {
+        c.run_for(ms(10));
+        assert!(c.nodes[&leader].up().view().lease.is_some_and(|until| c.now < until), "{}", c.states());
+    }
     c.run_for(ms(2_000));
     assert!(c.all_asleep());
 }

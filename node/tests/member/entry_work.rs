@@ -13,6 +13,8 @@ use crate::counter::Counter;
 pub(super) struct Work {
     pub(super) turns: u64,
     pub(super) allocations: u64,
+    /// The size of all allocations.
+    pub(super) bytes: u64,
 }
 
 const PUTS: u64 = 200;
@@ -56,8 +58,14 @@ pub(super) fn allocations() -> u64 {
     ALLOCATIONS.get()
 }
 
+/// The size of those allocations.
+pub(super) fn allocated_bytes() -> u64 {
+    ALLOCATED_BYTES.get()
+}
+
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+    static ALLOCATED_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
 struct Counting;
@@ -69,6 +77,7 @@ static ALLOCATOR: Counting = Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + layout.size() as u64);
         // SAFETY: the caller keeps the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }

@@ -20,7 +20,7 @@ use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
 use crate::counter::Counter;
-use crate::entry_work::{Work, allocations};
+use crate::entry_work::{Work, allocated_bytes, allocations};
 use crate::typed::{Reply, StoreLimits, read_call};
 
 pub(super) type Answered = (Header, Result<Reply, Refusal>);
@@ -340,11 +340,13 @@ impl Cluster {
         let node = &mut self.nodes[n];
         if let Some(member) = node.member.as_mut() {
             let allocations_before = allocations();
+            let bytes_before = allocated_bytes();
             member.step(now, input, &mut out);
             member.idle(now, &mut out);
             node.deadline = member.next_deadline();
             node.work.turns += 1;
             node.work.allocations += allocations() - allocations_before;
+            node.work.bytes += allocated_bytes() - bytes_before;
         }
         self.execute(n, out);
     }

@@ -21,6 +21,7 @@ mod kit;
 mod leaving;
 mod limits;
 mod membership;
+mod order_work;
 mod placement;
 mod queue_groups;
 mod readiness;

@@ -80,6 +80,11 @@ impl Estimate<'_> {
         // A revision outside the readable history either selects the current one or makes the request fail.
         let revision = if (*compacted.max(&1)..=*current).contains(&revision) { revision } else { *current };
         self.work += cost::TREE + if rows > 0 { self.written_work } else { 0 };
+        // A single key counts as if it existed, which saves a search for each put and for most compares.
+        if rows == 0 && matches!(span, Span::Point(_)) {
+            self.work += 4 * cost::KEY;
+            return;
+        }
         for (_, versions) in index.range(span) {
             if self.work > self.work_max {
                 return;

@@ -7,7 +7,7 @@
 //! keys of a row ascend, so a shared row goes only after all the versions that it has ended. A crash in the middle of a
 //! sweep therefore brings no key back.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
@@ -77,15 +77,30 @@ impl Row {
         (kv.version > 0 && !kv.key.is_empty()).then_some(Self::Put(Change { rev, kind: EventKind::Put, kv }))
     }
 
-    /// The row's key and value on disk.
-    pub(super) fn encode(&self) -> (Bytes, Bytes) {
+    /// Returns the row's key and value on disk. They take [`Self::buffer_bytes`] of `buffer`, which must be empty.
+    pub(super) fn encode(&self, buffer: &mut BytesMut) -> (Bytes, Bytes) {
+        self.last().put_row_key(self.is_deletion(), buffer);
+        let key = buffer.split().freeze();
         match self {
-            Self::Put(change) => change.etcd_row(),
-            Self::Deletions(deletions) => {
-                let tombstone = true;
-                (deletions.last.row_key(tombstone).into(), deletions.encoded.clone())
+            Self::Put(change) => {
+                change.kv.encode_raw(buffer);
+                (key, buffer.split().freeze())
             }
+            Self::Deletions(deletions) => (key, deletions.encoded.clone()),
         }
+    }
+
+    /// The room that [`Self::encode`] needs.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        let value_bytes = match self {
+            Self::Put(change) => change.kv.encoded_len(),
+            Self::Deletions(_) => 0,
+        };
+        Rev::row_key_len(self.is_deletion()) + value_bytes
+    }
+
+    const fn is_deletion(&self) -> bool {
+        matches!(self, Self::Deletions(_))
     }
 
     /// The place of the first change.

@@ -193,6 +193,32 @@ pub(crate) struct KeyIndex {
     unlisted: VecDeque<Point>,
 }
 
+/// The place of one key in the index, whether or not it has an entry.
+pub(crate) struct Slot<'a>(btree_map::Entry<'a, Box<[u8]>, Versions>);
+
+impl Slot<'_> {
+    pub(crate) fn versions(&self) -> Option<&Versions> {
+        match &self.0 {
+            btree_map::Entry::Occupied(entry) => Some(entry.get()),
+            btree_map::Entry::Vacant(_) => None,
+        }
+    }
+
+    /// Adds a version, as [`Versions::push`] does. Returns the version before it and that one's lease, if there is one.
+    pub(crate) fn push(self, point: Point, numbers: [i64; 2], lease: LeaseId) -> Option<(Point, LeaseId)> {
+        let [_, version] = numbers;
+        debug_assert_eq!(point.is_tombstone(), version == 0);
+        let previous = self.versions().map(|versions| (versions.head, versions.lease));
+        match self.0 {
+            btree_map::Entry::Occupied(entry) => entry.into_mut().push(point, numbers, lease),
+            btree_map::Entry::Vacant(entry) => {
+                entry.insert(Versions { head: point, words: numbers, lease, older: None });
+            }
+        }
+        previous
+    }
+}
+
 /// The keys from `key` to before `end`, in etcd's notation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Span<'a> {
@@ -231,17 +257,14 @@ impl KeyIndex {
     }
 
     /// The keys of `span`, ascending.
-    pub(crate) fn range<'a>(&'a self, span: Span<'_>) -> Box<dyn Iterator<Item = (&'a [u8], &'a Versions)> + 'a> {
-        let (from, to) = match span {
-            Span::Point(key) => {
-                let hit = self.keys.get_key_value(key).map(|(key, versions)| (&**key, versions));
-                return Box::new(hit.into_iter());
-            }
-            Span::Range(key, end) if end <= key => return Box::new(std::iter::empty()),
-            Span::Range(key, end) => (Bound::Included(key), Bound::Excluded(end)),
-            Span::From(key) => (Bound::Included(key), Bound::Unbounded),
+    pub(crate) fn range<'a>(&'a self, span: Span<'_>) -> impl Iterator<Item = (&'a [u8], &'a Versions)> + use<'a> {
+        let between = |from, to| self.keys.range::<[u8], _>((Bound::Included(from), to));
+        let (single, several) = match span {
+            Span::Point(key) => (self.keys.get_key_value(key), btree_map::Range::default()),
+            Span::Range(key, end) => (None, between(key, Bound::Excluded(end.max(key)))),
+            Span::From(key) => (None, between(key, Bound::Unbounded)),
         };
-        Box::new(self.keys.range::<[u8], _>((from, to)).map(|(key, versions)| (&**key, versions)))
+        single.into_iter().chain(several).map(|(key, versions)| (&**key, versions))
     }
 
     /// Like [`Self::range`], for adding versions to many keys without a search for each.
@@ -254,15 +277,9 @@ impl KeyIndex {
         self.keys.range_mut::<[u8], _>(bounds)
     }
 
-    /// Adds a version to a key, as [`Versions::push`] does.
-    pub(crate) fn push(&mut self, key: &[u8], point: Point, numbers: [i64; 2], lease: LeaseId) {
-        let [_, version] = numbers;
-        debug_assert_eq!(point.is_tombstone(), version == 0);
-        if let Some(versions) = self.keys.get_mut(key) {
-            versions.push(point, numbers, lease);
-        } else {
-            self.keys.insert(key.into(), Versions { head: point, words: numbers, lease, older: None });
-        }
+    /// Finds the place of a key, so that one search serves to read its versions and to add one.
+    pub(crate) fn slot(&mut self, key: &[u8]) -> Slot<'_> {
+        Slot(self.keys.entry(key.into()))
     }
 
     /// Adds a deletion without an entry for its key (invariant 3). The key must have no earlier version.
@@ -337,11 +354,11 @@ mod tests {
     use super::*;
 
     fn put(index: &mut KeyIndex, key: &str, main: i64, version: i64) {
-        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), false, 10), [main, version], 0);
+        index.slot(key.as_bytes()).push(Point::new(Rev::new(main, 0), false, 10), [main, version], 0);
     }
 
     fn delete(index: &mut KeyIndex, key: &str, main: i64) {
-        index.push(key.as_bytes(), Point::new(Rev::new(main, 0), true, 10), [0; 2], 0);
+        index.slot(key.as_bytes()).push(Point::new(Rev::new(main, 0), true, 10), [0; 2], 0);
     }
 
     fn mains(index: &KeyIndex, key: &str) -> Vec<i64> {

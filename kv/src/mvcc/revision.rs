@@ -1,5 +1,7 @@
 //! The key of a row: its revision and its position in that revision. These are etcd's row keys, byte for byte.
 
+use bytes::BufMut;
+
 use super::op::Revision;
 
 /// A change's place in history.
@@ -23,14 +25,23 @@ impl Rev {
 
     /// The key of this change's row.
     pub(crate) fn row_key(self, tombstone: bool) -> Vec<u8> {
-        let mut key = Vec::with_capacity(PLAIN_LEN + usize::from(tombstone));
-        key.extend_from_slice(&self.main.to_be_bytes());
-        key.push(b'_');
-        key.extend_from_slice(&i64::from(self.sub).to_be_bytes());
-        if tombstone {
-            key.push(TOMBSTONE_MARK);
-        }
+        let mut key = Vec::with_capacity(Self::row_key_len(tombstone));
+        self.put_row_key(tombstone, &mut key);
         key
+    }
+
+    /// Appends [`Self::row_key`] to `buffer`.
+    pub(crate) fn put_row_key(self, tombstone: bool, buffer: &mut impl BufMut) {
+        buffer.put_i64(self.main);
+        buffer.put_u8(b'_');
+        buffer.put_i64(self.sub.into());
+        if tombstone {
+            buffer.put_u8(TOMBSTONE_MARK);
+        }
+    }
+
+    pub(crate) fn row_key_len(tombstone: bool) -> usize {
+        PLAIN_LEN + usize::from(tombstone)
     }
 
     /// Parses a row key. Also returns whether the row is a deletion.

@@ -19,7 +19,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
 
@@ -342,9 +342,13 @@ impl Store {
         let mut obsolete = Vec::new();
         let swept = self.sweep_slice(&mut obsolete);
 
-        let mut ops = Vec::new();
+        // The rows share one buffer, because another thread frees them, which is slow for many small allocations.
+        let rows = self.tail.begin_flush();
+        let mut buffer = BytesMut::with_capacity(rows.clone().map(Row::buffer_bytes).sum());
+        let mut ops = Vec::with_capacity(rows.len() + obsolete.len() + 1);
         let table = self.tables.revisions;
-        for (key, value) in self.tail.begin_flush().map(Row::encode) {
+        for row in rows {
+            let (key, value) = row.encode(&mut buffer);
             ops.push((table, key, Some(value)));
         }
         for point in obsolete {
@@ -468,14 +472,18 @@ impl Store {
 
     /// Records a put. A key that does not exist begins again at version 1.
     pub(super) fn write_put(&mut self, write: &mut Write, key: Bytes, value: Bytes, lease: LeaseId) {
-        let (create_revision, version) = match self.index.get(&key).and_then(Versions::numbers) {
+        let slot = self.index.slot(&key);
+        let (create_revision, version) = match slot.versions().and_then(Versions::numbers) {
             Some([create_revision, version]) => (create_revision, version + 1),
             None => (write.main, 1),
         };
         let (key, value) = copy_if_small(key, value);
         let kv = KeyValue { key, create_revision, mod_revision: write.main, version, value, lease };
         let change = Change { rev: write.next(), kind: EventKind::Put, kv };
-        self.index_change(&change, row_bytes(&change));
+        let point = point_of(&change);
+        let lease = self.leases.get(lease).map_or(0, |lease| lease.id);
+        let previous = slot.push(point, [create_revision, version], lease);
+        self.account_change(&change.kv.key, point, lease, previous);
         write.changes += 1;
         self.write_row(write, Row::Put(change));
     }
@@ -487,40 +495,29 @@ impl Store {
         write.rows += 1;
     }
 
-    /// Does the size accounting of [`Self::index_change`] for many deletions of one revision.
+    /// Does the size accounting of [`Self::account_change`] for many deletions of one revision.
     pub(super) fn account_deletions(&mut self, write: &Write, bytes: DeletedBytes) {
         self.bytes += bytes.tombstones;
         self.freeable_at(write.main, bytes.earlier_puts);
         self.freeable_at(write.main + 1, bytes.own_puts + bytes.tombstones);
     }
 
-    /// Adds a change to the index, the lease table and the size accounting. Used by both puts and recovery.
-    fn index_change(&mut self, change: &Change, bytes: u64) {
-        let Change { rev, kind, kv } = change;
-        let tombstone = *kind == EventKind::Delete;
-        let versions = self.index.get(&kv.key);
-        let old_lease = versions.map_or(0, Versions::lease);
-        // A restart also reads old puts, whose lease may have ended since.
-        let lease = self.leases.get(kv.lease).map_or(0, |lease| lease.id);
-        if let Some(old) = versions.map(Versions::head)
+    /// Adds a version of `key` to the lease table and the size accounting. `previous` is the version before it, with its
+    /// lease.
+    fn account_change(&mut self, key: &[u8], point: Point, lease: LeaseId, previous: Option<(Point, LeaseId)>) {
+        let revision = point.rev().main;
+        if let Some((old, _)) = previous
             && !old.is_tombstone()
         {
             // The old row is freed by a compaction at this revision. If this same revision wrote it, a watch from here
             // still needs it, so it is freed one revision later.
-            self.freeable_at(rev.main.max(old.rev().main + 1), old.bytes());
+            self.freeable_at(revision.max(old.rev().main + 1), old.bytes());
         }
-        self.bytes += bytes;
-        if tombstone {
-            self.freeable_at(rev.main + 1, bytes);
+        self.bytes += point.bytes();
+        if point.is_tombstone() {
+            self.freeable_at(revision + 1, point.bytes());
         }
-        let point = Point::new(*rev, tombstone, bytes);
-        // The sweep has dropped this key's entry. A restart must not need that memory again.
-        if tombstone && rev.main <= self.compacted && self.index.get(&kv.key).is_none() {
-            self.index.push_unlisted(point);
-        } else {
-            self.index.push(&kv.key, point, [kv.create_revision, kv.version], lease);
-        }
-        self.leases.attach(&kv.key, old_lease, lease);
+        self.leases.attach(key, previous.map_or(0, |(_, lease)| lease), lease);
     }
 
     /// Records that a compaction at or above `at` frees `bytes`.
@@ -614,6 +611,23 @@ impl Store {
         if bad { Err(OpenError::Corrupt { table: self.tables.leases.0 }) } else { Ok(()) }
     }
 
+    /// Adds a change from the disk to the index, the lease table and the size accounting.
+    fn restore_change(&mut self, change: &Change) {
+        let Change { rev, kv, .. } = change;
+        let point = point_of(change);
+        // A restart also reads old puts, whose lease may have ended since.
+        let lease = self.leases.get(kv.lease).map_or(0, |lease| lease.id);
+        let slot = self.index.slot(&kv.key);
+        // The sweep has dropped this key's entry. A restart must not need that memory again.
+        let previous = if point.is_tombstone() && rev.main <= self.compacted && slot.versions().is_none() {
+            self.index.push_unlisted(point);
+            None
+        } else {
+            slot.push(point, [kv.create_revision, kv.version], lease)
+        };
+        self.account_change(&kv.key, point, lease, previous);
+    }
+
     fn restore_revisions(&mut self, view: &dyn StoreView) -> Result<(), OpenError> {
         let mut bad = false;
         // Row order alone does not make revisions ascend: a row can be negative, or both a put and a deletion.
@@ -623,7 +637,7 @@ impl Store {
                 Some(row) if row.first() > previous && row.first().main <= self.revision => {
                     previous = row.last();
                     row.visit(Rev::default(), &mut |change| {
-                        self.index_change(change, row_bytes(change));
+                        self.restore_change(change);
                         true
                     });
                 }
@@ -633,6 +647,10 @@ impl Store {
         })?;
         if bad { Err(OpenError::Corrupt { table: self.tables.revisions.0 }) } else { Ok(()) }
     }
+}
+
+fn point_of(change: &Change) -> Point {
+    Point::new(change.rev, change.kind == EventKind::Delete, row_bytes(change))
 }
 
 /// What the row of a change counts for the quota. The key of a put's row has 17 bytes, that of a deletion's 18.

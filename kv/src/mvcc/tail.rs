@@ -69,7 +69,7 @@ impl Tail {
 
     /// Marks the pending rows as in flight, and returns them. If the disk has refused the last flush, its rows
     /// stay in flight too. They are not returned again, because the caller still has them.
-    pub(crate) fn begin_flush(&mut self) -> impl Iterator<Item = &Row> {
+    pub(crate) fn begin_flush(&mut self) -> impl ExactSizeIterator<Item = &Row> + Clone {
         let from = self.cached + self.in_flight;
         self.in_flight = self.rows.len() - self.cached;
         self.rows.range(from..)

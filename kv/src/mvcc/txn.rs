@@ -7,7 +7,7 @@
 //! path is chosen and checked before the first write. So a rejected transaction has changed nothing, and every member
 //! rejects it in the same way.
 //!
-//! Nesting is kept in explicit stacks instead of recursion, so that the work can pause anywhere.
+//! A running transaction keeps its nesting in explicit stacks instead of recursion, so that the work can pause anywhere.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -24,6 +24,7 @@ use super::op::{
 };
 use super::outcome::{OpResult, TxnResult};
 use super::range::{RangeScan, RangeStep};
+use super::reader::Reader;
 use super::store::Store;
 
 /// A read-only transaction that runs in slices. It sees the revision at which it began.
@@ -74,8 +75,16 @@ struct Choice {
     verdict: Option<bool>,
     /// The number of compares that are known to be true.
     passed: usize,
-    /// The position in the next compare's range, and whether that range had a key so far.
-    cursor: Option<(KeyCursor, bool)>,
+    /// The next compare, if it has begun.
+    scan: Option<CompareScan>,
+}
+
+/// Evaluates one compare. It can pause in the middle of its range.
+#[derive(Debug)]
+struct CompareScan {
+    cursor: KeyCursor,
+    /// Whether the range had a key so far.
+    has_key: bool,
 }
 
 impl TxnScan {
@@ -115,8 +124,14 @@ impl Store {
     /// # Errors
     /// A failure of the disk.
     pub(crate) fn compares_hold(&self, compares: &[Compare]) -> Result<bool, StoreError> {
-        let mut choice = Choice::new(TxnOp { compares: compares.to_vec(), ..TxnOp::default() });
-        Ok(choice.decide(self, self.revision, &mut Budget::unlimited())? == Some(true))
+        let mut reader = self.reader();
+        for compare in compares {
+            let mut scan = CompareScan::new(compare, self.revision);
+            if scan.step(compare, self, &mut reader, &mut Budget::unlimited())? != Some(true) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Checks that [`TxnWrite::decided`](super::TxnWrite::decided) can run `branch` now. Changes nothing.
@@ -124,8 +139,29 @@ impl Store {
     /// # Errors
     /// The error with which the branch would be rejected, or a failure of the disk.
     pub(crate) fn check_branch(&self, branch: &[RequestOp]) -> Result<(), ApplyError<TxnError>> {
-        let mut run = TxnRun::new(self, TxnOp { success: branch.to_vec(), ..TxnOp::default() });
-        run.choose_path(self, &mut Budget::unlimited())
+        // etcd checks all puts first, then all ranges.
+        let mut range_error = None;
+        self.check_steps(branch, &mut range_error)?;
+        range_error.map_or(Ok(()), |error| Err(ApplyError::Refused(error)))
+    }
+
+    /// Fails at the first put of the path that cannot run, and notes the error of the first such range. The depth of
+    /// nesting is limited when the request is decoded.
+    fn check_steps(&self, steps: &[RequestOp], range_error: &mut Option<TxnError>) -> Result<(), ApplyError<TxnError>> {
+        for request in steps.iter().filter_map(|step| step.request.as_ref()) {
+            match request {
+                Request::Put(op) => check_put(op, self).map_err(ApplyError::Refused)?,
+                Request::Range(op) => {
+                    *range_error = range_error.or(check_range(op, self.revision, self.compacted).err());
+                }
+                Request::DeleteRange(_) => {}
+                Request::Txn(op) => {
+                    let branch = if self.compares_hold(&op.compares)? { &op.success } else { &op.failure };
+                    self.check_steps(branch, range_error)?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -168,9 +204,7 @@ impl TxnRun {
             self.branches.push(branch.into_iter());
             self.choice = self.extend_path();
             if self.choice.is_none() {
-                // etcd checks all puts first, then all ranges.
-                self.check_puts(store).map_err(ApplyError::Refused)?;
-                self.check_ranges().map_err(ApplyError::Refused)?;
+                self.check_path(store).map_err(ApplyError::Refused)?;
             }
         }
         Ok(())
@@ -200,30 +234,16 @@ impl TxnRun {
         None
     }
 
-    fn check_puts(&self, store: &Store) -> Result<(), TxnError> {
+    /// Checks all puts first and then all ranges, as etcd does.
+    fn check_path(&self, store: &Store) -> Result<(), TxnError> {
         for step in &self.path {
-            let Step::Put(op) = step else { continue };
-            // In a transaction, etcd looks for the key before the lease.
-            if (op.ignore_value || op.ignore_lease) && !store.exists(&op.key) {
-                return Err(TxnError::KeyNotFound);
+            if let Step::Put(op) = step {
+                check_put(op, store)?;
             }
-            store.check_put_state(op).map_err(|error| match error {
-                PutError::LeaseNotFound => TxnError::LeaseNotFound,
-                PutError::KeyNotFound => TxnError::KeyNotFound,
-            })?;
         }
-        Ok(())
-    }
-
-    fn check_ranges(&self) -> Result<(), TxnError> {
         for step in &self.path {
-            let Step::Range(op) = step else { continue };
-            if op.revision > self.revision {
-                return Err(TxnError::FutureRev { current: self.revision });
-            }
-            // Unlike in a range alone, a negative revision counts as compacted here.
-            if op.revision != 0 && op.revision < self.compacted {
-                return Err(TxnError::Compacted { compacted: self.compacted });
+            if let Step::Range(op) = step {
+                check_range(op, self.revision, self.compacted)?;
             }
         }
         Ok(())
@@ -262,7 +282,7 @@ impl TxnRun {
 
 impl Choice {
     const fn new(op: TxnOp) -> Self {
-        Self { op, verdict: None, passed: 0, cursor: None }
+        Self { op, verdict: None, passed: 0, scan: None }
     }
 
     /// Returns whether all compares hold, or `None` if the budget ran out first.
@@ -271,39 +291,79 @@ impl Choice {
             return Ok(self.verdict);
         }
         let mut reader = store.reader();
-        while let Some(compare) = self.op.compares.get_mut(self.passed) {
-            // The walk over a compare's range may pause, and then continues with the same cursor.
-            let begin = || (KeyCursor::new(take(&mut compare.key), take(&mut compare.range_end), revision), false);
-            let (cursor, any_key) = self.cursor.get_or_insert_with(begin);
-            let needs_row = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
-            let mut holds = true;
-            cursor.walk(store, budget, |found, budget| {
-                let kv = match needs_row {
-                    true => reader.charged(found.point, budget)?.kv,
-                    false => found.numbers(&mut reader, budget)?,
-                };
-                *any_key = true;
-                holds = relates(compare, &kv);
-                Ok(holds)
-            })?;
-
-            // The budget is spent in the middle of the range.
-            if holds && !cursor.is_done() {
-                return Ok(None);
-            }
-
-            if !*any_key {
-                // An empty value and a missing one look the same on the wire, so a value compare needs a key.
-                holds = compare.target() != CompareTarget::Value && relates(compare, &KeyValue::default());
-            }
-            if !holds {
-                return Ok(Some(false));
+        while let Some(compare) = self.op.compares.get(self.passed) {
+            let scan = self.scan.get_or_insert_with(|| CompareScan::new(compare, revision));
+            let holds = scan.step(compare, store, &mut reader, budget)?;
+            if holds != Some(true) {
+                return Ok(holds);
             }
             self.passed += 1;
-            self.cursor = None;
+            self.scan = None;
         }
         Ok(Some(true))
     }
+}
+
+impl CompareScan {
+    fn new(compare: &Compare, revision: Revision) -> Self {
+        Self { cursor: KeyCursor::new(compare.key.clone(), compare.range_end.clone(), revision), has_key: false }
+    }
+
+    /// Returns whether `compare` holds, or `None` if the budget ran out first.
+    fn step(
+        &mut self,
+        compare: &Compare,
+        store: &Store,
+        reader: &mut Reader<'_>,
+        budget: &mut Budget,
+    ) -> Result<Option<bool>, StoreError> {
+        let needs_row = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
+        let mut holds = true;
+        self.cursor.walk(store, budget, |found, budget| {
+            let kv = match needs_row {
+                true => reader.charged(found.point, budget)?.kv,
+                false => found.numbers(reader, budget)?,
+            };
+            self.has_key = true;
+            holds = relates(compare, &kv);
+            Ok(holds)
+        })?;
+
+        // The budget is spent in the middle of the range.
+        if holds && !self.cursor.is_done() {
+            return Ok(None);
+        }
+
+        if !self.has_key {
+            // An empty value and a missing one look the same on the wire, so a value compare needs a key.
+            holds = compare.target() != CompareTarget::Value && relates(compare, &KeyValue::default());
+        }
+        Ok(Some(holds))
+    }
+}
+
+/// Checks a put of the path against the state before the transaction.
+fn check_put(op: &PutOp, store: &Store) -> Result<(), TxnError> {
+    // In a transaction, etcd looks for the key before the lease.
+    if (op.ignore_value || op.ignore_lease) && !store.exists(&op.key) {
+        return Err(TxnError::KeyNotFound);
+    }
+    store.check_put_state(op).map_err(|error| match error {
+        PutError::LeaseNotFound => TxnError::LeaseNotFound,
+        PutError::KeyNotFound => TxnError::KeyNotFound,
+    })
+}
+
+/// Checks that a range of the path reads a revision from `compacted` to `current`.
+const fn check_range(op: &RangeOp, current: Revision, compacted: Revision) -> Result<(), TxnError> {
+    if op.revision > current {
+        return Err(TxnError::FutureRev { current });
+    }
+    // Unlike in a range alone, a negative revision counts as compacted here.
+    if op.revision != 0 && op.revision < compacted {
+        return Err(TxnError::Compacted { compacted });
+    }
+    Ok(())
 }
 
 /// Whether `kv` satisfies `compare`.

@@ -52,7 +52,14 @@ fn apply(store: &mut Store, index: u64, op: &Op) -> (Outcome, Vec<Event>) {
     match op {
         Op::Put(op) => settle(store.apply_put(index, op), Outcome::Put),
         Op::Delete(op) => settle(store.apply_delete_range(index, op), Outcome::Delete),
-        Op::Txn(op) => settle(store.apply_txn(index, op), Outcome::Txn),
+        Op::Txn(op) => {
+            // A transaction across stores relies on these two to foretell the branch and the refusal.
+            let holds = store.compares_hold(&op.compares).unwrap();
+            let foretold = store.check_branch(if holds { &op.success } else { &op.failure }).map(|()| holds);
+            let applied = store.apply_txn(index, op);
+            assert_eq!(foretold, applied.as_ref().map(|applied| applied.result.succeeded).map_err(Clone::clone));
+            settle(applied, Outcome::Txn)
+        }
         Op::Compact(op) => settle(store.apply_compact(index, op), |result| Outcome::Other(result.revision)),
         Op::Grant(op) => settle(store.apply_lease_grant(index, op), |result| Outcome::Other(result.ttl_s)),
         Op::Revoke(op) => settle(store.apply_lease_revoke(index, op), |result| Outcome::Other(result.deleted)),

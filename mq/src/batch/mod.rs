@@ -108,7 +108,9 @@ impl Batch {
         let base_ms = records.first().expect("a batch has a record").timestamp_ms;
         let sequence = sequence.unwrap_or(Sequence { producer_id: -1, epoch: -1, first: -1 });
         let count = records.len() as i32;
-        let mut out = vec![0; LAST_OFFSET_DELTA];
+        let record_bytes: usize = (0..).zip(records).map(|(delta, record)| record.len_at(delta, base_ms)).sum();
+        let mut out = Vec::with_capacity(HEADER_BYTES + record_bytes);
+        out.resize(LAST_OFFSET_DELTA, 0);
         overwrite(&mut out, MAGIC, [2]);
         out.put_i32(count - 1);
         out.put_i64(base_ms);

@@ -34,7 +34,12 @@ impl Record {
 
     /// Returns the encoded size of the record as the first of a batch.
     pub(crate) fn encoded_len(&self) -> usize {
-        let body = self.body_len(0, 0);
+        self.len_at(0, self.timestamp_ms)
+    }
+
+    /// Returns the size of what [`Self::put`] appends.
+    pub(super) fn len_at(&self, offset_delta: i64, base_ms: i64) -> usize {
+        let body = self.body_len(offset_delta, self.timestamp_ms.wrapping_sub(base_ms));
         number_len(body as i64) + body
     }
 

@@ -116,6 +116,32 @@ struct Sent {
     records: Vec<usize>,
 }
 
+/// The steps of a transaction, divided among the groups.
+struct Shares {
+    own_group: u32,
+    /// Most transactions have no other share, and so need no map.
+    own: Share,
+    others: BTreeMap<u32, Share>,
+}
+
+/// The steps for one group.
+#[derive(Default)]
+struct Share {
+    packer: Packer,
+    /// Indexes into [`Decided::records`].
+    records: Vec<usize>,
+}
+
+impl Shares {
+    fn new(own_group: u32) -> Self {
+        Self { own_group, own: Share::default(), others: BTreeMap::new() }
+    }
+
+    fn of(&mut self, group: u32) -> &mut Share {
+        if group == self.own_group { &mut self.own } else { self.others.entry(group).or_default() }
+    }
+}
+
 impl Decided {
     /// Returns the group and the position of a subtransaction that is on its way, or `None` once everything has
     /// arrived.
@@ -196,14 +222,13 @@ impl Queue {
     ) -> Decided {
         let mut decided = Decided::default();
         for steps in txn.branch(is_success).chunks(SUBTRANSACTION_STEPS_MAX) {
-            // For each group: its steps, and the indexes of its records in `decided`.
-            let mut subtransactions = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
+            let mut shares = Shares::new(self.layout().index);
             for step in steps {
                 match step {
                     Step::Publish(step) => {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
-                        let (packer, records) = subtransactions.entry(topic.placement.group_of(partition)).or_default();
+                        let Share { packer, records } = shares.of(topic.placement.group_of(partition));
                         let record = step.record(self.day_ms(now_ms));
                         packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
@@ -217,19 +242,15 @@ impl Queue {
                             partition: *partition,
                             offset: *offset,
                         };
-                        let (packer, _) = subtransactions.entry(self.layout().of_name(consumer_group)).or_default();
-                        packer.add_commit(commit);
+                        shares.of(self.layout().of_name(consumer_group)).packer.add_commit(commit);
                     }
                 }
             }
-            for (group, (packer, records)) in subtransactions {
-                if group == self.layout().index {
-                    let offsets = packer.finish().apply(self, consumer_groups, now_ms);
-                    decided.set_offsets(&records, &offsets);
-                } else {
-                    let position = self.send(group, &Message::Subtransaction(packer.finish()));
-                    decided.sent.push(Sent { group, position, records });
-                }
+            let offsets = shares.own.packer.finish().apply(self, consumer_groups, now_ms);
+            decided.set_offsets(&shares.own.records, &offsets);
+            for (group, Share { packer, records }) in shares.others {
+                let position = self.send(group, &Message::Subtransaction(packer.finish()));
+                decided.sent.push(Sent { group, position, records });
             }
         }
         decided

@@ -24,6 +24,7 @@ pub struct Commit {
     txn: Txn,
     succeeded: bool,
     stamp: Stamp,
+    replies_wanted: bool,
     /// The durable steps as a batch. `None` if the branch has no command.
     commands: Option<Commands>,
     /// The results of the durable steps, if the branch has no commands.
@@ -42,7 +43,7 @@ struct Commands {
 impl Commit {
     /// Prepares to run a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
-    /// Without `replies_wanted`, durable commands that only read are skipped, and no durable command has a reply.
+    /// Without `replies_wanted`, durable commands that only read are skipped, and no step has a result.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, replies_wanted: bool) -> Self {
         let batch = match txn.script_outcome(succeeded) {
             Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
@@ -50,7 +51,7 @@ impl Commit {
         };
         let commands =
             batch.map(|(batch, positions)| Commands { run: Run::checked(batch, stamp, replies_wanted), positions });
-        Self { txn, succeeded, stamp, commands, results: Vec::new() }
+        Self { txn, succeeded, stamp, replies_wanted, commands, results: Vec::new() }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
@@ -63,9 +64,12 @@ impl Commit {
         self.txn.publications(self.succeeded)
     }
 
-    /// Returns a result for each step of the branch, once it has run.
+    /// Returns a result for each step of the branch, once it has run. It is empty unless replies are wanted.
     pub(crate) fn finish(self) -> Vec<StepResult> {
-        let Self { txn, succeeded, commands, results, .. } = self;
+        let Self { txn, succeeded, replies_wanted, commands, results, .. } = self;
+        if !replies_wanted {
+            return Vec::new();
+        }
         let durable = match commands {
             Some(Commands { run, positions }) => {
                 let replies = match txn.script_outcome(succeeded) {
@@ -146,7 +150,8 @@ impl Durable {
             if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max {
                 return Err(TxnError::TooMuchWork);
             }
-        } else {
+        } else if is_full || txn.steps(succeeded, Class::Durable).any(|(_, step)| step.reads) {
+            // Only the memory limit and a read can make such steps fail.
             Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?;
         }
 
@@ -170,7 +175,7 @@ impl Durable {
     /// Writes the durable keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, succeeded, stamp, commands, results } = commit;
+        let Commit { txn, succeeded, stamp, replies_wanted, commands, results } = commit;
         self.advance(*stamp);
         // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
         self.choose_classes(txn.memory_databases);
@@ -191,9 +196,11 @@ impl Durable {
             return false;
         }
         let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
-        // `check` has applied the memory limit, and the branch can no longer be refused.
-        let is_full = false;
-        *results = part.preview(self.keyspace(), *succeeded, is_full).expect("the branch was checked").results;
+        if *replies_wanted {
+            // `check` has applied the memory limit, and the branch can no longer be refused.
+            let is_full = false;
+            *results = part.preview(self.keyspace(), *succeeded, is_full).expect("the branch was checked").results;
+        }
         part.write(self.advance(*stamp), *succeeded, &[]);
         true
     }

@@ -141,7 +141,8 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE))).map(wrap_answer::<E>)
+        let step = outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
+        Ok(wrap_wanted_answer::<E>(origin, step))
     }
 
     fn before_entry(&mut self) {
@@ -157,7 +158,8 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(wrap_answer::<E>)
+        let step = outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch))?;
+        Ok(wrap_wanted_answer::<E>(origin, step))
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
@@ -268,6 +270,14 @@ impl<E: LeaderState> Instance for E {
 
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool) {
         outbox.run(|cx| LeaderState::conclude(self, cx, id, executed));
+    }
+}
+
+/// Like [`wrap_answer`], but an answer for which no client waits here becomes `()`, which needs no allocation.
+fn wrap_wanted_answer<E: Engine>(origin: &Origin, step: Step<E::Answer>) -> Step<Reply> {
+    match step {
+        Step::Done(_) if origin.ticket.is_none() => Step::Done(Reply::of(())),
+        step => wrap_answer::<E>(step),
     }
 }
 

@@ -123,6 +123,16 @@ pub struct Body {
 }
 
 impl Body {
+    /// Starts a body with room for a head of `bytes`.
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self { head: Vec::with_capacity(bytes), sections: Vec::new() }
+    }
+
+    /// Adds a field of another head, as [`take_any_field`] has returned it.
+    pub(crate) fn put_encoded(&mut self, number: u32, field: &Bytes) {
+        prost::encoding::bytes::encode(number, field, &mut self.head);
+    }
+
     /// Adds an operation under one of its store's numbers.
     pub fn put_field(&mut self, number: u32, op: &impl Message) {
         self.head.reserve_exact(message::encoded_len(number, op));
@@ -170,13 +180,18 @@ pub type Payload = std::vec::IntoIter<Bytes>;
 /// If `head` does not begin with a whole field.
 pub fn take_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
     loop {
-        let (number, WireType::LengthDelimited) = decode_key(head)? else { return Err(CommandError::Malformed) };
-        let len = usize::try_from(decode_varint(head)?).ok().filter(|len| *len <= head.len());
-        let field = head.split_to(len.ok_or(CommandError::Malformed)?);
+        let (number, field) = take_any_field(head)?;
         if number >= OP_NUMBER_MIN {
             return Ok((number, field));
         }
     }
+}
+
+/// Like [`take_field`], but also returns the fields that are no operations.
+pub(crate) fn take_any_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
+    let (number, WireType::LengthDelimited) = decode_key(head)? else { return Err(CommandError::Malformed) };
+    let len = usize::try_from(decode_varint(head)?).ok().filter(|len| *len <= head.len());
+    Ok((number, head.split_to(len.ok_or(CommandError::Malformed)?)))
 }
 
 /// Why a command cannot be decoded. A member that finds one in its log stops.
@@ -262,7 +277,7 @@ pub(crate) const ENVELOPE_BYTES: usize = 56;
 // The numbers of the fields of a head.
 pub(crate) const LONE_COMMIT: u32 = 14;
 pub(crate) const PRINCIPAL: u32 = 15;
-const OP_NUMBER_MIN: u32 = 16;
+pub(crate) const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;
 const CONFIG_SETTLED: u32 = 26;
 const SET_LIMITS: u32 = 27;

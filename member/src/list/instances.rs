@@ -90,7 +90,11 @@ impl Stores {
     }
 
     /// Checks a user's rights to a write. That happens at apply, so a revocation also stops the writes on their way.
-    pub(crate) fn authorize_ops(&self, principal: &Principal, ops: &[Op]) -> Result<(), Refusal> {
+    pub(crate) fn authorize_ops<'a>(
+        &self,
+        principal: &Principal,
+        ops: impl IntoIterator<Item = &'a Op>,
+    ) -> Result<(), Refusal> {
         let mut verdict = Ok(());
         let authorized = self.authorize(principal, |account| {
             verdict = self.may_apply_all(account, ops);
@@ -101,7 +105,7 @@ impl Stores {
         authorized
     }
 
-    fn may_apply_all(&self, account: &Account, ops: &[Op]) -> Result<(), Refusal> {
+    fn may_apply_all<'a>(&self, account: &Account, ops: impl IntoIterator<Item = &'a Op>) -> Result<(), Refusal> {
         for op in ops {
             let store = self.find(op.store()).or(Err(AuthError::PermissionDenied))?;
             store.may_apply(account, op)?;

@@ -38,6 +38,7 @@ pub(super) struct Constants {
     pub(super) is_multiplexed: bool,
     pub(super) can_be_added: bool,
     pub(super) leased_groups: u32,
+    pub(super) needs_prepare: bool,
 }
 
 /// The functions of `Engine` that have no `self`, for any store.
@@ -81,6 +82,7 @@ impl<E: LeaderState> Typed<E> {
             is_multiplexed: E::IS_MULTIPLEXED,
             can_be_added: E::CAN_BE_ADDED,
             leased_groups: E::LEASED_GROUPS,
+            needs_prepare: E::Op::NEEDS_PREPARE,
         };
         Self { constants, settings: Arc::new(settings) }
     }

@@ -25,7 +25,9 @@ use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::accounts::Principal;
 use crate::error::Refusal;
-use crate::format::command::{CommandError, Payload, is_lone_commit, principal, take_field};
+use crate::format::command::{
+    CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
+};
 use crate::format::mark::{MARK_TABLE, SESSION_TABLE};
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
@@ -38,6 +40,16 @@ use crate::users::UserStore;
 /// The default has the system tables and the users. A clone shares the entries.
 #[derive(Clone, Debug)]
 pub struct StoreList(Arc<[Arc<dyn Kind>]>);
+
+/// One field of the head of a command that the leader prepares.
+#[derive(Debug)]
+pub(crate) enum Field {
+    /// A field with this number that goes into the log as it came.
+    Encoded(u32, Bytes),
+    Decoded(Op),
+    /// The store with this id has the operation.
+    Preparing(u32),
+}
 
 impl Default for StoreList {
     fn default() -> Self {
@@ -184,7 +196,8 @@ impl StoreList {
         if head.is_empty() && !is_transaction {
             return Ok(Ops::One(first));
         }
-        let mut ops = vec![first];
+        let mut ops = Vec::with_capacity(self.0.len());
+        ops.push(first);
         while !head.is_empty() {
             ops.push(self.take_op(&mut head, &mut payload)?);
             if !are_of_distinct_stores(&ops) {
@@ -192,6 +205,23 @@ impl StoreList {
             }
         }
         Ok(Ops::All(ops))
+    }
+
+    /// Splits a head into its fields, and decodes the operations that the leader may have to prepare.
+    pub(crate) fn decode_to_prepare(&self, mut head: Bytes, sections: Vec<Bytes>) -> Result<Vec<Field>, CommandError> {
+        // Only an operation's decoder knows which sections are its own.
+        let decodes_all = !sections.is_empty();
+        let mut payload = sections.into_iter();
+        let mut fields = Vec::new();
+        while !head.is_empty() {
+            let (number, field) = take_any_field(&mut head)?;
+            let owner = if number < OP_NUMBER_MIN { None } else { Some(self.owner_of(number)?) };
+            fields.push(match owner.filter(|kind| decodes_all || kind.constants().needs_prepare) {
+                Some(kind) => Field::Decoded(kind.decode(number, field, &mut payload)?),
+                None => Field::Encoded(number, field),
+            });
+        }
+        Ok(fields)
     }
 
     /// Decodes the leader's response to `question`.

@@ -271,9 +271,9 @@ pub trait LeaderState: Engine {
     /// Does what the leader does by its clock, such as proposing an expiry.
     fn tick(&mut self, cx: &mut Context<Self>) {}
 
-    /// Returns the operation to log in place of one whose `needs_prepare` is true, or `None` and passes it to
-    /// [`Context::prepared`] later. The command is proposed in this term or not at all. To refuse, log an operation
-    /// that `check` refuses.
+    /// Returns the operation to log in place of `op`, or `None` and passes it to [`Context::prepared`] later. It is
+    /// called only with [`Operation::NEEDS_PREPARE`]. The command is proposed in this term or not at all. To refuse,
+    /// log an operation that `check` refuses.
     fn prepare(&mut self, cx: &mut Context<Self>, id: CommandId, op: Self::Op) -> Option<Self::Op> {
         Some(op)
     }
@@ -285,6 +285,8 @@ pub trait LeaderState: Engine {
 pub trait Operation: Message {
     /// The field numbers reserved for this store. A number is never reused. Those from 1,000 on are free for your own.
     const NUMBERS: RangeInclusive<u32>;
+    /// Whether the leader must pass this store's operations to [`LeaderState::prepare`] first.
+    const NEEDS_PREPARE: bool = false;
 
     /// Calls [`Body::put_field`] once. Large values go into [`Body::sections`], which are not copied.
     fn encode(self, body: &mut Body);
@@ -300,10 +302,6 @@ pub trait Operation: Message {
     /// Decides which shortage refuses it first.
     fn space(&self) -> Space {
         Space::Any
-    }
-    /// Whether the leader must pass it to [`LeaderState::prepare`] first.
-    fn needs_prepare(&self) -> bool {
-        false
     }
 }
 

@@ -52,6 +52,10 @@ impl Op {
     pub(crate) fn needs_prepare(&self) -> bool {
         self.0.needs_prepare()
     }
+
+    pub(crate) fn encode(self, body: &mut Body) {
+        self.0.encode(body);
+    }
 }
 
 impl<O: Operation> From<O> for Op {
@@ -79,13 +83,6 @@ impl Ops {
         }
     }
 
-    pub(crate) fn into_vec(self) -> Vec<Op> {
-        match self {
-            Self::One(op) => vec![op],
-            Self::All(ops) => ops,
-        }
-    }
-
     /// The weight of the operation that most alarms refuse.
     pub(crate) fn weight(&self) -> Weight {
         self.as_slice().iter().map(|op| op.0.weight()).fold(Weight::Essential, Weight::max)
@@ -105,10 +102,10 @@ impl Ops {
             body.put_field(LONE_COMMIT, &());
         }
         match self {
-            Self::One(op) => op.0.encode(&mut body),
+            Self::One(op) => op.encode(&mut body),
             Self::All(ops) => {
                 for op in ops {
-                    op.0.encode(&mut body);
+                    op.encode(&mut body);
                 }
             }
         }
@@ -306,7 +303,7 @@ impl<O: Operation> AnyOperation for O {
     }
 
     fn needs_prepare(&self) -> bool {
-        Operation::needs_prepare(self)
+        O::NEEDS_PREPARE
     }
 
     fn encode(self: Box<Self>, body: &mut Body) {

@@ -64,6 +64,7 @@ struct Leader {
 
 impl Operation for Op {
     const NUMBERS: RangeInclusive<u32> = 1_000..=1_000;
+    const NEEDS_PREPARE: bool = true;
 
     fn encode(self, body: &mut Body) {
         body.put_field(1_000, &self);
@@ -75,10 +76,6 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         Weight::Neutral
-    }
-
-    fn needs_prepare(&self) -> bool {
-        self.with_surcharge
     }
 }
 
@@ -161,6 +158,9 @@ impl LeaderState for Counter {
 
     fn prepare(&mut self, _: &mut Context<Self>, id: CommandId, op: Op) -> Option<Op> {
         self.leader.unconcluded += 1;
+        if !op.with_surcharge {
+            return Some(op);
+        }
         if self.leader.surcharge.is_none() {
             self.leader.waiting.push((id, op));
         }

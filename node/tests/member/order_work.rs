@@ -28,7 +28,10 @@ fn the_values_of_an_order_are_seldom_copied() {
     let copies = |role: usize| (long[role].bytes - short[role].bytes) / (ORDERS * ADDED_BYTES as u64);
     let [leader, follower] = [0, 1].map(copies);
     println!("{leader:?} {follower:?} {long:?}");
-    assert!(leader <= 100 && follower <= 100, "three values take {leader} copies at the leader and {follower} elsewhere");
+    assert!(
+        leader <= 100 && follower <= 100,
+        "three values take {leader} copies at the leader and {follower} elsewhere"
+    );
 }
 
 /// Returns what the leader and a follower do for [`ORDERS`] orders, which go to the leader one after the other.

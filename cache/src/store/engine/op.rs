@@ -56,6 +56,8 @@ impl Finish {
 
 impl Operation for Op {
     const NUMBERS: RangeInclusive<u32> = 64..=95;
+    // Applying any operation needs the keyspace, so each must wait while scripts have it.
+    const NEEDS_PREPARE: bool = true;
 
     fn encode(self, body: &mut Body) {
         match self {
@@ -111,11 +113,6 @@ impl Operation for Op {
             Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,
         }
-    }
-
-    fn needs_prepare(&self) -> bool {
-        // Applying any operation needs the keyspace, so each must wait while scripts have it.
-        true
     }
 }
 

@@ -17,12 +17,12 @@
 use triune_transport::{Nanos, NodeId};
 
 use super::Group;
-use crate::accounts::Principal;
-use crate::format::command::{Command, ControlOp, Envelope, principal};
+use crate::format::command::{Body, Command, ControlOp, Envelope, principal};
 use crate::ids::CommandId;
+use crate::list::Field;
 use crate::machine::forward::Rejection;
 use crate::machine::queues::{RoleState, ToReplica, Turn};
-use crate::store::{Notice, Op, Ops};
+use crate::store::{Notice, Op};
 
 /// A command between `prepare` and `conclude`.
 #[derive(Debug)]
@@ -30,11 +30,10 @@ pub(super) struct Preparation {
     /// The peer that sent the command, or `None` for this member.
     from: Option<NodeId>,
     envelope: Envelope,
-    principal: Option<Principal>,
-    /// Whether the operations came as [`Ops::All`], one atomic write to several stores. They are encoded again as that.
-    is_transaction: bool,
-    /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
-    ops: Vec<(u32, Option<Op>)>,
+    /// The fields of the command's head, in order. Empty once the command is proposed.
+    fields: Vec<Field>,
+    /// The size of the head before the preparation.
+    head_bytes: usize,
     /// The stores that are owed a `conclude`.
     preparers: Vec<u32>,
 }
@@ -103,43 +102,41 @@ impl Group {
             return turn.push_replica(self.id, ToReplica::Reject { from, id, why });
         }
 
-        let decoded = principal(&head).and_then(|principal| Ok((principal, self.local.stores.decode(head, sections)?)));
-        let (principal, ops) = match decoded {
+        let head_bytes = head.len();
+        let decoded = principal(&head)
+            .and_then(|principal| Ok((principal, self.local.stores.decode_to_prepare(head, sections)?)));
+        let (principal, mut fields) = match decoded {
             Ok(decoded) => decoded,
             Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
         };
-        let is_transaction = matches!(ops, Ops::All(_));
-        let ops = ops.into_vec();
 
-        // A preparation delays other clients. Without the rights, the command is logged as it is and refused at apply.
-        let is_allowed = principal.as_ref().is_none_or(|principal| self.stores.authorize_ops(principal, &ops).is_ok());
-        let mut preparation = Preparation {
-            from,
-            envelope,
-            principal,
-            is_transaction,
-            ops: Vec::with_capacity(ops.len()),
-            preparers: Vec::new(),
-        };
-        for op in ops {
-            let store = op.store();
-            if is_allowed && op.needs_prepare() {
-                preparation.preparers.push(store);
-                let prepared = self.stores.prepare(&mut self.outbox, id, op);
-                preparation.ops.push((store, prepared));
-            } else {
-                preparation.ops.push((store, Some(op)));
+        // A preparation delays other clients. Without the rights to the operations that need one, the command is logged
+        // as it is and refused at apply.
+        let ops = fields.iter().filter_map(|field| if let Field::Decoded(op) = field { Some(op) } else { None });
+        let is_allowed = principal.is_none_or(|principal| self.stores.authorize_ops(&principal, ops).is_ok());
+        let mut preparers = Vec::new();
+        for field in &mut fields {
+            let store = match field {
+                Field::Decoded(op) if is_allowed && op.needs_prepare() => op.store(),
+                _ => continue,
+            };
+            preparers.push(store);
+            if let Field::Decoded(op) = std::mem::replace(field, Field::Preparing(store))
+                && let Some(prepared) = self.stores.prepare(&mut self.outbox, id, op)
+            {
+                *field = Field::Decoded(prepared);
             }
         }
-        self.preparations.insert(id, preparation);
+        self.preparations.insert(id, Preparation { from, envelope, fields, head_bytes, preparers });
         self.propose_if_ready(turn, id);
     }
 
     /// Takes an operation that its store has prepared in the background.
     pub(super) fn on_prepared(&mut self, turn: &mut Turn<'_>, id: CommandId, op: Op) {
         let Some(preparation) = self.preparations.get_mut(&id) else { return };
-        if let Some((_, slot @ None)) = preparation.ops.iter_mut().find(|(store, _)| *store == op.store()) {
-            *slot = Some(op);
+        let is_awaited = |field: &&mut Field| matches!(field, Field::Preparing(store) if *store == op.store());
+        if let Some(field) = preparation.fields.iter_mut().find(is_awaited) {
+            *field = Field::Decoded(op);
             self.propose_if_ready(turn, id);
         }
     }
@@ -153,17 +150,25 @@ impl Group {
     }
 
     fn propose_if_ready(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        let Some(Preparation { from, envelope, principal, is_transaction, ops, .. }) = self.preparations.get_mut(&id)
-        else {
+        let Some(Preparation { from, envelope, fields, head_bytes, .. }) = self.preparations.get_mut(&id) else {
             return;
         };
-        if ops.iter().all(|(_, op)| op.is_some()) {
-            let mut ops: Vec<Op> = ops.drain(..).filter_map(|(_, op)| op).collect();
-            let ops = if *is_transaction { Ops::All(ops) } else { Ops::One(ops.remove(0)) };
-            let command = Command::new(*envelope, ops.encode(principal.as_ref()));
-            turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
+        if fields.iter().any(|field| matches!(field, Field::Preparing(_))) {
+            return;
         }
+        let mut body = Body::with_capacity(*head_bytes + ADDED_BYTES);
+        for field in std::mem::take(fields) {
+            match field {
+                Field::Encoded(number, field) => body.put_encoded(number, &field),
+                Field::Decoded(op) => op.encode(&mut body),
+                Field::Preparing(store) => unreachable!("store {store} has returned its operation"),
+            }
+        }
+        let command = Command::new(*envelope, body);
+        turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
     }
 }
 
 const LIMITS_RETRY: Nanos = Nanos::from_secs(1);
+/// What a preparation usually adds to a head, at most. A head that grows by more is copied again.
+const ADDED_BYTES: usize = 32;

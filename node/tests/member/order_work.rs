@@ -15,23 +15,19 @@ use crate::typed::Reply;
 #[test]
 fn an_order_takes_few_allocations() {
     let [leader, follower] = work_of_orders(256);
-    println!("{leader:?} {follower:?}");
-    assert!(leader.allocations < 1000 * ORDERS, "{leader:?}");
-    assert!(follower.allocations < 1000 * ORDERS, "{follower:?}");
+    assert!(leader.allocations < 64 * ORDERS, "{leader:?}");
+    assert!(follower.allocations < 40 * ORDERS, "{follower:?}");
 }
 
 #[test]
 fn the_values_of_an_order_are_seldom_copied() {
-    // Each copy needs memory, so the copies are what an order allocates in addition for longer values.
+    // Each copy needs memory, so the copies are what an order allocates in addition for longer values. A
+    // buffer that grows counts again with each new size.
     const ADDED_BYTES: usize = 4 << 10;
     let [short, long] = [256, 256 + ADDED_BYTES].map(work_of_orders);
     let copies = |role: usize| (long[role].bytes - short[role].bytes) / (ORDERS * ADDED_BYTES as u64);
     let [leader, follower] = [0, 1].map(copies);
-    println!("{leader:?} {follower:?} {long:?}");
-    assert!(
-        leader <= 100 && follower <= 100,
-        "three values take {leader} copies at the leader and {follower} elsewhere"
-    );
+    assert!(leader <= 27 && follower <= 7, "three values take {leader} copies at the leader and {follower} elsewhere");
 }
 
 /// Returns what the leader and a follower do for [`ORDERS`] orders, which go to the leader one after the other.

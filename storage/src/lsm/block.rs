@@ -29,6 +29,11 @@ pub(super) struct Value<'a> {
 }
 
 impl Value<'_> {
+    /// Its length, with the part in blobs.
+    pub(super) fn whole_bytes(self) -> u64 {
+        self.blobs.map_or(0, |blobs| blobs.bytes) + self.rest.len() as u64
+    }
+
     fn encoded_len(self) -> usize {
         self.blobs.map_or(0, |_| Blobs::ENCODED_BYTES) + self.rest.len()
     }

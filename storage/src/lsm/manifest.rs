@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 
+use super::sample::Sample;
 use crate::{StoreError, StoreView, Table};
 
 /// Where the inner store has manifests and blocks.
@@ -19,6 +20,9 @@ pub(super) struct Manifest {
     /// The last id that a run or a value with blobs has got.
     #[prost(uint64, tag = "2")]
     last_id: u64,
+    /// It is incomplete while all runs are being merged.
+    #[prost(message, required, tag = "3")]
+    pub(super) sample: Sample,
 }
 
 /// The counts are those of all rows that were written to it, even if a merge has taken some.
@@ -92,14 +96,14 @@ impl Manifest {
     }
 
     /// Begins a merge if one is due. Returns the place of the output of the newest merge.
-    pub(super) fn next_merge(&mut self, block_bytes: u64, merges_all: bool) -> Option<usize> {
+    pub(super) fn next_merge(&mut self, block_bytes: u64, fan_in: u64, merges_all: bool) -> Option<usize> {
         let merges_all = match self.runs.as_slice() {
             [] => false,
             // The older runs have ended up empty, so its deletions have nothing left to hide.
             [only] => only.deletions > 0,
             _ => self.is_at_rest() && (merges_all || self.wastes_space(block_bytes)),
         };
-        if let Some(first) = merges_all.then_some(0).or_else(|| self.oldest_outgrown(block_bytes)) {
+        if let Some(first) = merges_all.then_some(0).or_else(|| self.oldest_outgrown(block_bytes, fan_in)) {
             self.insert(first);
         }
         self.runs.iter().rposition(|run| run.inputs > 0)
@@ -113,6 +117,9 @@ impl Manifest {
 
     /// Adds an empty run, and makes all after it its inputs.
     fn insert(&mut self, at: usize) {
+        if at == 0 {
+            self.sample = Sample::default();
+        }
         let id = self.next_id();
         let inputs = (self.len() - at) as u32;
         self.runs.insert(at, Run { id, inputs, ..Run::default() });
@@ -124,30 +131,33 @@ impl Manifest {
         merging.map(|(at, run)| at + 1 + run.inputs as usize).max().unwrap_or(0)
     }
 
-    /// Whether half of all bytes may be dead. Each newer row is taken to replace one of the oldest run.
+    /// Whether half of all bytes may be dead. Each newer row is taken to replace one of the oldest run, unless the
+    /// sample shows that too much is live for that.
     fn wastes_space(&self, block_bytes: u64) -> bool {
         let Some((oldest, newer)) = self.runs.split_first() else { return false };
         let sum = |of: fn(&Run) -> u64| newer.iter().map(of).fold(0, u64::saturating_add);
         // A deletion is short, but frees a whole row.
         let deleted = sum(|run| run.deletions).saturating_mul(oldest.bytes / oldest.rows.max(1));
         let newer_bytes = sum(|run| run.bytes);
-        let dead = newer_bytes.saturating_add(deleted);
-        dead >= (oldest.bytes.saturating_add(newer_bytes) / 2).max(SLACK_BLOCKS * block_bytes)
+        let bytes = oldest.bytes.saturating_add(newer_bytes);
+        // The sample may be too high by chance. A quarter is about three times its standard error. Keys that are
+        // chosen to inflate it delay a merge only until the oldest run is outgrown.
+        let live_bytes_min = self.sample.live_bytes() / 4 * 3;
+        let replaced = newer_bytes.min(bytes.saturating_sub(live_bytes_min));
+        replaced.saturating_add(deleted) >= (bytes / 2).max(SLACK_BLOCKS * block_bytes)
     }
 
-    /// The oldest run that a merge with all newer ones would enlarge by [`GROWTH`]. Runs below a block count as equal.
-    fn oldest_outgrown(&self, block_bytes: u64) -> Option<usize> {
+    /// The oldest run that a merge with all newer ones would enlarge `fan_in` times. Runs below a block count as equal.
+    fn oldest_outgrown(&self, block_bytes: u64, fan_in: u64) -> Option<usize> {
         let (mut bytes, mut oldest) = (0_u64, None);
         for (at, run) in self.runs.iter().enumerate().skip(self.merges_end()).rev() {
             let own = run.bytes.max(block_bytes);
             bytes = bytes.saturating_add(own);
-            oldest = (bytes / GROWTH >= own).then_some(at).or(oldest);
+            oldest = (bytes / fan_in >= own).then_some(at).or(oldest);
         }
         oldest
     }
 }
 
-/// A higher factor rewrites rows less often, and leaves more runs for a read to look into.
-const GROWTH: u64 = 4;
 /// So much dead space is not worth a merge.
 const SLACK_BLOCKS: u64 = 128;

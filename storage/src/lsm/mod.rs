@@ -17,6 +17,8 @@
 //!    rule 1 holds after every step. A merge needs little spare space, unless an open view keeps its inputs.
 //! 4. A commit does merge work in proportion to its size. Writes therefore cannot outrun the merges.
 //! 5. A large value is written once. Merges move a reference to it, and remove it when they drop its row.
+//! 6. Runs are merged when they are many, or when much of them is dead. A sample of the keys tells new rows from
+//!    those that replace others, so a table that only grows is seldom rewritten.
 //!
 //! Sources: O'Neil et al., "The Log-Structured Merge-Tree" (1996). The choice of runs follows RocksDB's universal
 //! compaction. Rule 5 is from Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (2016).
@@ -25,6 +27,7 @@ mod blob;
 mod block;
 mod manifest;
 mod reader;
+mod sample;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +46,7 @@ use crate::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 /// How an [`LsmStore`] writes. It can differ from one opening to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LsmConfig {
-    /// The size of a block with its key, unless one row is larger. A step of a merge reads 64 blocks.
+    /// The size of a block with its key, unless one row is larger. A step of a merge reads at least 64 blocks.
     ///
     /// The default is a little under 64 KiB, because redb rounds a page up to a power of two.
     pub block_bytes: usize,
@@ -51,11 +54,15 @@ pub struct LsmConfig {
     ///
     /// The default is a little under 4 KiB, the smallest page of redb.
     pub blob_bytes: usize,
+    /// How many runs of equal size are merged into one. At least 2. Default 32.
+    ///
+    /// A higher number rewrites rows less often, and leaves more runs for a read to look into.
+    pub fan_in: u64,
 }
 
 impl Default for LsmConfig {
     fn default() -> Self {
-        Self { block_bytes: (64 << 10) - 128, blob_bytes: (4 << 10) - 64 }
+        Self { block_bytes: (64 << 10) - 128, blob_bytes: (4 << 10) - 64, fan_in: 32 }
     }
 }
 
@@ -68,6 +75,7 @@ pub struct LsmStore<S> {
     tables: Arc<BTreeSet<Table>>,
     block_bytes: usize,
     blob_bytes: usize,
+    fan_in: u64,
     /// Each commit and each step of a merge holds the lock throughout.
     merges: Mutex<Merges>,
 }
@@ -86,8 +94,8 @@ impl<S: OrderedStore> LsmStore<S> {
     /// # Errors
     /// If `inner` fails. The next opening continues.
     pub fn open(inner: S, tables: BTreeSet<Table>, config: LsmConfig) -> Result<Self, StoreError> {
-        let LsmConfig { block_bytes, blob_bytes } = config;
-        let store = Self { inner, tables: Arc::new(tables), block_bytes, blob_bytes, merges: Mutex::default() };
+        let LsmConfig { block_bytes, blob_bytes, fan_in } = config;
+        let store = Self { inner, tables: Arc::new(tables), block_bytes, blob_bytes, fan_in, merges: Mutex::default() };
         for table in store.tables.iter() {
             while store.adopt_rows(*table)? {}
         }
@@ -158,6 +166,8 @@ impl<S: OrderedStore> LsmStore<S> {
         let mut writer = Writer::new(table, &mut run, at == 0, self.block_bytes);
         let mut written = StoreBatch::default();
         for (key, value) in rows {
+            let row_bytes = value.map_or(0, |value| key.len() + value.len());
+            manifest.sample.record(key, row_bytes as u64, self.block_bytes);
             match value {
                 Some(value) if value.len() >= self.blob_bytes => {
                     let (blobs, rest) = Blobs::write(table, manifest.next_id(), value, self.blob_bytes, &mut written);
@@ -172,8 +182,9 @@ impl<S: OrderedStore> LsmStore<S> {
         batch.ops.retain(|(of, ..)| *of != table);
         batch.ops.extend(written.ops);
         batch.ops.push(manifest.row(table));
-        // Small commits pay nothing, so they could pile up if nobody calls `merge_step`.
-        Ok(bytes * MERGED_PER_BYTE / self.step_bytes() + usize::from(manifest.len() > RUNS_MAX))
+        let steps = (bytes * MERGED_PER_BYTE + self.step_bytes() / 2) / self.step_bytes();
+        // That rounds to nothing for small commits, so they could pile up if nobody calls `merge_step`.
+        Ok(steps + usize::from(manifest.len() > RUNS_MAX))
     }
 
     /// Returns how many ordinary steps this one was worth.
@@ -181,8 +192,9 @@ impl<S: OrderedStore> LsmStore<S> {
         if merges.failure.is_some() {
             return 0;
         }
-        // Each step loads a block of every input. If those hold large keys, a short step would mostly load them again.
-        let usual = |loaded_bytes: usize| loaded_bytes.max(self.step_bytes());
+        // Each step loads a block of every input, and writes back the part that it has not consumed. With many inputs
+        // or large keys, a short step would do little else.
+        let usual = |loaded_bytes: usize| (4 * loaded_bytes).max(self.step_bytes());
         let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
             // A small step may fit, and free the room for larger ones.
             Err(error) if error.is_full() => {
@@ -207,22 +219,28 @@ impl<S: OrderedStore> LsmStore<S> {
         let view = self.inner.view()?;
         let mut manifest = Manifest::read(&*view, table)?;
         let merges_all = manifest.is_at_rest() && wanted.remove(&table);
-        let Some(at) = manifest.next_merge(self.block_bytes as u64, merges_all) else { return Ok(0) };
+        let Some(at) = manifest.next_merge(self.block_bytes as u64, self.fan_in, merges_all) else { return Ok(0) };
         let mut inputs = Reader::consuming(table, manifest.inputs(at));
         inputs.seek(&*view, &[])?;
         let bytes = bytes(inputs.loaded_bytes());
         // A merge that began before a large deletion must end before that deletion is merged. It would rewrite all the
         // deleted rows, and a full disk may have no room for that.
         let mut deletions: Vec<_> = manifest.later_deletions(at).map(|run| Cursor::new(table, run)).collect();
-        let (mut writer, mut read) = (Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes), 0);
+        let mut run = manifest.run_mut(at).clone();
+        let (mut writer, mut read) = (Writer::new(table, &mut run, at == 0, self.block_bytes), 0);
         while let Some((key, value)) = inputs.row().filter(|_| read < bytes) {
             let is_kept = !is_deleted(&mut deletions, &*view, key)?;
             if is_kept {
                 writer.push(key, value);
             }
+            // A merge of all runs fills the new sample.
+            if let Some(value) = value.filter(|_| is_kept && at == 0) {
+                manifest.sample.record(key, key.len() as u64 + value.whole_bytes(), self.block_bytes);
+            }
             read += inputs.advance(&*view, is_kept)?;
         }
         let mut batch = StoreBatch { ops: writer.finish() };
+        *manifest.run_mut(at) = run;
         if inputs.row().is_none() {
             manifest.end_merge(at);
         }
@@ -300,7 +318,8 @@ fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8],
 }
 
 const STEP_BLOCKS: usize = 64;
-/// A row is merged once for each fourfold growth of its run. This covers tables of 10,000 times a commit's size.
-const MERGED_PER_BYTE: usize = 8;
+/// Dropping a dead byte takes reading two, and a row is merged once for each 32-fold growth of its run. So with the
+/// default fan-in, this covers tables of 30,000 times a commit's size.
+const MERGED_PER_BYTE: usize = 5;
 /// More than the merges leave when they have time.
-const RUNS_MAX: usize = 48;
+const RUNS_MAX: usize = 160;

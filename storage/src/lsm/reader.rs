@@ -67,7 +67,9 @@ impl Reader {
             is_kept = false;
             bytes += cursor.advance(view)?;
             if let rank @ (Some(_), _) = self.rank(at) {
-                let place = self.order.iter().take_while(|other| self.rank(**other) < rank).count();
+                let is_before = |other: &usize| self.rank(*other) < rank;
+                let stays_first = !self.order.first().is_some_and(is_before);
+                let place = if stays_first { 0 } else { self.order.partition_point(is_before) };
                 self.order.insert(place, at);
             }
         }

@@ -59,6 +59,12 @@ fn merge_all(store: &LsmStore<Arc<Metered>>) {
     while store.merge_step() {}
 }
 
+/// Moves a single row, so that the merge is still running when further commits come.
+fn merge_one_row(store: &LsmStore<Arc<Metered>>) {
+    let result = store.merge(TABLE, &mut store.lock_merges().wanted, |_| 1);
+    assert!(result.err().is_none_or(|error| error.is_full()));
+}
+
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn scan(view: &dyn StoreView, table: Table, range: crate::KeyRange<'_>, reverse: bool, limit: usize) -> Rows {
@@ -127,29 +133,35 @@ fn assert_equal(rng: &mut Rng, [view, model]: [&dyn StoreView; 2], seed: u64) {
 
 #[test]
 fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
-    let (mut half_merged, mut refused) = (0, 0);
+    let (mut half_merged, mut nested, mut refused) = (0, 0, 0);
     for seed in 0..8 {
         let (rng, inner, model) = (&mut Rng::new(seed), Arc::new(Metered::default()), MemStore::new());
         let before = batch(rng);
         [&*inner as &dyn OrderedStore, &model].iter().for_each(|store| store.commit(before.clone()).unwrap());
-        let (mut store, mut held) = (open_with(&inner, LsmConfig { block_bytes: 8, blob_bytes: 8 }), None);
+        // With large blocks, few commits pay for a step. Merges that move single rows are then overtaken by others.
+        let is_slow = seed % 2 == 1;
+        let config = LsmConfig { block_bytes: if is_slow { 200 } else { 8 }, blob_bytes: 8, fan_in: 2 + seed / 2 };
+        let (mut store, mut held) = (open_with(&inner, config), None);
         for _ in 0..150 {
             match rng.below(20) {
                 0 => {
                     let [block_bytes, blob_bytes] = [(); 2].map(|()| [2, 16, 100][rng.below(3) as usize]);
-                    store = open_with(&inner, LsmConfig { block_bytes, blob_bytes });
+                    store = open_with(&inner, LsmConfig { block_bytes, blob_bytes, ..config });
                 }
                 1 => store.request_full_merge(),
                 2 => inner.bytes_max.store(inner.bytes() + 1 + rng.below(1_000) as usize, Relaxed),
                 3 | 4 => inner.bytes_max.store(0, Relaxed),
                 5 => held = Some([store.view().unwrap(), model.view().unwrap()]),
+                6..10 if is_slow => merge_one_row(&store),
                 6..11 => _ = store.merge_step(),
                 _ => {
                     let batch = batch(rng);
                     store.commit(batch.clone()).map_or_else(|_| refused += 1, |()| model.commit(batch).unwrap());
                 }
             }
-            half_merged += running_merges(&inner).min(1);
+            let merges = running_merges(&inner);
+            half_merged += usize::from(merges > 0);
+            nested += usize::from(merges > 1);
             assert_equal(rng, [&*store.view().unwrap(), &*model.view().unwrap()], seed);
             held.iter().for_each(|[view, model]| assert_equal(rng, [&**view, &**model], seed));
         }
@@ -160,13 +172,13 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
         merge_all(&store);
         assert!(inner.bytes() < 10, "seed {seed}: a blob or a block has outlived its rows");
     }
-    assert!(half_merged > 0 && refused > 0, "{half_merged} {refused}");
+    assert!(half_merged > 0 && nested > 0 && refused > 0, "{half_merged} {nested} {refused}");
 }
 
 #[test]
 fn a_merge_that_overtakes_another_keeps_the_newest_rows_and_their_blobs() {
     let (inner, model) = (Arc::new(Metered::default()), MemStore::new());
-    let store = open_with(&inner, LsmConfig { block_bytes: 400, blob_bytes: 64 });
+    let store = open_with(&inner, LsmConfig { block_bytes: 400, blob_bytes: 64, fan_in: 4 });
     let commit = |batch: StoreBatch| {
         model.commit(batch.clone()).unwrap();
         store.commit(batch).unwrap();
@@ -181,8 +193,7 @@ fn a_merge_that_overtakes_another_keeps_the_newest_rows_and_their_blobs() {
     }
 
     // The new merge must not end in its first step.
-    let slow = open(&inner, 2);
-    assert!(slow.merge_step());
+    merge_one_row(&store);
     assert_eq!(running_merges(&inner), 2);
     let all =
         |store: &dyn OrderedStore| scan(&*store.view().unwrap(), TABLE, (Unbounded, Unbounded), false, usize::MAX);
@@ -205,9 +216,28 @@ fn scattered_writes_cost_a_small_multiple_of_their_size_without_any_idle_time() 
     let live = inner.written.swap(0, Relaxed);
     for _ in 0..80 {
         store.commit(rows((0..500).map(|_| rng.below(10_000)), true)).unwrap();
-        assert!(inner.bytes() < live * 9 / 4 && manifest(&inner).len() < 16, "{:?}", manifest(&inner));
+        assert!(inner.bytes() < live * 9 / 4 && manifest(&inner).len() < 32, "{:?}", manifest(&inner));
     }
-    assert!(inner.written.load(Relaxed) < 4 * 80 * 500 * 100, "{:?}", inner.written);
+    assert!(inner.written.load(Relaxed) < 80 * 500 * 250, "{:?}", inner.written);
+}
+
+#[test]
+fn new_keys_are_written_once_until_the_runs_are_many_and_overwrites_still_free_their_space() {
+    let (inner, mut rng) = (Arc::new(Metered::default()), Rng::new(1));
+    let store = open(&inner, 2_000);
+    for first in 0..30 {
+        store.commit(rows((first..30_000).step_by(30), true)).unwrap();
+        assert!(!store.merge_step());
+    }
+    let live = inner.bytes();
+    assert!(inner.written.load(Relaxed) < live * 21 / 20, "{:?}", inner.written);
+
+    // These rows are few, so only their size shows that much is dead.
+    for _ in 0..40 {
+        store.commit(large_rows([rng.below(2)], live / 8)).unwrap();
+        while store.merge_step() {}
+        assert!(inner.bytes() < (live + live / 4) * 9 / 4, "{:?}", manifest(&inner));
+    }
 }
 
 #[test]
@@ -270,7 +300,7 @@ fn an_import_is_written_once() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 2_000);
     (0..20).for_each(|part| store.commit(rows(part * 500..(part + 1) * 500, true)).unwrap());
-    assert!(!store.merge_step() && inner.written.load(Relaxed) < 10_000 * 105);
+    assert!(!store.merge_step() && inner.written.load(Relaxed) < 10_000 * 108);
 }
 
 #[test]
@@ -278,7 +308,7 @@ fn deletions_free_their_space_even_on_a_full_disk() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);
     store.commit(rows(0..1_000, true)).unwrap();
-    inner.bytes_max.store(inner.bytes() + 3_000, Relaxed);
+    inner.bytes_max.store(inner.bytes() + 6_000, Relaxed);
     store.commit(rows((0..1_000).step_by(10), false)).unwrap();
     assert!(store.commit(rows(2_000..2_050, true)).unwrap_err().is_full());
     while store.merge_step() {}

@@ -60,8 +60,19 @@ struct Growth {
     /// Set if the key may have another value, of at most this size.
     replacement: Option<Size>,
     added: Size,
-    /// `Some(true)` if a command has paid for splitting its string, and `Some(false)` if it may have a new one since.
-    is_split: Option<bool>,
+    splitting: Splitting,
+}
+
+/// Whether a command that changes a key's long string in place must pay for splitting it into fragments.
+#[derive(Clone, Copy, Debug, Default)]
+enum Splitting {
+    /// It must unless the stored string is split.
+    #[default]
+    AsStored,
+    /// An earlier command has paid.
+    Paid,
+    /// It must, because the key may have a new string.
+    Due,
 }
 
 /// The number of elements of a value, and its memory. A string has no elements.
@@ -122,7 +133,7 @@ impl Forecast {
         // an element that is gone by then.
         if only_removes(command) {
             for key in command.keys(args) {
-                self.keys.entry(keyspace.hash(key)).or_default().is_split = Some(false);
+                self.keys.entry(keyspace.hash(key)).or_default().splitting = Splitting::Due;
             }
             return cost;
         }
@@ -135,7 +146,7 @@ impl Forecast {
 
         if let Some((key, size)) = result {
             let size = size.max(estimate.operand(key).size);
-            let growth = Growth { replacement: Some(size), added: Size::default(), is_split: Some(false) };
+            let growth = Growth { replacement: Some(size), added: Size::default(), splitting: Splitting::Due };
             self.keys.insert(keyspace.hash(key), growth);
             self.total = self.total + Size { len: 1, bytes: size.bytes };
             return cost;
@@ -146,8 +157,10 @@ impl Forecast {
         for key in command.keys(args) {
             let growth = self.keys.entry(keyspace.hash(key)).or_default();
             growth.added = if replaces_string { growth.added.max(added) } else { growth.added + added };
-            if replaces_string || fragment_bytes.is_some() {
-                growth.is_split = Some(!replaces_string);
+            if replaces_string {
+                growth.splitting = Splitting::Due;
+            } else if fragment_bytes.is_some() {
+                growth.splitting = Splitting::Paid;
             }
             // These commands set a consumer group's position, so the stored one no longer tells how much a later
             // `XREADGROUP` reads. A replacement makes estimates ignore the stored value.
@@ -311,9 +324,12 @@ impl<'a> Estimate<'a> {
         if len > 0 || !is_long(bytes as usize) {
             return None;
         }
-        let is_stored_split = || !forecast.has_swapped && keyspace.stored(call.db, key).is_some_and(Entry::is_split);
         let growth = forecast.keys.get(&keyspace.hash(key));
-        let is_split = growth.and_then(|growth| growth.is_split).unwrap_or_else(is_stored_split);
+        let is_split = match growth.map(|growth| growth.splitting).unwrap_or_default() {
+            Splitting::AsStored => !forecast.has_swapped && keyspace.stored(call.db, key).is_some_and(Entry::is_split),
+            Splitting::Paid => true,
+            Splitting::Due => false,
+        };
         Some(self.added().bytes + if is_split { 0 } else { bytes })
     }
 

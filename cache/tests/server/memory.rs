@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use triune_cache::encode_request;
 use triune_cache::testing::server::{Flow, Input, MemoryUsage, Settings};
+use triune_cache::{Splices, encode_request};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
@@ -73,6 +73,26 @@ fn without_eviction_buffers_give_way_to_values() {
         "SETBIT a 4000000000 1;SET a 1",
         "-OOM command not allowed when used memory > 'maxmemory'. +OK",
     );
+}
+
+#[test]
+fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() {
+    let mut cluster = start(16 * MIB, "noeviction");
+    let (writer, readers) = (cluster.connect(0), [(); 40].map(|()| cluster.connect(0)));
+    cluster.fill(writer, 1);
+    // The sockets take the replies, and never finish sending them.
+    let mut unsent = Vec::new();
+    for conn in readers {
+        cluster.send(conn, "GET 0");
+        let mut splices = Splices::default();
+        cluster.nodes[0].server.take_spliced_output(conn.1, &mut Vec::new(), &mut splices);
+        unsent.push((conn, splices));
+        cluster.check(writer, "SETRANGE 0 0 y", ":1000000");
+    }
+    unsent.retain(|(conn, _)| !cluster.is_aborted(*conn));
+    let kept_bytes: u64 = unsent.iter().map(|(_, splices)| splices.bytes() as u64).sum();
+    assert!((10 * MIB..16 * MIB).contains(&kept_bytes), "{kept_bytes}");
+    assert!(cluster.usage(0).clients >= kept_bytes);
 }
 
 #[test]

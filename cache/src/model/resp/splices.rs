@@ -4,7 +4,8 @@
 //! buffer   +OK\r\n$1048576\r\n┬\r\n:7\r\n
 //! splice                      └─ the value's own bytes
 //! ```
-//! A write to a shared string copies it first, so a reply keeps the bytes that its command has read.
+//! A write to a shared string copies it first, so a reply keeps the bytes that its command has read. Each reply counts
+//! the whole string among its connection's buffers from the start, so `maxmemory` also bounds those old copies.
 
 use std::ops::Range;
 use std::sync::Arc;

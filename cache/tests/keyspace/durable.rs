@@ -96,6 +96,32 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
 }
 
 #[test]
+fn a_key_that_changes_often_has_one_row_in_a_flush() {
+    let rows = |rounds: usize| {
+        let mut replica = Replica::default();
+        let commands = "SET a long-value;DEL a;SET a x;APPEND b y;INCR n;";
+        replica.run(&format!("{}SET a last", commands.repeat(rounds)));
+        let count = replica.flush();
+        replica.restart();
+        assert_eq!(replica.run("GET a"), "$4 last");
+        count
+    };
+    assert_eq!(rows(1), rows(20));
+}
+
+#[test]
+fn a_flush_is_not_deferred_while_it_has_long_strings_to_copy() {
+    let mut replica = Replica::default();
+    for commands in ["SETRANGE a 5000000 x", "COPY a b", "SETBIT b 0 1"] {
+        replica.run(commands);
+        assert!(!replica.state.can_defer_rows(), "{commands}");
+        replica.flush();
+    }
+    replica.run("SET c 1;SETBIT b 1 1;EXPIRE a 100");
+    assert!(replica.state.can_defer_rows());
+}
+
+#[test]
 fn a_read_that_blocks_ends_the_batch_on_every_replica() {
     for replies_wanted in [true, false] {
         let mut replica = Replica::default();

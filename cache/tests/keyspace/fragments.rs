@@ -293,6 +293,37 @@ mod written {
         assert!(bytes < 300 * 200 * 2_000, "{bytes} bytes");
     }
 
+    /// Sets 64-byte values, with a flush after each `flush_bytes` of commands. Returns the bytes of the commands, and
+    /// those written for them. The sizes of a member and of its blocks are 32 times those here.
+    fn set_small_values(keys: u64, flush_bytes: usize, flushes: usize) -> (usize, usize) {
+        let config = LsmConfig { block_bytes: LsmConfig::default().block_bytes / 32, ..LsmConfig::default() };
+        let store = LsmStore::open(Metered::default(), [TABLE].into(), config).unwrap();
+        let (mut replica, mut rng) = (Replica::default(), Rng::new(1));
+        let (mut logged, mut written) = (0, 0);
+        for round in 1..=flushes {
+            while logged < round * flush_bytes {
+                let set = |_| request(&[b"SET".to_vec(), format!("key:{:012}", rng.below(keys)).into(), vec![7; 64]]);
+                let commands = Vec::from_iter((0..64).map(set)).concat();
+                logged += commands.len();
+                replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, false);
+            }
+            written += flush(&mut replica, &store);
+        }
+        (logged, written)
+    }
+
+    #[test]
+    fn hot_keys_cost_less_than_two_thirds_of_their_commands() {
+        let (logged, written) = set_small_values(200_000 / 32, (64 << 20) / 32, 7);
+        assert!(written < logged * 2 / 3, "{written} bytes for {logged} in the log");
+    }
+
+    #[test]
+    fn new_keys_cost_less_than_their_commands() {
+        let (logged, written) = set_small_values(1 << 39, (24 << 20) / 32, 20);
+        assert!(written < logged, "{written} bytes for {logged} in the log");
+    }
+
     #[test]
     fn a_value_of_16_kib_is_written_about_once() {
         let (mut replica, store, mut rng) = (Replica::default(), open(), Rng::new(1));

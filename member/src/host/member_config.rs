@@ -59,18 +59,27 @@ pub(super) fn member_config(
     let formed = formed_members(identity, settings);
     // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
+    let usual = MemberLimits::default();
+    let log_keep = Nanos::from_secs(consensus.log_keep_s.into());
+    let flush_bytes = settings.memory.buffer_bytes(usual.flush_bytes);
+    let deferred_flush_bytes = settings.memory.buffer_bytes(usual.deferred_flush_bytes);
+    // 0 means that the log has no limit on its size.
+    let log_bytes_max = if replica.keep_bytes == 0 { u64::MAX } else { replica.keep_bytes };
     let limits = MemberLimits {
         request_bytes_max: host.request_bytes_max,
         waiting_max: settings.limits.len(limits::WAITING_REQUESTS),
         waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), host.request_bytes_max),
         quota_bytes: host.quota_bytes,
         free_bytes_min: host.free_bytes_min,
-        log_keep: Nanos::from_secs(consensus.log_keep_s.into()),
-        flush_bytes: settings.memory.buffer_bytes(MemberLimits::default().flush_bytes),
+        log_keep,
+        flush_bytes,
+        // The log cannot drop an entry before its flush. So a deferred one keeps within the log's limits on time and size.
+        deferred_flush_every: usual.deferred_flush_every.min(log_keep).max(usual.flush_every),
+        deferred_flush_bytes: deferred_flush_bytes.min((log_bytes_max / 8) as usize).max(flush_bytes),
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         replace_after: Nanos::from_secs(consensus.replace_after_s.into()),
         shared: settings.limits.clone(),
-        ..MemberLimits::default()
+        ..usual
     };
 
     let mut rows = files.iter().map(|file| file.clone() as _);

@@ -112,6 +112,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn quota_bytes(&self) -> u64;
     fn stored_bytes(&self) -> u64;
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
+    fn can_defer_flush(&self) -> bool;
     fn is_removing_rows(&self) -> bool;
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
@@ -235,6 +236,10 @@ impl<E: LeaderState> Instance for E {
         if E::IN_DATA_GROUPS {
             Engine::on_gossip(self, group, gossip);
         }
+    }
+
+    fn can_defer_flush(&self) -> bool {
+        Engine::can_defer_flush(self)
     }
 
     fn is_removing_rows(&self) -> bool {

@@ -247,6 +247,11 @@ impl Stores {
         }
     }
 
+    /// Returns false if the group does not have this store.
+    pub(crate) fn can_defer_flush(&self, store: u32) -> bool {
+        self.find(store).is_ok_and(Instance::can_defer_flush)
+    }
+
     pub(crate) fn is_removing_rows(&self) -> bool {
         self.all().any(Instance::is_removing_rows)
     }

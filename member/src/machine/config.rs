@@ -91,6 +91,10 @@ pub struct MemberLimits {
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
+    /// Replaces `flush_every` while all changes are in stores that can defer a flush. Default 5 s.
+    pub deferred_flush_every: Nanos,
+    /// Replaces `flush_bytes` in the same case. A restart replays about this much. Default 64 MiB.
+    pub deferred_flush_bytes: usize,
     /// Flushed entries are kept for lagging members for one to two times this long, if the log has room. Default 5 min.
     pub log_keep: Nanos,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
@@ -111,6 +115,8 @@ impl Default for MemberLimits {
             waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),
             flush_every: Nanos::from_secs(1),
             flush_bytes: 16 << 20,
+            deferred_flush_every: Nanos::from_secs(5),
+            deferred_flush_bytes: 64 << 20,
             log_keep: Nanos::from_secs(300),
             member_stable_for: Nanos::ZERO,
             replace_after: Nanos::from_secs(300),

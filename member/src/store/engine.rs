@@ -185,6 +185,12 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
+    /// Whether the flush may come later than usual, for more time and more entries. It is asked after each entry that
+    /// has only an operation of this store. That pays if later changes replace earlier rows, and if the store calls
+    /// [`Context::request_flush`] before its rows take too much memory.
+    fn can_defer_flush(&self) -> bool {
+        false
+    }
     /// Ends the flush that `take_rows` began. If not `durable`, the disk was full, and the group retries these rows.
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
     /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.

@@ -1,5 +1,6 @@
-//! A member whose store file is slower than its log.
+//! When a member flushes, and what it does if its store file is slower than its log.
 
+use triune_cache::{Batch, store as cache};
 use triune_kv::mvcc::CompactOp;
 use triune_kv::store as kv;
 use triune_member::api::Call;
@@ -23,6 +24,39 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
     assert!(c.nodes[0].answers.len() > 60);
     c.release_flushes();
     assert!(c.answer(0, waiting.expect("80 MiB were applied without a flush")).1.is_ok());
+}
+
+#[test]
+fn the_cache_defers_a_flush_for_a_bounded_time_and_size_unless_another_store_changes() {
+    let limits = MemberLimits { flush_bytes: 1_000, deferred_flush_bytes: 4_000, ..MemberLimits::default() };
+    let mut c = Cluster::with(1, limits, 10);
+    c.settle();
+    let set = |len: usize| {
+        let commands = format!("SET k {}\n", "x".repeat(len)).into();
+        Call::write(cache::Op::Batch(Batch { db: 8, commands, revision: Batch::REVISION, ..Batch::default() }))
+    };
+    c.call(0, set(1)).unwrap();
+    // Returns the whole seconds from these calls to the flush.
+    let mut seconds_to_flush = |calls: Vec<Call>| {
+        c.release_flushes();
+        c.run_for(Nanos::from_secs(10));
+        c.hold_flushes = true;
+        for call in calls {
+            c.call(0, call).unwrap();
+        }
+        c.run_for(Nanos::from_millis(500));
+        let mut seconds = 0;
+        while c.held_flushes() == 0 && seconds < 10 {
+            c.run_for(Nanos::from_secs(1));
+            seconds += 1;
+        }
+        seconds
+    };
+    assert_eq!(seconds_to_flush(vec![set(2_000)]), 5);
+    assert_eq!(seconds_to_flush(vec![set(2_000), set(2_000)]), 0);
+    assert_eq!(seconds_to_flush(vec![set(1), put("k", "v"), set(1)]), 1);
+    assert_eq!(seconds_to_flush(vec![put("k", "v"), set(2_000)]), 0);
+    assert_eq!(seconds_to_flush(vec![set(1)]), 5);
 }
 
 #[test]

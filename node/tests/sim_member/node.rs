@@ -220,6 +220,8 @@ impl Node {
             flush_every,
             log_keep,
             flush_bytes: 4 << 10,
+            deferred_flush_every: Nanos(3 * flush_every.0),
+            deferred_flush_bytes: 16 << 10,
             replace_after: self.replace_after,
             ..MemberLimits::default()
         };

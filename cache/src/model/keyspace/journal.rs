@@ -1,27 +1,34 @@
 //! Collects what has changed in a durable keyspace since its rows were last taken, and keeps its digest.
 //!
 //! A row is encoded when it changes, while its entry is in the processor's cache. Taking the rows then does not pause
-//! the clients. Such rows repeat for a hot key, so there are two exceptions, which are encoded once, when they are taken:
+//! the clients. A key that changes again overwrites its row. There are two exceptions, which are encoded when they are taken:
 //! long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed *fragments* are (`fragments.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::entry::Entry;
-use super::fragments::ChangedBytes;
-use super::record::{Record, is_long};
+use super::fragments::{ChangedBytes, long_len};
+use super::record::{Record, SHORT_BYTES_MAX, is_long};
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::{Row, Value};
 
 #[derive(Debug, Default)]
 pub(super) struct Journal {
-    /// In the order of the changes. `keys` and `elements` come after them.
-    pub(super) rows: Vec<(Bytes, Option<Bytes>)>,
-    /// The memory of `rows`.
+    /// If a key repeats, its last row counts. `keys` come after them.
+    pub(super) key_rows: Vec<(Bytes, Option<BytesMut>)>,
+    /// For the hash and the database of a key, the place of the last of `key_rows` that has these.
+    places: HashMap<u32, u32>,
+    /// In the order of the changes. `elements` come after them.
+    pub(super) element_rows: Vec<(Bytes, Option<Bytes>)>,
+    /// The memory of the three above.
     bytes: usize,
+    /// An upper estimate of the bytes of strings that must be encoded when the rows are taken.
+    unencoded_bytes: usize,
     /// Many rows share one allocation.
     arena: BytesMut,
     record: Record,
@@ -44,7 +51,12 @@ impl Journal {
 
     /// Whether the rows should be taken soon.
     pub(super) const fn is_filling(&self) -> bool {
-        self.bytes >= BYTES_MAX / 4
+        self.bytes >= BYTES_MAX / 4 * 3
+    }
+
+    /// Whether nearly all rows are encoded, so that taking them later would not make a longer pause.
+    pub(super) const fn is_encoded(&self) -> bool {
+        self.unencoded_bytes < UNENCODED_BYTES_MAX
     }
 
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry, exists: bool) {
@@ -53,36 +65,33 @@ impl Journal {
         self.chain(entry.string().unwrap_or_default());
         if self.bytes >= BYTES_MAX || matches!(entry.value(), Some(Value::String(_))) {
             self.keys.insert((db, entry.name().to_vec()));
+            self.unencoded_bytes += entry.name().len() + entry.string().map_or(0, <[u8]>::len).min(SHORT_BYTES_MAX);
             return;
         }
-        let key = self.row_key(&[KEY, db], entry.name());
-        let value = exists.then(|| {
-            self.record.set_to(entry);
-            self.reserve(self.record.encoded_len());
-            self.record.encode(&mut self.arena).expect("the arena has room");
-            self.arena.split().freeze()
-        });
-        self.push(key, value);
+        let (place, earlier) = self.claim_key_row(db, entry);
+        let value = exists.then(|| self.encode_record(entry, earlier));
+        self.key_rows.get_mut(place).expect("the row was claimed").1 = value;
     }
 
     /// Notes that a key has got a new value, in addition to [`Self::key_changed`].
     #[inline]
     pub(super) fn value_stored(&mut self, db: u8, entry: &Entry) {
-        if matches!(entry.value(), Some(Value::String(string)) if is_long(string.len())) {
-            self.changed_bytes(db, entry).add_all();
+        if long_len(entry) > 0 {
+            self.all_bytes_changed(db, entry);
         }
     }
 
     /// Call it before `bytes` are written into a string at `offset`, in addition to [`Self::key_changed`].
     pub(super) fn overwriting(&mut self, db: u8, entry: &mut Entry, offset: usize, bytes: &[u8]) {
         let string = entry.string().unwrap_or_default();
+        self.unencoded_bytes += if is_long(offset + bytes.len()) { bytes.len() } else { 0 };
         if entry.is_split() {
             self.changed_bytes(db, entry).add_write(string, offset, bytes);
         } else if is_long(string.len()) {
-            self.changed_bytes(db, entry).add_all();
+            self.all_bytes_changed(db, entry);
             entry.split();
         } else if is_long(offset + bytes.len()) {
-            self.changed_bytes(db, entry).add_all();
+            self.all_bytes_changed(db, entry);
         }
     }
 
@@ -98,7 +107,8 @@ impl Journal {
         if self.bytes < BYTES_MAX {
             self.taken_id = self.taken_id.max(id);
             let key = self.row_key(&element_row(id, b""), &row.name);
-            self.push(key, row.value.map(Bytes::from));
+            self.bytes += ROW_OVERHEAD + key.len() + row.value.as_ref().map_or(0, Vec::len);
+            self.element_rows.push((key, row.value.map(Bytes::from)));
         } else if row.value.is_none() && id > self.taken_id {
             // Deletions of short-lived collections would pile up here, outside `maxmemory`.
             self.elements.remove(&(id, row.name));
@@ -121,9 +131,41 @@ impl Journal {
         self.strings.entry((db, entry.name().to_vec())).or_default()
     }
 
-    fn push(&mut self, key: Bytes, value: Option<Bytes>) {
-        self.bytes += 2 * size_of::<Bytes>() + key.len() + value.as_ref().map_or(0, Bytes::len);
-        self.rows.push((key, value));
+    fn all_bytes_changed(&mut self, db: u8, entry: &Entry) {
+        self.unencoded_bytes += long_len(entry) as usize;
+        self.changed_bytes(db, entry).add_all();
+    }
+
+    /// Finds or adds the row of the entry's key. Returns its place, and takes the value that it had.
+    fn claim_key_row(&mut self, db: u8, entry: &Entry) -> (usize, Option<BytesMut>) {
+        let end = self.key_rows.len();
+        let place = self.places.entry(entry.hash() ^ u32::from(db)).or_insert(end as u32);
+        if let Some((key, value)) = self.key_rows.get_mut(*place as usize)
+            && key.strip_prefix(&[KEY, db]) == Some(entry.name())
+        {
+            return (*place as usize, value.take());
+        }
+        // Another key may have had this hash. It gets a further row if it changes again.
+        *place = end as u32;
+        let key = self.row_key(&[KEY, db], entry.name());
+        self.bytes += ROW_OVERHEAD + PLACE_OVERHEAD + key.len();
+        self.key_rows.push((key, None));
+        (end, None)
+    }
+
+    /// Encodes the entry's record, in the memory of the `earlier` one if it fits.
+    fn encode_record(&mut self, entry: &Entry, earlier: Option<BytesMut>) -> BytesMut {
+        self.record.set_to(entry);
+        let len = self.record.encoded_len();
+        let mut value = earlier.filter(|earlier| earlier.capacity() >= len).unwrap_or_else(|| {
+            self.bytes += len;
+            self.reserve(len);
+            let rest = self.arena.split_off(len);
+            mem::replace(&mut self.arena, rest)
+        });
+        value.clear();
+        self.record.encode(&mut value).expect("the buffer has room");
+        value
     }
 
     fn row_key(&mut self, prefix: &[u8], name: &[u8]) -> Bytes {
@@ -155,6 +197,11 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
 
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;
+/// About a millisecond of copying.
+const UNENCODED_BYTES_MAX: usize = 4 << 20;
+const ROW_OVERHEAD: usize = 2 * size_of::<Bytes>();
+/// An entry of `places`, in a map that is half full.
+const PLACE_OVERHEAD: usize = 16;
 
 // The first byte of a row's key. `fragments.rs` has one more.
 pub(super) const HEADER: u8 = 0;

@@ -112,4 +112,4 @@ pub(super) fn set_sequence(entry: &mut Entry, sequence: u64) {
 }
 
 /// The longest string that is saved in the row of its key.
-const SHORT_BYTES_MAX: usize = 4096;
+pub(super) const SHORT_BYTES_MAX: usize = 4096;

@@ -21,7 +21,7 @@ use std::collections::btree_map::Entry::Occupied;
 use std::mem;
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::accounting::Footprint;
@@ -105,6 +105,11 @@ impl Keyspace {
         self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
 
+    /// Whether [`Self::take_rows`] has little left to encode.
+    pub(crate) fn has_encoded_rows(&self) -> bool {
+        self.accounting.journal.as_ref().is_some_and(Journal::is_encoded)
+    }
+
     /// Passes each row that has changed since the last call to `take`. `None` deletes the row. If a key repeats, its
     /// last row counts.
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
@@ -140,7 +145,10 @@ impl Keyspace {
 
         // The journal encodes rows when they change, until it is full. It only notes later ones, which are encoded now:
         // they are newer and must come later.
-        for (key, value) in journal.rows {
+        for (key, value) in journal.key_rows {
+            take(key, value.map(BytesMut::freeze));
+        }
+        for (key, value) in journal.element_rows {
             take(key, value);
         }
         for ((db, key), changed) in journal.strings {

@@ -316,6 +316,12 @@ impl Durable {
         self.keyspace.has_many_rows()
     }
 
+    /// Whether [`Self::take_rows`] may wait for more changes. It must not if it has long strings to copy, because that
+    /// pause grows with the wait.
+    pub fn can_defer_rows(&self) -> bool {
+        self.keyspace.has_encoded_rows()
+    }
+
     /// Returns a hash of the state. It is equal on replicas that have applied the same entries, and 0 before the first
     /// change.
     pub fn digest(&self) -> u64 {

@@ -421,6 +421,11 @@ impl Engine for CacheStore {
         self.background.rows_done(cx, durable);
     }
 
+    fn can_defer_flush(&self) -> bool {
+        // Rows that were taken early do not count towards the journal's limit.
+        self.rows.ops.is_empty() && self.durable.can_defer_rows()
+    }
+
     fn is_removing_rows(&self) -> bool {
         self.background.is_removing_rows()
     }

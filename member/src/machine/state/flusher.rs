@@ -9,6 +9,9 @@
 //!                                  ▲────── after a pause ───┴─ disk full
 //! ```
 //! A file has at most one flush in flight. The next one can be planned meanwhile.
+//!
+//! A flush is *deferred* while all entries since the last one allow that. It then waits for more time and more bytes, so
+//! that a key that changes often is written once for many changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +19,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::group::{Group, Urgency};
 use crate::api::{Flush, StoreFile};
+use crate::machine::config::MemberLimits;
 
 /// The schedule of one state file.
 #[derive(Debug)]
@@ -25,6 +29,12 @@ pub(super) struct Flusher {
     every: Nanos,
     /// The file is flushed at once when `bytes` reaches this.
     bytes_max: usize,
+    /// Replaces `every` for a deferred flush.
+    deferred_every: Nanos,
+    /// Replaces `bytes_max` for a deferred flush.
+    deferred_bytes_max: usize,
+    /// The most urgent request since the last flush.
+    urgency: Urgency,
     /// The groups for the next flush.
     dirty: BTreeSet<GroupId>,
     /// Log bytes applied since the last flush.
@@ -38,11 +48,14 @@ pub(super) struct Flusher {
 }
 
 impl Flusher {
-    pub(super) const fn new(file: StoreFile, every: Nanos, bytes_max: usize) -> Self {
+    pub(super) const fn new(file: StoreFile, limits: &MemberLimits) -> Self {
         Self {
             file,
-            every,
-            bytes_max,
+            every: limits.flush_every,
+            bytes_max: limits.flush_bytes,
+            deferred_every: limits.deferred_flush_every,
+            deferred_bytes_max: limits.deferred_flush_bytes,
+            urgency: Urgency::Deferred,
             dirty: BTreeSet::new(),
             bytes: 0,
             due: None,
@@ -58,12 +71,15 @@ impl Flusher {
         self.bytes += std::mem::take(&mut group.flush.applied_bytes);
         // `hasten` only moves a planned flush, so plan one for the end of time first.
         self.due.get_or_insert(Nanos::MAX);
-        self.hasten(now, if self.bytes < self.bytes_max { urgency } else { Urgency::Now });
+        self.urgency = self.urgency.max(urgency);
+        let bytes_max = if self.urgency == Urgency::Deferred { self.deferred_bytes_max } else { self.bytes_max };
+        self.hasten(now, if self.bytes < bytes_max { urgency } else { Urgency::Now });
     }
 
     /// Brings the next flush forward, if one is planned.
     pub(super) fn hasten(&mut self, now: Nanos, urgency: Urgency) {
         let wait = match urgency {
+            Urgency::Deferred => self.deferred_every,
             Urgency::Idle => self.every,
             Urgency::Early => Nanos(self.every.0 / 10),
             Urgency::Soon => Nanos(self.every.0 / 100),
@@ -86,6 +102,7 @@ impl Flusher {
         }
         self.due = None;
         self.bytes = 0;
+        self.urgency = Urgency::Deferred;
 
         let mut flush = Flush { file: self.file, batches: Vec::new() };
         for id in std::mem::take(&mut self.dirty) {

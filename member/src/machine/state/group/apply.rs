@@ -98,7 +98,8 @@ impl Group {
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
         self.mark.position = position;
-        self.flush.request(Urgency::Idle);
+        let is_deferred = std::mem::take(&mut self.flush.is_entry_deferred);
+        self.flush.request(if is_deferred { Urgency::Deferred } else { Urgency::Idle });
         self.try_establish();
     }
 
@@ -253,6 +254,8 @@ impl Group {
                 (outcome, Some(_)) => unreachable!("store {} checked a branch, then gave {outcome:?}", entry.store),
             }
         };
+
+        self.flush.is_entry_deferred = entry.transaction.is_none() && self.stores.can_defer_flush(entry.store);
 
         // `conclude` lets the leader's stores release what they hold for this command, such as locks.
         let Origin { command, ticket, .. } = entry.origin;

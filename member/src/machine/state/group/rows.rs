@@ -28,6 +28,8 @@ pub(crate) struct FlushState {
     pub(crate) requested: Option<Urgency>,
     /// The bytes of the entries applied since the `Flusher` last took a request.
     pub(crate) applied_bytes: usize,
+    /// Set from the end of an operation whose store can defer its flush until the end of its entry.
+    pub(super) is_entry_deferred: bool,
     /// The index of the last durable flush.
     pub(crate) durable: Index,
     /// The index of the flush in flight.
@@ -49,9 +51,11 @@ pub(super) struct Unloaded {
     pub(super) inputs: Vec<Input>,
 }
 
-/// How long a requested flush may wait: the whole flush interval, a tenth of it, a hundredth, or not at all.
+/// How long a requested flush may wait: beyond the flush interval, all of it, a tenth, a hundredth, or not at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
+    /// Only the log would get shorter, and later entries may replace the changed rows.
+    Deferred,
     /// Only the log would get shorter.
     Idle,
     /// A store waits for its rows, or the disk is short of space.

@@ -205,6 +205,7 @@ impl World {
                 self.plan_job(n);
             }
             Output::Snapshot { group, op } => {
+                self.checkups.observe_snapshot(n, group, &op);
                 self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
                 self.plan_job(n);
             }

@@ -1,15 +1,19 @@
 //! Makes one member sick after all other faults have ended, and checks that the others serve again within 3 s.
 //!
 //! The world's clients also call the sick member, and wait for it. So this phase has calls of its own.
+//!
+//! One time does not count towards the 3 s: that in which a member receives a snapshot of the group that it is asked
+//! to write to. This world keeps 40 entries and sends 128 KiB of snapshots a second, so a link to the leader that
+//! returns 200 ms after the others can cost a healthy member a second.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use triune_consensus::{MachineInput, Role};
+use triune_consensus::{MachineInput, Role, SnapshotOp};
 use triune_kv::store as kv;
 use triune_member::api::{Call, Request, RequestId};
 use triune_member::placement::is_data_group;
 use triune_sim::{Fault, NetConfig, Ppm, Topology};
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::World;
 
@@ -35,8 +39,10 @@ enum Service {
 #[derive(Default)]
 pub(super) struct Checkups {
     open: BTreeMap<RequestId, (usize, Service)>,
-    /// When each healthy member last gave each service.
+    /// When each healthy member last gave each service, plus the rounds since then that a snapshot has taken.
     served_at: BTreeMap<(usize, Service), Nanos>,
+    /// The services for which a part of a snapshot has arrived in this round.
+    catching_up: BTreeSet<(usize, Service)>,
 }
 
 impl Checkups {
@@ -48,6 +54,19 @@ impl Checkups {
         let call = self.open.remove(&id).expect("it was waited for");
         if is_ok {
             self.served_at.insert(call, now);
+        }
+    }
+
+    pub(super) fn observe_snapshot(&mut self, n: usize, group: GroupId, op: &SnapshotOp) {
+        if matches!(op, SnapshotOp::Write { .. } | SnapshotOp::Install { .. }) {
+            self.catching_up.insert((n, Service::Write(group.0)));
+        }
+    }
+
+    /// Takes the round that ends now out of the outages of those that have received a part of a snapshot in it.
+    fn end_round(&mut self, now: Nanos) {
+        for call in std::mem::take(&mut self.catching_up) {
+            self.served_at.entry(call).and_modify(|at| *at = at.after(ROUND).min(now));
         }
     }
 }
@@ -153,10 +172,12 @@ impl World {
             };
             self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
         }
-        self.let_pass(ROUND)
+        self.let_pass(ROUND)?;
+        self.checkups.end_round(self.now);
+        Ok(())
     }
 
-    fn let_pass(&mut self, span: Nanos) -> Result<(), String> {
+    pub(super) fn let_pass(&mut self, span: Nanos) -> Result<(), String> {
         let end = self.now.after(span);
         while self.now < end {
             self.turn()?;
@@ -164,7 +185,7 @@ impl World {
         Ok(())
     }
 
-    fn groups_led_by(&self, n: usize) -> Vec<u32> {
+    pub(super) fn groups_led_by(&self, n: usize) -> Vec<u32> {
         let views = self.nodes[n].member.iter().flat_map(|member| member.views());
         views.filter(|(_, view)| view.role == Role::Leader).map(|(group, _)| group.0).collect()
     }

@@ -161,7 +161,7 @@ fn a_seed_fails_if_a_crash_hint_ends_a_lease() {
     };
     let run = |seed| world::run(seed, 6_000, Workload::Normal);
     node::PLANTED.set(Some(mutant));
-    let (seed, failure) = (env("SEED", 1)..400).find_map(|seed| Some((seed, run(seed).err()?))).expect("a failure");
+    let (seed, failure) = (1..=40).find_map(|seed| Some((seed, run(seed).err()?))).expect("a failure");
     node::PLANTED.set(None);
     println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
     assert!(failure.contains("while an earlier lease lasts") && run(seed).is_ok(), "{failure}");

@@ -76,7 +76,10 @@ fn check(results: &[Result<Reply, Refusal>], counters: &mut Counters) -> Result<
 
     let broken_at = results.iter().position(|it| matches!(it, Err(Busy | Ended | NeverProposed | TimedOut | Unknown)));
     if let Some(at) = broken_at {
-        counters.hit("chain of writes broken");
+        // Only a write with a successor tests the rule.
+        if at + 1 < results.len() {
+            counters.hit("chain of writes broken");
+        }
         if results[at..].iter().any(Result::is_ok) {
             return Err("a write has succeeded without its predecessor");
         }

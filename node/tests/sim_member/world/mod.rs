@@ -10,10 +10,12 @@
 //! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
 //! 8. While one member of three or more has a sick disk or sick links, the others serve again within 3 s.
 //! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
+//! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
 
 mod calls;
 mod coordinators;
 mod effects;
+mod false_hints;
 mod faults;
 mod machines;
 mod moves;
@@ -59,9 +61,10 @@ use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 46] = [
+pub const SOMETIMES: [&str; 47] = [
     "true crash hint",
     "false crash hint",
+    "crash feigned under a lease",
     "order committed",
     "snapshot of another group",
     "entry half applied",

@@ -83,6 +83,9 @@ impl World {
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
             self.sicken_one_member(&all)?;
         }
+        if self.voters().len() >= 3 && self.rng.coin() {
+            self.feign_crash_of_leader(&all)?;
+        }
         // This comes last, because the phases above need members that have not just restarted.
         if self.rng.coin() {
             self.lose_zone(&all)?;

@@ -36,10 +36,12 @@ fn a_put_takes_few_turns_and_allocations() {
     }
     send_puts(&mut cluster);
 
+    // Timers and flushes add a little. One more turn or allocation for each put does not fit.
+    let is_within = |total: u64, per_put: u64| total <= per_put * PUTS + PUTS / 2;
     let leader = cluster.nodes[cluster.leader().unwrap()].work;
-    assert!(leader.turns < 5 * PUTS && leader.allocations < 18 * PUTS, "{leader:?}");
+    assert!(is_within(leader.turns, 4) && is_within(leader.allocations, 16), "{leader:?}");
     let follower = cluster.nodes[cluster.a_follower()].work;
-    assert!(follower.turns < 4 * PUTS && follower.allocations < 9 * PUTS, "{follower:?}");
+    assert!(is_within(follower.turns, 3) && is_within(follower.allocations, 7), "{follower:?}");
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Which databases are durable: the default, changes, and the loss of the others.
 
-use triune_cache::testing::server::Settings;
+use triune_cache::testing::server::{Input, LeaseKind, Settings};
 use triune_cache::{Classes, Mode};
 
 use super::world::World;
+use crate::cluster::{FIRST, id};
 
 fn classes(text: &str) -> Option<Classes> {
     Some(text.parse().unwrap())
@@ -128,6 +129,33 @@ fn a_crash_of_the_owner_is_reported_as_a_loss_and_a_planned_change_is_not() {
     (0..3).for_each(|member| world.restart(member, &[]));
     world.until(|world| world.memory_losses() == 1);
     assert!(matches!(&world.warnings[..], [text] if text.contains("databases 8-15 in group 0 are lost")));
+}
+
+#[test]
+fn a_new_owner_waits_for_the_values_of_one_that_only_seemed_to_have_crashed() {
+    let mut world = World::start(1, Settings { classes: classes("8-15"), ..Settings::default() });
+    assert_eq!(call(&mut world, "SELECT 8;SET k v"), "+OK");
+    // The new owner gets all else that it needs before its wait can end.
+    world.is_frozen = true;
+    world.isolated = Some(0);
+    (1..3).for_each(|member| world.input(member, Input::PeerDown(id(0))));
+    world.elect(0, 1);
+    (0..50).for_each(|_| world.step());
+
+    world.isolated = None;
+    world.is_frozen = false;
+    assert_eq!(call(&mut world, "SELECT 8;GET k"), "$1 v");
+    assert_eq!(world.memory_losses(), 0);
+}
+
+#[test]
+fn a_group_without_slots_takes_no_standing_lease_if_all_databases_are_durable() {
+    let mut world = World::start(1, Settings::default());
+    // A tracking client uses the owners of all groups.
+    assert_eq!(call(&mut world, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");
+    world.until(|world| world.lease_requests.iter().any(|(group, _)| *group != FIRST));
+    let requests = &world.lease_requests;
+    assert!(requests.iter().all(|(_, kind)| *kind == LeaseKind::Brief), "{requests:?}");
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::mem;
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::testing::server::{
-    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Question, Reading,
-    Round, ScriptHost, Server, Settings,
+    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Question,
+    Reading, Round, ScriptHost, Server, Settings,
 };
 use triune_cache::testing::{Durable, Loader, Stamp};
 use triune_cache::txn::{Txn, TxnId};
@@ -35,6 +35,8 @@ pub(super) struct World {
     /// For members that start from now on.
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
+    /// What the owners have asked for. A leader gets its lease here without asking.
+    pub(super) lease_requests: Vec<(GroupId, LeaseKind)>,
     /// Each has been answered with the names of its commands.
     pub(super) commits: Vec<CommitRequest>,
     auditor: Auditor,
@@ -132,6 +134,7 @@ impl World {
             txns: BTreeMap::new(),
             frames: Vec::new(),
             warnings: Vec::new(),
+            lease_requests: Vec::new(),
             commits: Vec::new(),
             auditor: Auditor::default(),
             settings: Settings { groups: 3, ..settings },
@@ -468,6 +471,7 @@ impl World {
                     self.commits.push(request);
                 }
                 Effect::Scripts(round) => self.members[index].rounds.push_back(round),
+                Effect::Lease(group, kind) => self.lease_requests.push((group, kind)),
                 Effect::Warn(text) => self.warnings.push(text),
                 Effect::Resign(group) => self.hand_over(group.0 as usize),
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {

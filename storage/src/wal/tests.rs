@@ -147,7 +147,7 @@ impl Bench {
     }
 
     /// Cuts the power, reopens the log and checks that its state is legal.
-    fn crash(self, seed: u64, fate: &mut dyn FnMut(u64) -> Fate) -> Self {
+    fn crash(&self, seed: u64, fate: &mut dyn FnMut(u64) -> Fate) -> Self {
         let disk = self.disk.power_loss(fate);
         let (wal, recovered) = open(&disk).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         assert!(!recovered.is_faulty(), "seed {seed}: power loss was reported as damage: {recovered:?}");
@@ -302,22 +302,38 @@ fn random_walks_of_writes_and_crashes_match_the_model() {
 
 const PAGE_SECTORS: u64 = (crate::PAGE_BYTES / format::BLOCK) as u64;
 
-/// The fates tried at each crash point: whole ones, one sector of every page lost, kept or torn, and random mixes.
-/// Later writes repeat a sector, so the loss of a single piece would rarely show.
-fn fates(n: u64) -> impl Iterator<Item = Box<dyn FnMut(u64) -> Fate>> {
-    let whole =
-        [Fate::Lost, Fate::Kept, Fate::Torn].into_iter().map(|f| Box::new(move |_| f) as Box<dyn FnMut(u64) -> Fate>);
-    let single = (0..PAGE_SECTORS).flat_map(|k| {
-        let lost = move |i: u64| if i % PAGE_SECTORS == k { Fate::Lost } else { Fate::Kept };
-        let kept = move |i: u64| if i % PAGE_SECTORS == k { Fate::Kept } else { Fate::Lost };
-        let torn = move |i: u64| if i % PAGE_SECTORS == k { Fate::Torn } else { Fate::Kept };
-        [Box::new(lost) as Box<dyn FnMut(u64) -> Fate>, Box::new(kept), Box::new(torn)]
-    });
+/// Decides what a power failure does to each unsynced *piece*: the sectors, and then the names.
+type Fates = Box<dyn FnMut(u64) -> Fate>;
+
+/// The fates tried at crash point `n`, which has this many pieces: whole ones, random mixes, and three for each of some
+/// sets of pieces. Later writes repeat a sector, so a set is one sector of every page, or else a single piece.
+fn fates(n: u64, pieces: u64) -> impl Iterator<Item = Fates> {
+    let whole = [Fate::Lost, Fate::Kept, Fate::Torn].into_iter().map(|f| Box::new(move |_| f) as Fates);
+    let sectors = (0..PAGE_SECTORS).flat_map(|k| fates_of_set(move |i| i % PAGE_SECTORS == k));
+    // The last piece is a name, if any is unsynced.
+    let mut rng = Rng(n);
+    let sample = (0..pieces.min(6)).map(move |_| rng.below(pieces)).chain(pieces.checked_sub(1));
+    let single = sample.flat_map(|k| fates_of_set(move |i| i == k));
     let mixed = (0..16).map(move |s| {
         let mut rng = Rng(n * 1000 + s);
-        Box::new(move |_| rng.fate()) as Box<dyn FnMut(u64) -> Fate>
+        Box::new(move |_| rng.fate()) as Fates
     });
-    whole.chain(single).chain(mixed)
+    whole.chain(sectors).chain(single).chain(mixed)
+}
+
+/// Only the pieces in a set are lost, only they are kept, or only they are torn.
+fn fates_of_set(contains: impl Fn(u64) -> bool + Copy + 'static) -> [Fates; 3] {
+    [(Fate::Lost, Fate::Kept), (Fate::Kept, Fate::Lost), (Fate::Torn, Fate::Kept)]
+        .map(|(inside, outside)| Box::new(move |i| if contains(i) { inside } else { outside }) as Fates)
+}
+
+fn unsynced_pieces(disk: &MemDisk) -> u64 {
+    let mut pieces = 0;
+    _ = disk.power_loss(&mut |_| {
+        pieces += 1;
+        Fate::Kept
+    });
+    pieces
 }
 
 /// A fixed script over rolls, truncations, resets and releases; ends early when the disk fails.
@@ -341,12 +357,12 @@ fn every_crash_point_of_a_script_recovers_a_legal_state() {
             bench.disk.ops() - before
         };
         for stop in 0..=ops {
-            for mut fate in fates(stop) {
-                let mut bench = Bench::new();
-                bench.disk.cut_power_after(stop);
-                let done = script(&mut bench, seed, 45);
-                assert!(done.is_err() || stop == ops, "the power is gone at {stop} of {ops}");
-                let mut bench = bench.crash(stop, &mut *fate);
+            let mut stopped = Bench::new();
+            stopped.disk.cut_power_after(stop);
+            let done = script(&mut stopped, seed, 45);
+            assert!(done.is_err() || stop == ops, "the power is gone at {stop} of {ops}");
+            for mut fate in fates(stop, unsynced_pieces(&stopped.disk)) {
+                let mut bench = stopped.crash(stop, &mut *fate);
                 // Keep writing over the torn tail, then crash again.
                 let mut rng = Rng(stop);
                 for _ in 0..3 {

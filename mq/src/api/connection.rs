@@ -88,6 +88,16 @@ struct ServedRun {
     order: RunOrder,
 }
 
+/// The runs of a connection whose responses are not written yet, oldest first. `F` is the future of [`Run::serve`].
+struct RunQueue<F: Future<Output = ServedRun>> {
+    serving: FuturesOrdered<F>,
+    /// The runs that were served while earlier responses were written. They are older than those in `serving`.
+    served: VecDeque<ServedRun>,
+    /// The size of the records of all these runs.
+    bytes: usize,
+    newest_began: Instant,
+}
+
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(kafka: &'a Arc<KafkaApi>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &kafka.large_frames);
@@ -306,37 +316,22 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         request: ProduceRequest,
         bucket: Option<Bucket>,
     ) -> Result<(), Closed> {
-        let mut in_flight = FuturesOrdered::new();
-        // The runs that were served while responses were written. They are answered before another run begins.
-        let mut finished = VecDeque::new();
-        let mut in_flight_bytes = 0;
-        let mut began = Instant::now();
-        let mut next = Some((header.clone(), request));
         // An error ends the connection only after the responses to the requests before it.
         let mut ending = Ok(());
+        let mut runs = RunQueue::new();
+        let first = self.gather_run((header.clone(), request), bucket.as_ref(), &mut ending)?;
+        runs.push(first.bytes, first.serve(self.kafka));
         loop {
-            if let Some(first) = next.take() {
-                began = Instant::now();
-                match self.gather_run(first, bucket.as_ref(), &mut ending) {
-                    Ok(run) => {
-                        in_flight_bytes += run.bytes;
-                        in_flight.push_back(run.serve(self.kafka));
-                    }
-                    Err(closed) if in_flight.is_empty() => return Err(closed),
-                    Err(closed) => ending = Err(closed),
-                }
-            }
-
-            let has_room = in_flight.len() < RUNS_MAX && in_flight_bytes < RUNS_BYTES_MAX;
-            let may_overlap = has_room && ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
+            let may_overlap = ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
+            let due = runs.next_run_due().filter(|_| may_overlap);
             let served = tokio::select! {
                 biased;
-                Some(served) = async { finished.pop_front() } => served,
-                served = in_flight.next() => served.expect("the loop ends with the last run"),
-                () = await_next_run(&mut self.frames, may_overlap.then_some(began + OVERLAP_AFTER)) => {
-                    match self.next_produce() {
-                        Ok(first) => next = first,
-                        Err(error) => ending = Err(error.into()),
+                served = runs.pop() => served,
+                () = await_next_run(&mut self.frames, due) => {
+                    match self.gather_next_run(&mut ending) {
+                        Ok(Some(run)) => runs.push(run.bytes, run.serve(self.kafka)),
+                        Ok(None) => {}
+                        Err(closed) => ending = Err(closed),
                     }
                     continue;
                 }
@@ -344,18 +339,23 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
             // The runs come out in order, and the next one may be waiting for the end of this one.
             drop(served.order);
-            in_flight_bytes -= served.bytes;
-            if (in_flight.is_empty() && finished.is_empty()) || served.outcome.is_err() {
+            if runs.is_empty() || served.outcome.is_err() {
                 self.output.writer = served.responses;
                 return served.outcome.and(ending);
             }
             let sent = tokio::select! {
                 biased;
                 sent = self.frames.write(&served.responses, None) => sent?,
-                never = keep_serving(&mut in_flight, &mut finished) => match never {},
+                never = runs.keep_serving() => match never {},
             };
             self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         }
+    }
+
+    /// Makes a run that begins beside others, if a Produce has arrived. Such a run has no quota.
+    fn gather_next_run(&mut self, ending: &mut Result<(), Closed>) -> Result<Option<Run>, Closed> {
+        let Some(first) = self.next_produce()? else { return Ok(None) };
+        self.gather_run(first, None, ending).map(Some)
     }
 
     /// Makes a run of a request and those that have already arrived behind it. If one of those is malformed, the run
@@ -435,15 +435,45 @@ impl Run {
     }
 }
 
-/// Lets the runs go on while a client is slow to read. They may hold permits that other connections wait for.
-async fn keep_serving(
-    in_flight: &mut FuturesOrdered<impl Future<Output = ServedRun>>,
-    finished: &mut VecDeque<ServedRun>,
-) -> Infallible {
-    while let Some(served) = in_flight.next().await {
-        finished.push_back(served);
+impl<F: Future<Output = ServedRun>> RunQueue<F> {
+    fn new() -> Self {
+        Self { serving: FuturesOrdered::new(), served: VecDeque::new(), bytes: 0, newest_began: Instant::now() }
     }
-    std::future::pending().await
+
+    fn is_empty(&self) -> bool {
+        self.serving.is_empty() && self.served.is_empty()
+    }
+
+    /// Adds a run that has this many bytes of records.
+    fn push(&mut self, bytes: usize, run: F) {
+        self.serving.push_back(run);
+        self.bytes += bytes;
+        self.newest_began = Instant::now();
+    }
+
+    /// When a further run may begin. `None` while there is no room for one.
+    fn next_run_due(&self) -> Option<Instant> {
+        let has_room = self.serving.len() < RUNS_MAX && self.bytes < RUNS_BYTES_MAX;
+        has_room.then(|| self.newest_began + OVERLAP_AFTER)
+    }
+
+    /// Serves the runs until the oldest has its responses, and removes it. A cancelled call loses nothing.
+    async fn pop(&mut self) -> ServedRun {
+        let oldest = match self.served.pop_front() {
+            Some(served) => served,
+            None => self.serving.next().await.expect("the queue is not empty"),
+        };
+        self.bytes -= oldest.bytes;
+        oldest
+    }
+
+    /// Lets the runs go on while a client is slow to read. They may hold permits that other connections wait for.
+    async fn keep_serving(&mut self) -> Infallible {
+        while let Some(served) = self.serving.next().await {
+            self.served.push_back(served);
+        }
+        std::future::pending().await
+    }
 }
 
 /// Reads ahead, and returns once a Produce is next and the time `due` has come. Never returns without a time.
@@ -723,12 +753,14 @@ const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::mpsc;
+    use tokio::time::sleep;
     use triune_listener::login::AuthSettings;
 
     use triune_listener::User;
     use triune_member::api::{Call, Output, Refusal, Reply, Request as MemberRequest, RequestId};
-    use triune_member::{Port, PortError};
+    use triune_member::{ClientStream, Port, PortError};
 
     use super::*;
     use crate::api::frames::FRAME_BYTES_MAX;
@@ -768,12 +800,39 @@ mod tests {
 
     /// Sends a Produce of one record.
     async fn send_produce(client: &mut DuplexStream, correlation_id: i32) {
+        client.write_all(&produce_frame(correlation_id, 1)).await.unwrap();
+    }
+
+    fn produce_frame(correlation_id: i32, acks: i16) -> Vec<u8> {
         let batch = crate::Batch::build(&[crate::Record::new(vec![0])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
         let mut writer = Writer::default();
-        writer.request(9, correlation_id, "0", &ProduceRequest { topic_data, acks: 1, ..Default::default() });
-        client.write_all(&writer.to_bytes()).await.unwrap();
+        writer.request(9, correlation_id, "0", &ProduceRequest { topic_data, acks, ..Default::default() });
+        writer.to_bytes().to_vec()
+    }
+
+    fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, Refusal>) {
+        kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result });
+    }
+
+    /// The member's reply to a Produce that it has applied.
+    fn applied() -> Reply {
+        Reply::of(QueueReply::Produce(vec![Err(crate::QueueError::UnknownTopicOrPartition)]))
+    }
+
+    /// Serves a connection while `script` runs, which plays its client and the member.
+    async fn serve_during(kafka: &Arc<KafkaApi>, client: &Client, stream: DuplexStream, script: impl Future) {
+        let (_running, stop) = watch::channel(false);
+        let serving = async {
+            let mut connection = Connection::new(kafka, stream, client, stop);
+            while connection.serve_next(1 << 20).await.is_ok() {}
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+            never = request_stamp::scope(kafka, serving) => match never {},
+            outcome = timeout(WAIT_MAX, script) => assert!(outcome.is_ok(), "the script is stuck"),
+        }
     }
 
     /// Reads a response, and returns its correlation id.
@@ -788,13 +847,7 @@ mod tests {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
         kafka.bridge.connect(Box::new(Writes(port)));
-        let (_running, stop) = watch::channel(false);
         let (mut producer, stream) = tokio::io::duplex(64 << 10);
-        let mut connection = Connection::new(&kafka, stream, &client, stop);
-        let serving = request_stamp::scope(&kafka, async { while connection.serve_next(1 << 20).await.is_ok() {} });
-        let answer = |id, result| kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result });
-        let applied = || Ok(Reply::of(QueueReply::Produce(vec![Err(crate::QueueError::UnknownTopicOrPartition)])));
-
         let script = async {
             send_produce(&mut producer, 0).await;
             let (first, previous) = writes.recv().await.unwrap();
@@ -809,7 +862,7 @@ mod tests {
             assert!(previous == Some(second) && began.elapsed() >= OVERLAP_AFTER);
 
             for id in [first, second, third] {
-                answer(id, Err(Refusal::Busy));
+                answer(&kafka, id, Err(Refusal::Busy));
             }
             let mut retries = Vec::new();
             for _ in 0..3 {
@@ -818,15 +871,69 @@ mod tests {
                 retries.push(id);
             }
             for id in retries.into_iter().rev() {
-                answer(id, applied());
+                answer(&kafka, id, Ok(applied()));
             }
             for correlation_id in 0..3 {
                 assert_eq!(read_response(&mut producer).await, correlation_id);
             }
         };
-        tokio::select! {
-            () = serving => panic!("the connection has ended"),
-            outcome = timeout(WAIT_MAX, script) => outcome.expect("every request is served"),
+        serve_during(&kafka, &client, stream, script).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_run_goes_on_while_the_client_does_not_read_an_earlier_response() {
+        let (kafka, client) = kafka_and_client(AuthSettings::default());
+        let (port, mut writes) = mpsc::unbounded_channel();
+        kafka.bridge.connect(Box::new(Writes(port)));
+        // No response fits.
+        let (mut producer, stream) = tokio::io::duplex(8);
+        let script = async {
+            send_produce(&mut producer, 0).await;
+            let (first, _) = writes.recv().await.unwrap();
+            send_produce(&mut producer, 1).await;
+            let (second, _) = writes.recv().await.unwrap();
+
+            answer(&kafka, first, Ok(applied()));
+            sleep(OVERLAP_AFTER).await;
+            answer(&kafka, second, Err(Refusal::Busy));
+            let (retry, _) = writes.recv().await.unwrap();
+            answer(&kafka, retry, Ok(applied()));
+            sleep(OVERLAP_AFTER).await;
+            for correlation_id in 0..2 {
+                assert_eq!(read_response(&mut producer).await, correlation_id);
+            }
+        };
+        serve_during(&kafka, &client, stream, script).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_run_that_waits_is_not_logged_after_its_producer_has_left() {
+        // A plain run is sent at once, and waits before its retry. One with two senders waits for the run ahead.
+        for acks_of_run in [&[1][..], &[1, -1]] {
+            let (kafka, client) = kafka_and_client(AuthSettings::default());
+            let (port, mut writes) = mpsc::unbounded_channel();
+            kafka.bridge.connect(Box::new(Writes(port)));
+            let (mut producer, stream) = tokio::io::duplex(64 << 10);
+            // Only a real socket has a `Presence`.
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (socket, presence) = ClientStream::new(socket.into());
+            let script = async {
+                send_produce(&mut producer, 0).await;
+                let (first, _) = writes.recv().await.unwrap();
+                let run: Vec<u8> = acks_of_run.iter().flat_map(|acks| produce_frame(1, *acks)).collect();
+                producer.write_all(&run).await.unwrap();
+                sleep(10 * OVERLAP_AFTER).await;
+
+                drop(socket);
+                if let Ok((second, _)) = writes.try_recv() {
+                    answer(&kafka, second, Err(Refusal::Busy));
+                }
+                answer(&kafka, first, Ok(applied()));
+                assert_eq!(read_response(&mut producer).await, 0);
+                assert!(timeout(WAIT_MAX / 2, writes.recv()).await.is_err(), "{acks_of_run:?}");
+            };
+            presence.scope(serve_during(&kafka, &client, stream, script)).await;
         }
     }
 

@@ -50,11 +50,11 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
     let mut c = old_cluster("raft", 10_000);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
-        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 23;"));
+        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 25;"));
     }
     restart(&mut c, 2, NEW);
     restart(&mut c, 1, OLD);
-    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 23;"));
+    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 25;"));
     restart(&mut c, 1, NEW);
     c.stop(1);
     assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
@@ -68,7 +68,7 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     (0..3).for_each(|n| restart(&mut c, n, NEW));
     c.run_for(secs(5));
     let entries = c.log_len();
-    assert!(refusal(c.call(0, set_name("shop"))).contains("version 24, but the cluster has 23;"));
+    assert!(refusal(c.call(0, set_name("shop"))).contains("version 26, but the cluster has 25;"));
     c.run_for(secs(1));
     assert_eq!(c.log_len(), entries);
 

@@ -72,7 +72,7 @@ fn lsm(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
     let store = LsmStore::open(
         Arc::<dyn OrderedStore>::from(redb(disk)?),
         [Table(1)].into(),
-        LsmConfig { block_bytes: 32, blob_bytes: 24, fan_in: 4 },
+        LsmConfig { block_bytes: 32, blob_bytes: 24, fan_in: 4, salt: 0 },
     );
     store.map(|s| Box::new(s) as Box<dyn OrderedStore>).map_err(|e| Violation::new("open", e))
 }

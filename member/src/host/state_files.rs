@@ -14,6 +14,7 @@ use triune_storage::{
 };
 use triune_transport::GroupId;
 
+use super::data_dir::random_id;
 use super::group_stores::{GroupStore, GroupStores};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
@@ -215,7 +216,8 @@ impl StateFiles {
 
 pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<RowStore>, StoreError> {
     let file = Arc::new(RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES })?);
-    Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), LsmConfig::default())?))
+    let config = LsmConfig { salt: random_id().unwrap_or(0), ..LsmConfig::default() };
+    Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), config)?))
 }
 
 /// The cache of a store file, for the inner pages of its trees. The operating system caches the others.

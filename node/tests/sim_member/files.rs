@@ -239,7 +239,10 @@ impl Files {
 /// With blocks this small, a few flushes of cache keys start a merge of many steps. Long values get blobs.
 fn store_file() -> Arc<dyn OrderedStore> {
     let tables = crate::typed::StoreLimits::default().list().scattered_tables();
-    Arc::new(LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 64, blob_bytes: 64, fan_in: 4 }).unwrap())
+    Arc::new(
+        LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 64, blob_bytes: 64, fan_in: 4, salt: 0 })
+            .unwrap(),
+    )
 }
 
 fn open(rows: Arc<dyn OrderedStore>, disk: MemDisk) -> (Arc<Store>, MemDisk) {

@@ -140,8 +140,7 @@ impl Manifest {
         let deleted = sum(|run| run.deletions).saturating_mul(oldest.bytes / oldest.rows.max(1));
         let newer_bytes = sum(|run| run.bytes);
         let bytes = oldest.bytes.saturating_add(newer_bytes);
-        // The sample may be too high by chance. A quarter is about three times its standard error. Keys that are
-        // chosen to inflate it delay a merge only until the oldest run is outgrown.
+        // The sample may be too high by chance. A quarter is about three times its standard error.
         let live_bytes_min = self.sample.live_bytes() / 4 * 3;
         let replaced = newer_bytes.min(bytes.saturating_sub(live_bytes_min));
         replaced.saturating_add(deleted) >= (bytes / 2).max(SLACK_BLOCKS * block_bytes)

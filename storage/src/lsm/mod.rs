@@ -56,13 +56,16 @@ pub struct LsmConfig {
     pub blob_bytes: usize,
     /// How many runs of equal size are merged into one. At least 2. Default 32.
     ///
-    /// A higher number rewrites rows less often, and leaves more runs for a read to look into.
+    /// A higher number rewrites rows less often, and leaves more runs for a read to look into. On a full
+    /// disk, a step of a merge needs the room of one block for each of its runs.
     pub fan_in: u64,
+    /// A random number that decides which keys are sampled. Set it if strangers choose the keys. Default 0.
+    pub salt: u64,
 }
 
 impl Default for LsmConfig {
     fn default() -> Self {
-        Self { block_bytes: (64 << 10) - 128, blob_bytes: (4 << 10) - 64, fan_in: 32 }
+        Self { block_bytes: (64 << 10) - 128, blob_bytes: (4 << 10) - 64, fan_in: 32, salt: 0 }
     }
 }
 
@@ -73,9 +76,7 @@ impl Default for LsmConfig {
 pub struct LsmStore<S> {
     inner: S,
     tables: Arc<BTreeSet<Table>>,
-    block_bytes: usize,
-    blob_bytes: usize,
-    fan_in: u64,
+    config: LsmConfig,
     /// Each commit and each step of a merge holds the lock throughout.
     merges: Mutex<Merges>,
 }
@@ -94,8 +95,7 @@ impl<S: OrderedStore> LsmStore<S> {
     /// # Errors
     /// If `inner` fails. The next opening continues.
     pub fn open(inner: S, tables: BTreeSet<Table>, config: LsmConfig) -> Result<Self, StoreError> {
-        let LsmConfig { block_bytes, blob_bytes, fan_in } = config;
-        let store = Self { inner, tables: Arc::new(tables), block_bytes, blob_bytes, fan_in, merges: Mutex::default() };
+        let store = Self { inner, tables: Arc::new(tables), config, merges: Mutex::default() };
         for table in store.tables.iter() {
             while store.adopt_rows(*table)? {}
         }
@@ -163,14 +163,15 @@ impl<S: OrderedStore> LsmStore<S> {
         };
         let at = if extends_newest { manifest.len() - 1 } else { manifest.add_run() };
         let mut run = manifest.run_mut(at).clone();
-        let mut writer = Writer::new(table, &mut run, at == 0, self.block_bytes);
+        let mut writer = Writer::new(table, &mut run, at == 0, self.config.block_bytes);
         let mut written = StoreBatch::default();
         for (key, value) in rows {
             let row_bytes = value.map_or(0, |value| key.len() + value.len());
-            manifest.sample.record(key, row_bytes as u64, self.block_bytes);
+            manifest.sample.record(key, row_bytes as u64, &self.config);
             match value {
-                Some(value) if value.len() >= self.blob_bytes => {
-                    let (blobs, rest) = Blobs::write(table, manifest.next_id(), value, self.blob_bytes, &mut written);
+                Some(value) if value.len() >= self.config.blob_bytes => {
+                    let (blobs, rest) =
+                        Blobs::write(table, manifest.next_id(), value, self.config.blob_bytes, &mut written);
                     writer.push(key, Some(Value { blobs: Some(blobs), rest: &rest }));
                 }
                 _ => writer.push(key, value.map(|rest| Value { blobs: None, rest })),
@@ -199,7 +200,7 @@ impl<S: OrderedStore> LsmStore<S> {
             // A small step may fit, and free the room for larger ones.
             Err(error) if error.is_full() => {
                 merges.wanted.insert(table);
-                self.merge(table, &mut merges.wanted, |_| self.block_bytes)
+                self.merge(table, &mut merges.wanted, |_| self.config.block_bytes)
             }
             result => result,
         });
@@ -219,7 +220,9 @@ impl<S: OrderedStore> LsmStore<S> {
         let view = self.inner.view()?;
         let mut manifest = Manifest::read(&*view, table)?;
         let merges_all = manifest.is_at_rest() && wanted.remove(&table);
-        let Some(at) = manifest.next_merge(self.block_bytes as u64, self.fan_in, merges_all) else { return Ok(0) };
+        let Some(at) = manifest.next_merge(self.config.block_bytes as u64, self.config.fan_in, merges_all) else {
+            return Ok(0);
+        };
         let mut inputs = Reader::consuming(table, manifest.inputs(at));
         inputs.seek(&*view, &[])?;
         let bytes = bytes(inputs.loaded_bytes());
@@ -227,7 +230,7 @@ impl<S: OrderedStore> LsmStore<S> {
         // deleted rows, and a full disk may have no room for that.
         let mut deletions: Vec<_> = manifest.later_deletions(at).map(|run| Cursor::new(table, run)).collect();
         let mut run = manifest.run_mut(at).clone();
-        let (mut writer, mut read) = (Writer::new(table, &mut run, at == 0, self.block_bytes), 0);
+        let (mut writer, mut read) = (Writer::new(table, &mut run, at == 0, self.config.block_bytes), 0);
         while let Some((key, value)) = inputs.row().filter(|_| read < bytes) {
             let is_kept = !is_deleted(&mut deletions, &*view, key)?;
             if is_kept {
@@ -235,7 +238,7 @@ impl<S: OrderedStore> LsmStore<S> {
             }
             // A merge of all runs fills the new sample.
             if let Some(value) = value.filter(|_| is_kept && at == 0) {
-                manifest.sample.record(key, key.len() as u64 + value.whole_bytes(), self.block_bytes);
+                manifest.sample.record(key, key.len() as u64 + value.whole_bytes(), &self.config);
             }
             read += inputs.advance(&*view, is_kept)?;
         }
@@ -252,7 +255,7 @@ impl<S: OrderedStore> LsmStore<S> {
     }
 
     const fn step_bytes(&self) -> usize {
-        self.block_bytes * STEP_BLOCKS
+        self.config.block_bytes * STEP_BLOCKS
     }
 }
 

@@ -140,7 +140,8 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
         [&*inner as &dyn OrderedStore, &model].iter().for_each(|store| store.commit(before.clone()).unwrap());
         // With large blocks, few commits pay for a step. Merges that move single rows are then overtaken by others.
         let is_slow = seed % 2 == 1;
-        let config = LsmConfig { block_bytes: if is_slow { 200 } else { 8 }, blob_bytes: 8, fan_in: 2 + seed / 2 };
+        let config =
+            LsmConfig { block_bytes: if is_slow { 200 } else { 8 }, blob_bytes: 8, fan_in: 2 + seed / 2, salt: seed };
         let (mut store, mut held) = (open_with(&inner, config), None);
         for _ in 0..150 {
             match rng.below(20) {
@@ -178,7 +179,7 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
 #[test]
 fn a_merge_that_overtakes_another_keeps_the_newest_rows_and_their_blobs() {
     let (inner, model) = (Arc::new(Metered::default()), MemStore::new());
-    let store = open_with(&inner, LsmConfig { block_bytes: 400, blob_bytes: 64, fan_in: 4 });
+    let store = open_with(&inner, LsmConfig { block_bytes: 400, blob_bytes: 64, fan_in: 4, salt: 0 });
     let commit = |batch: StoreBatch| {
         model.commit(batch.clone()).unwrap();
         store.commit(batch).unwrap();

@@ -117,7 +117,7 @@ fn a_flush_is_not_deferred_while_it_has_long_strings_to_copy() {
         assert!(!replica.state.can_defer_rows(), "{commands}");
         replica.flush();
     }
-    replica.run("SET c 1;SETBIT b 1 1;EXPIRE a 100");
+    replica.run(&format!("SET c 1;{}EXPIRE a 100", "SETBIT b 1 1;SETBIT b 1 0;".repeat(600)));
     assert!(replica.state.can_defer_rows());
 }
 

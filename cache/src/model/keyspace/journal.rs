@@ -27,6 +27,8 @@ pub(super) struct Journal {
     pub(super) element_rows: Vec<(Bytes, Option<Bytes>)>,
     /// The memory of the three above.
     bytes: usize,
+    /// The part of `bytes` that is in `element_rows`.
+    element_bytes: usize,
     /// An upper estimate of the bytes of strings that must be encoded when the rows are taken.
     unencoded_bytes: usize,
     /// Many rows share one allocation.
@@ -51,12 +53,13 @@ impl Journal {
 
     /// Whether the rows should be taken soon.
     pub(super) const fn is_filling(&self) -> bool {
-        self.bytes >= BYTES_MAX / 4 * 3
+        self.bytes >= BYTES_MAX / 4 * 3 || self.element_bytes >= BYTES_MAX / 4
     }
 
-    /// Whether nearly all rows are encoded, so that taking them later would not make a longer pause.
-    pub(super) const fn is_encoded(&self) -> bool {
-        self.unencoded_bytes < UNENCODED_BYTES_MAX
+    /// Whether it pays to take the rows later. Rows that are not encoded yet would then make a longer pause. Those of
+    /// elements would only pile up, because they do not replace each other.
+    pub(super) const fn can_wait(&self) -> bool {
+        self.unencoded_bytes + self.element_bytes < WAITING_BYTES_MAX
     }
 
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry, exists: bool) {
@@ -64,8 +67,10 @@ impl Journal {
         self.chain(facts.map(u64::to_le_bytes).as_flattened());
         self.chain(entry.string().unwrap_or_default());
         if self.bytes >= BYTES_MAX || matches!(entry.value(), Some(Value::String(_))) {
-            self.keys.insert((db, entry.name().to_vec()));
-            self.unencoded_bytes += entry.name().len() + entry.string().map_or(0, <[u8]>::len).min(SHORT_BYTES_MAX);
+            let is_new = self.keys.insert((db, entry.name().to_vec()));
+            if is_new {
+                self.unencoded_bytes += entry.name().len() + entry.string().map_or(0, <[u8]>::len).min(SHORT_BYTES_MAX);
+            }
             return;
         }
         let (place, earlier) = self.claim_key_row(db, entry);
@@ -107,7 +112,9 @@ impl Journal {
         if self.bytes < BYTES_MAX {
             self.taken_id = self.taken_id.max(id);
             let key = self.row_key(&element_row(id, b""), &row.name);
-            self.bytes += ROW_OVERHEAD + key.len() + row.value.as_ref().map_or(0, Vec::len);
+            let bytes = ROW_OVERHEAD + key.len() + row.value.as_ref().map_or(0, Vec::len);
+            self.bytes += bytes;
+            self.element_bytes += bytes;
             self.element_rows.push((key, row.value.map(Bytes::from)));
         } else if row.value.is_none() && id > self.taken_id {
             // Deletions of short-lived collections would pile up here, outside `maxmemory`.
@@ -198,7 +205,7 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;
 /// About a millisecond of copying.
-const UNENCODED_BYTES_MAX: usize = 4 << 20;
+const WAITING_BYTES_MAX: usize = 4 << 20;
 const ROW_OVERHEAD: usize = 2 * size_of::<Bytes>();
 /// An entry of `places`, in a map that is half full.
 const PLACE_OVERHEAD: usize = 16;
@@ -208,3 +215,19 @@ pub(super) const HEADER: u8 = 0;
 pub(super) const TOMBSTONE: u8 = 1;
 pub(super) const KEY: u8 = 2;
 pub(super) const ELEMENT: u8 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::keyspace::entry::Key;
+
+    #[test]
+    fn keys_with_the_same_hash_keep_their_own_last_rows() {
+        let mut journal = Journal::default();
+        for (name, exists) in [(b"a", true), (b"b", true), (b"a", true), (b"a", false), (b"b", true)] {
+            journal.key_changed(0, &Entry::with_string(Key { name, hash: 7 }, b"value", None), exists);
+        }
+        let last_rows: BTreeMap<_, _> = journal.key_rows.iter().map(|(key, row)| (key.last(), row.is_some())).collect();
+        assert_eq!(last_rows, [(Some(&b'a'), false), (Some(&b'b'), true)].into());
+    }
+}

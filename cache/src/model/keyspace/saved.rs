@@ -105,9 +105,9 @@ impl Keyspace {
         self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
 
-    /// Whether [`Self::take_rows`] has little left to encode.
-    pub(crate) fn has_encoded_rows(&self) -> bool {
-        self.accounting.journal.as_ref().is_some_and(Journal::is_encoded)
+    /// Whether [`Self::take_rows`] gains by waiting for more changes.
+    pub(crate) fn can_defer_rows(&self) -> bool {
+        self.accounting.journal.as_ref().is_some_and(Journal::can_wait)
     }
 
     /// Passes each row that has changed since the last call to `take`. `None` deletes the row. If a key repeats, its

@@ -317,9 +317,9 @@ impl Durable {
     }
 
     /// Whether [`Self::take_rows`] may wait for more changes. It must not if it has long strings to copy, because that
-    /// pause grows with the wait.
+    /// pause grows with the wait, or many rows of elements.
     pub fn can_defer_rows(&self) -> bool {
-        self.keyspace.has_encoded_rows()
+        self.keyspace.can_defer_rows()
     }
 
     /// Returns a hash of the state. It is equal on replicas that have applied the same entries, and 0 before the first

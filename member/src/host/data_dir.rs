@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use ring::rand::SystemRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use triune_consensus::{Recovered, SnapshotMark};
@@ -28,6 +27,7 @@ use triune_storage::{
 use triune_transport::GroupId;
 
 use super::end::End;
+use super::random::random_id;
 use super::restore;
 use super::settings::Settings;
 use super::state_files::StateFiles;
@@ -380,13 +380,6 @@ fn store_failed(error: StoreError) -> End {
         StoreError::Corrupt { .. } | StoreError::Engine(_) => End::Damaged(error.to_string()),
         error => End::Poisoned(error.to_string()),
     }
-}
-
-/// A random number that is not 0.
-pub(super) fn random_id() -> anyhow::Result<u64> {
-    let bytes =
-        ring::rand::generate(&SystemRandom::new()).ok().context("the system has no source of random numbers")?;
-    Ok(u64::from_le_bytes(bytes.expose()).max(1))
 }
 
 /// How long the lock is awaited. A restart may overlap the previous process, which needs up to 12 s to shut down.

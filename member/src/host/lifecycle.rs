@@ -30,6 +30,7 @@ use super::member_config::member_config;
 use super::outputs::{Outputs, Signals};
 use super::peers::Peers;
 use super::port::MemberPort;
+use super::random::random_id;
 use super::setup::{Departure, Host};
 use super::store_thread::StoreThread;
 use super::used_space;
@@ -104,7 +105,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
         name: host.identity.name.clone(),
         advertise: host.settings.peer_addr.clone(),
         frame_bytes_max: MESSAGE_BYTES_MAX,
-        seed: data_dir::random_id()?,
+        seed: random_id()?,
         sink: Arc::new(services),
     };
     let transport = network.bind(binding).await.map_err(anyhow::Error::from_boxed)?;
@@ -195,7 +196,7 @@ impl Lifecycle {
         // The observers start with what the disk holds. The member reports only what changes from there.
         bridge.deliver(Output::Members(known));
 
-        let boot = data_dir::random_id().map_err(End::Refused)?;
+        let boot = random_id().map_err(End::Refused)?;
         let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
         bridge.update_topology(|topology| {
             topology.cluster_id = identity.cluster;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use futures_util::future::join_all;
 use triune_transport::mem::MemNetwork;
 
-use super::data_dir::random_id;
 use super::end::End;
+use super::random::random_id;
 use super::running::Running;
 use super::settings::Settings;
 use super::setup::Host;

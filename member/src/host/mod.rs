@@ -9,10 +9,10 @@
 //! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
-//! | `free_space`, `memory` | measuring the disk and the memory |
+//! | `free_space`, `used_space`, `memory` | measuring the disk and the memory |
 //! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
-//! | `free_space`, `used_space` | measurements of the disk |
+//! | `random` | random numbers from the system |
 //! | `local` | a whole cluster in one process, for tests |
 //! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
 
@@ -32,6 +32,7 @@ mod outputs;
 mod peers;
 mod port;
 mod purge;
+mod random;
 pub mod recover;
 mod relay;
 pub mod restore;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use triune_storage::{Defragmentation, Disk, DiskError, OpenMode, RedbStore, layout};
 
-use super::data_dir;
+use super::random::random_id;
 use super::state_files::StateFiles;
 
 /// The schedule of a member's purges, and the one that runs. Times are in ms since 1970.
@@ -116,7 +116,7 @@ impl Purger {
         let eighth = self.interval_ms / 8;
         self.purged_ms = purged_ms;
         self.attempted_ms = purged_ms;
-        self.pause_ms = 6 * eighth + data_dir::random_id().unwrap_or(0) % (eighth + 1);
+        self.pause_ms = 6 * eighth + random_id().unwrap_or(0) % (eighth + 1);
     }
 }
 

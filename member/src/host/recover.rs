@@ -29,6 +29,7 @@ use triune_storage::{
 use triune_transport::{ClusterId, GroupId, NodeId};
 
 use super::data_dir;
+use super::random::random_id;
 use super::state_files::StateFiles;
 use crate::api::FIRST_GROUP;
 use crate::error::OlderFormat;
@@ -70,7 +71,7 @@ pub fn recover(options: &Recover, stores: &StoreList) -> anyhow::Result<Report> 
     if *dry_run {
         disk = DiskMode { lossy: true, nosync: true, ..DiskMode::default() }.wrap(disk);
     }
-    let new_ids = Forcing { disk: data_dir::random_id()?, cluster: data_dir::random_id()? };
+    let new_ids = Forcing { disk: random_id()?, cluster: random_id()? };
     force(&disk, stores, options, new_ids).with_context(|| format!("data directory {dir}"))
 }
 

@@ -14,8 +14,8 @@ use triune_storage::{
 };
 use triune_transport::GroupId;
 
-use super::data_dir::random_id;
 use super::group_stores::{GroupStore, GroupStores};
+use super::random::random_id;
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::transfer::StorePair;

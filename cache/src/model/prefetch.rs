@@ -20,17 +20,23 @@ impl Keyspace {
         let mut hashes = [0; Self::PREFETCH_KEYS];
         let mut count = 0;
         let mut consumed = 0;
+        let mut has_writes = false;
         let input = input.get(..WINDOW_BYTES).unwrap_or(input);
         while let Some(hash) = hashes.get_mut(count)
             && let Ok(Some(request)) = parser.parse(input.split_at(consumed).1)
             && let [name, key, ..] = *request
-            && Command::find(name).is_some_and(Command::is_data)
+            && let Some(command) = Command::find(name).filter(|command| command.is_data())
         {
             *hash = self.hash(key);
             count += 1;
+            has_writes |= command.is_write();
             consumed += request.consumed;
         }
-        self.prefetch(db, hashes.split_at(count).0);
+        let hashes = hashes.split_at(count).0;
+        self.prefetch(db, hashes);
+        if has_writes {
+            self.prefetch_for_writes(db, hashes);
+        }
         consumed
     }
 }

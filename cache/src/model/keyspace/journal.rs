@@ -5,6 +5,8 @@
 //! long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed *fragments* are (`fragments.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{self, BuildHasherDefault};
+use std::hint::black_box;
 use std::mem;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,7 +24,7 @@ pub(super) struct Journal {
     /// If a key repeats, its last row counts. `keys` come after them.
     pub(super) key_rows: Vec<(Bytes, Option<BytesMut>)>,
     /// For the hash and the database of a key, the place of the last of `key_rows` that has these.
-    places: HashMap<u32, u32>,
+    places: HashMap<u32, u32, BuildHasherDefault<Spread>>,
     /// In the order of the changes. `elements` come after them.
     pub(super) element_rows: Vec<(Bytes, Option<Bytes>)>,
     /// The memory of the three above.
@@ -44,6 +46,24 @@ pub(super) struct Journal {
     pub(super) buckets: BTreeSet<u16>,
     /// A hash chain over the effects of all commands. It shows when two replicas run a command differently.
     pub(super) digest: u64,
+}
+
+/// Spreads a key's hash, which is random already, over the 64 bits that a map uses.
+#[derive(Default)]
+struct Spread(u64);
+
+impl hash::Hasher for Spread {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("only a `u32` is hashed");
+    }
+
+    fn write_u32(&mut self, hash: u32) {
+        self.0 = u64::from(hash) << 32 | u64::from(hash);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 impl Journal {
@@ -76,6 +96,23 @@ impl Journal {
         let (place, earlier) = self.claim_key_row(db, entry);
         let value = exists.then(|| self.encode_record(entry, earlier));
         self.key_rows.get_mut(place).expect("the row was claimed").1 = value;
+    }
+
+    /// Brings the rows of the keys with these hashes into the processor's caches. A lookup misses them three times, and
+    /// here the misses of each loop overlap.
+    pub(super) fn prefetch(&self, db: u8, hashes: &[u32]) {
+        let mut places = [None; PREFETCH_KEYS];
+        for (place, hash) in places.iter_mut().zip(hashes) {
+            *place = self.places.get(&(hash ^ u32::from(db)));
+        }
+        let mut rows: [(&[u8], &[u8]); PREFETCH_KEYS] = Default::default();
+        for (row, place) in rows.iter_mut().zip(places) {
+            if let Some((key, value)) = place.and_then(|place| self.key_rows.get(*place as usize)) {
+                *row = (key, value.as_deref().unwrap_or_default());
+            }
+        }
+        let ends = |(key, value): (&[u8], &[u8])| key.first().unwrap_or(&0) ^ value.last().unwrap_or(&0);
+        black_box(rows.into_iter().fold(0, |sum, row| sum ^ ends(row)));
     }
 
     /// Notes that a key has got a new value, in addition to [`Self::key_changed`].
@@ -202,6 +239,8 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
     row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
 }
 
+/// The most keys that are prefetched at once.
+pub(super) const PREFETCH_KEYS: usize = 16;
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;
 /// About a millisecond of copying.

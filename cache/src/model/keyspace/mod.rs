@@ -183,7 +183,7 @@ type Databases = PerDatabase<Table<Entry>>;
 
 impl Keyspace {
     /// How many keys are prefetched at once: about as many reads as a core can have in flight.
-    pub(crate) const PREFETCH_KEYS: usize = 16;
+    pub(crate) const PREFETCH_KEYS: usize = journal::PREFETCH_KEYS;
 
     /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
     pub fn new(seed: u64) -> Self {
@@ -499,6 +499,13 @@ impl Keyspace {
         // A string can span two cache lines, so read both of its ends.
         let ends = |block: &[u8]| block.first().unwrap_or(&0) ^ block.last().unwrap_or(&0);
         black_box(blocks.into_iter().fold(0, |sum, block| sum ^ ends(block)));
+    }
+
+    /// Like [`Self::prefetch`], for what a write to these keys changes beside their entries.
+    pub(crate) fn prefetch_for_writes(&self, db: u8, hashes: &[u32]) {
+        if let Some(journal) = &self.accounting.journal {
+            journal.prefetch(db, hashes);
+        }
     }
 
     /// Iterates over what [`Self::expire`] would remove.

@@ -137,6 +137,11 @@ impl EventLoop {
             // The state is published before the effects run. Other threads drop the changes of replicated keys unless
             // `wants_durable_changes` is set, and one of these effects may be a tracking client's first read.
             self.publish_state();
+            // Tasks run in the order of their effects. The next request goes to the log first, which then works while
+            // the connections write their replies to the last one.
+            for effect in effects.extract_if(.., |effect| !matches!(effect, Effect::Wake(_))) {
+                self.execute(effect);
+            }
             for effect in effects.drain(..) {
                 self.execute(effect);
             }

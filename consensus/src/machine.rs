@@ -96,6 +96,12 @@ pub trait Machine: Send {
     /// Handles one input and appends its effects to `out`.
     fn step(&mut self, now: Nanos, input: MachineInput<Self::Request>, out: &mut Vec<MachineEffect<Self::Output>>);
 
+    /// Whether the steps have left work for [`Machine::idle`] that their effects need not wait for. The driver then
+    /// executes those effects first, so that the disk works meanwhile.
+    fn has_postponed_work(&self) -> bool {
+        false
+    }
+
     /// Called when no more input is ready. Use it for batched work.
     fn idle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<Self::Output>>) {
         let _ = (now, out);

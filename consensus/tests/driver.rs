@@ -27,9 +27,19 @@ const GROUP: GroupId = GroupId(3);
 #[derive(Debug)]
 enum Ask {
     Append(&'static str),
-    Fetch { first: u64, last: u64 },
-    Send { to: NodeId, text: &'static str },
-    Wake { after: Nanos },
+    /// Appends, and leaves `idle` work that lasts until a message arrives.
+    AppendAndPostpone(mpsc::Receiver<()>),
+    Fetch {
+        first: u64,
+        last: u64,
+    },
+    Send {
+        to: NodeId,
+        text: &'static str,
+    },
+    Wake {
+        after: Nanos,
+    },
     Say(u64),
     Release(u64),
     Panic,
@@ -53,6 +63,7 @@ enum Output {
 struct ScriptedMachine {
     seq: u64,
     deadline: Option<Nanos>,
+    postponed: Option<mpsc::Receiver<()>>,
 }
 
 impl Machine for ScriptedMachine {
@@ -64,6 +75,10 @@ impl Machine for ScriptedMachine {
             MachineInput::Request(Ask::Append(text)) => {
                 self.seq += 1;
                 return out.push(MachineEffect::Persist(batch(self.seq, text)));
+            }
+            MachineInput::Request(Ask::AppendAndPostpone(end)) => {
+                self.postponed = Some(end);
+                return self.step(now, MachineInput::Request(Ask::Append("early")), out);
             }
             MachineInput::Request(Ask::Fetch { first, last }) => {
                 let (first, last) = (Index(first), Index(last));
@@ -108,6 +123,16 @@ impl Machine for ScriptedMachine {
             _ => return,
         };
         out.push(MachineEffect::Output(said));
+    }
+
+    fn has_postponed_work(&self) -> bool {
+        self.postponed.is_some()
+    }
+
+    fn idle(&mut self, _: Nanos, _: &mut Vec<MachineEffect<Output>>) {
+        if let Some(end) = self.postponed.take() {
+            end.recv().unwrap();
+        }
     }
 
     fn next_deadline(&self) -> Option<Nanos> {
@@ -291,6 +316,16 @@ fn nothing_is_reported_durable_before_the_sync_returns() {
     bench.expect(Output::Echo(1));
     assert!(bench.said.try_recv().is_err());
     bench.log.set(Mood::Well);
+    bench.expect(Output::Durable(1));
+}
+
+#[test]
+fn the_log_writes_while_the_machine_does_postponed_work() {
+    let bench = Bench::start(Mood::Well, DriverConfig::default());
+    let (end_work, end) = mpsc::channel();
+    bench.ask(Ask::AppendAndPostpone(end));
+    bench.log.await_calls(1);
+    end_work.send(()).unwrap();
     bench.expect(Output::Durable(1));
 }
 

@@ -136,6 +136,12 @@ impl<M: Machine> Runner<M> {
             if self.machine.next_deadline().is_some_and(|deadline| deadline <= now) {
                 self.machine.step(now, MachineInput::Timeout, &mut buffers.effects);
             }
+            if self.machine.has_postponed_work() {
+                failed = self.write(now, buffers, failed);
+                self.execute(buffers, failed);
+            }
+        }
+        if !failed {
             self.machine.idle(now, &mut buffers.effects);
         }
         failed = self.write(now, buffers, failed);

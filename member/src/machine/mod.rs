@@ -376,10 +376,21 @@ impl Machine for Member {
             self.activity = Activity::Other;
         }
         self.push(now, input, out);
-        self.run(now, out);
+        let earlier_effects = out.len();
+        while self.run_part(Part::Order, now, out) {}
+        // A busy leader's append also commits the entries before it. Those are applied while the new ones are synced.
+        let has_write = out.iter().skip(earlier_effects).any(|effect| matches!(effect, MachineEffect::Persist(_)));
+        if !has_write {
+            self.run(now, out);
+        }
+    }
+
+    fn has_postponed_work(&self) -> bool {
+        self.fatal.is_none() && self.can_run()
     }
 
     fn idle(&mut self, now: Nanos, out: &mut Effects) {
+        self.run(now, out);
         // Each peer sends several health reports a second, and they leave no work for the end of a turn.
         if self.activity == Activity::OnlyHealthReports && !self.wants_turn() {
             self.activity = Activity::Nothing;

@@ -5,6 +5,8 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
+use triune_transport::Nanos;
+
 use super::kit::*;
 use crate::counter::Counter;
 
@@ -12,6 +14,8 @@ use crate::counter::Counter;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Work {
     pub(super) turns: u64,
+    /// The turns in which a write could begin before committed entries were applied.
+    pub(super) early_writes: u64,
     pub(super) allocations: u64,
     /// The size of all allocations.
     pub(super) bytes: u64,
@@ -42,6 +46,21 @@ fn a_put_takes_few_turns_and_allocations() {
     assert!(is_within(leader.turns, 4) && is_within(leader.allocations, 16), "{leader:?}");
     let follower = cluster.nodes[cluster.a_follower()].work;
     assert!(is_within(follower.turns, 3) && is_within(follower.allocations, 7), "{follower:?}");
+}
+
+#[test]
+fn a_busy_follower_begins_its_write_before_it_applies_the_entry_before() {
+    let mut cluster = Cluster::ready(3);
+    cluster.batch_after = 1;
+    cluster.latency = Nanos::from_micros(100);
+    for n in 0..3 {
+        cluster.stop(n);
+        cluster.start(n);
+    }
+    cluster.settle();
+    send_puts(&mut cluster);
+    let early_writes = cluster.nodes.iter().map(|node| node.work.early_writes).max().unwrap();
+    assert!(early_writes > PUTS / 2, "{early_writes}");
 }
 
 #[test]

@@ -116,6 +116,8 @@ pub(super) struct Cluster {
     pub(super) version_max: ClusterVersion,
     /// Members that are started from now on are in this many zones, in turn.
     pub(super) zones: usize,
+    /// The [`Config::batch_after`] of members that are started from now on.
+    pub(super) batch_after: u32,
     protocols: Protocols,
     next_request: u64,
     boots: u64,
@@ -188,6 +190,7 @@ impl Cluster {
             groups,
             version_max: ClusterVersion::NEWEST,
             zones: 0,
+            batch_after: 0,
             protocols,
             next_request: 0,
             boots: 0,
@@ -260,6 +263,7 @@ impl Cluster {
         let recovered = Recovered { applied, formed, ..zero };
         let stores = disk.files.others(self.groups);
         let mut replica = Config::new(GroupId(0), node.id, boot);
+        replica.batch_after = self.batch_after;
         replica.keep_entries = self.keep_entries;
         if self.groups > 1 {
             replica.keep_bytes = 8 << 10;
@@ -342,6 +346,7 @@ impl Cluster {
             let allocations_before = allocations();
             let bytes_before = allocated_bytes();
             member.step(now, input, &mut out);
+            node.work.early_writes += u64::from(member.has_postponed_work());
             member.idle(now, &mut out);
             node.deadline = member.next_deadline();
             node.work.turns += 1;

@@ -13,7 +13,8 @@
 //! In one *turn* the driver dequeues a bounded number of inputs, reads the clock, steps each input and any expired
 //! deadline, and calls [`Machine::idle`]. It then passes all writes to the log thread as one batch and executes the
 //! other effects in order. A batch costs two wake-ups regardless of its size: one for the machine and one for the log
-//! thread.
+//! thread. If the machine has [postponed work](Machine::has_postponed_work), the effects of the steps are a batch of
+//! their own, before `idle`.
 //!
 //! The machine runs on its own thread ([`Driver::start`]) or, if its turns are short, as a tokio task
 //! ([`Driver::start_on`]). A log that never blocks ([`LogWrite::is_immediate`]) is written inline.
@@ -122,7 +123,7 @@ pub trait OutputSink<O>: Send + 'static {
     /// Called for each output, in order.
     fn output(&mut self, output: O);
 
-    /// Called after the last output of a turn. Use it to batch wake-ups.
+    /// Called after the last output of a batch of effects, so once or twice in a turn. Use it to batch wake-ups.
     fn turn_end(&mut self) {}
 }
 

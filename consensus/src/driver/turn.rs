@@ -1,7 +1,8 @@
 //! A machine's turns and its shutdown, shared by `machine_thread` and `machine_task`.
 //!
-//! A *turn* steps a batch of inputs, submits all resulting writes together, and then executes the other effects. After
-//! a stop, turns continue until all accepted work is durable; this is called *draining*.
+//! A *turn* steps a batch of inputs, submits all resulting writes together, and then executes the other effects. It
+//! does so twice if the machine has postponed work. After a stop, turns continue until all accepted work is durable;
+//! this is called *draining*.
 //!
 //! A *machine* is the pure state machine that the driver runs. Its *inbox* queues requests, frames from peers, and
 //! *completions*: the results of log writes and reads. A *stream* is one group's part of the shared log, and a
@@ -139,9 +140,10 @@ impl<M: Machine> Runner<M> {
             if self.machine.has_postponed_work() {
                 failed = self.write(now, buffers, failed);
                 self.execute(buffers, failed);
+                if failed {
+                    return true;
+                }
             }
-        }
-        if !failed {
             self.machine.idle(now, &mut buffers.effects);
         }
         failed = self.write(now, buffers, failed);
@@ -149,7 +151,7 @@ impl<M: Machine> Runner<M> {
         failed
     }
 
-    /// Submits the turn's writes as one batch. An inline log, which has no thread because it never blocks, completes
+    /// Submits the writes so far as one batch. An inline log, which has no thread because it never blocks, completes
     /// them within this turn. `failed` says whether the log had already failed, and the result whether it has now.
     fn write(&mut self, now: Nanos, buffers: &mut Buffers<M>, failed: bool) -> bool {
         // Completing a write can cause further writes, so the loop runs until none is left.

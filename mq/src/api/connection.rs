@@ -926,7 +926,8 @@ mod tests {
                 sleep(10 * OVERLAP_AFTER).await;
 
                 drop(socket);
-                if let Ok((second, _)) = writes.try_recv() {
+                if acks_of_run.len() == 1 {
+                    let (second, _) = writes.try_recv().unwrap();
                     answer(&kafka, second, Err(Refusal::Busy));
                 }
                 answer(&kafka, first, Ok(applied()));

@@ -43,6 +43,8 @@ pub(super) struct Checkups {
     served_at: BTreeMap<(usize, Service), Nanos>,
     /// The services for which a part of a snapshot has arrived in this round.
     catching_up: BTreeSet<(usize, Service)>,
+    /// How much of each current outage a snapshot has excused.
+    excused: BTreeMap<(usize, Service), Nanos>,
 }
 
 impl Checkups {
@@ -54,6 +56,7 @@ impl Checkups {
         let call = self.open.remove(&id).expect("it was waited for");
         if is_ok {
             self.served_at.insert(call, now);
+            self.excused.remove(&call);
         }
     }
 
@@ -64,9 +67,14 @@ impl Checkups {
     }
 
     /// Takes the round that ends now out of the outages of those that have received a part of a snapshot in it.
+    /// That at most doubles the allowed outage, so snapshots without end still fail.
     fn end_round(&mut self, now: Nanos) {
         for call in std::mem::take(&mut self.catching_up) {
-            self.served_at.entry(call).and_modify(|at| *at = at.after(ROUND).min(now));
+            let excused = self.excused.entry(call).or_default();
+            if *excused < OUTAGE_MAX {
+                *excused = excused.after(ROUND);
+                self.served_at.entry(call).and_modify(|at| *at = at.after(ROUND).min(now));
+            }
         }
     }
 }

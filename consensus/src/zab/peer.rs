@@ -60,9 +60,10 @@ impl Peer {
         }
     }
 
-    /// Whether `sync` names a synchronization that has not begun yet.
-    pub(super) fn may_begin(&self, sync: SyncId) -> bool {
-        self.begun != sync
+    /// Whether `sync` names a synchronization that has not begun yet. A late request for an older one must not replace
+    /// the newest, which a repeated request would then begin for a second time.
+    pub(super) const fn may_begin(&self, sync: SyncId) -> bool {
+        sync.0.boot != self.begun.0.boot || sync.0.count > self.begun.0.count
     }
 
     /// Begins a synchronization whose DIFF ends at `goal`.
@@ -109,5 +110,22 @@ impl Peer {
         hash.flag(*has_history);
         hash.index(*commit);
         hash.flag(*up_to_date);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RoundId;
+
+    #[test]
+    fn only_a_newer_request_or_a_restart_begins_another_synchronization() {
+        let sync = |boot, count| SyncId(RoundId { boot, count });
+        let mut peer = Peer::new(Index::ZERO, Nanos::ZERO);
+        peer.begin(sync(7, 3), Index::ZERO);
+        assert!(!peer.may_begin(sync(7, 1)));
+        assert!(!peer.may_begin(sync(7, 3)));
+        assert!(peer.may_begin(sync(7, 4)));
+        assert!(peer.may_begin(sync(8, 1)));
     }
 }

@@ -456,8 +456,8 @@ const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
 const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 /// A rename keeps about one block, but XFS first sets aside enough for the worst case.
 const XFS_RENAME_BYTES: u64 = 2 << 20;
-/// Enough for the pages of a small commit.
-const SPARE_BYTES: u64 = 1 << 20;
+/// Enough for the pages of a small commit, and for a step of a merge that rewrites a block in each of 32 runs.
+pub(crate) const SPARE_BYTES: u64 = 4 << 20;
 /// Enough for XFS to create a file, and for the copy of an emptied state file.
 const XFS_SPARE_BYTES: u64 = 8 << 20;
 /// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.

@@ -5,8 +5,8 @@
 //! the disk.
 //!
 //! The *spare* is the part of the headroom that its user releases for a while. It has two uses. A state file is sparse, so
-//! on any file system a commit that only deletes rows may need a few new blocks. And XFS needs several MiB to create a
-//! file, such as the copy that shrinks a state file.
+//! on any file system a commit that deletes rows, or a merge that drops them, may need a few new blocks. And XFS needs
+//! several MiB to create a file, such as the copy that shrinks a state file.
 
 use std::fs::File;
 use std::io;

@@ -128,6 +128,18 @@ impl StateFiles {
         Ok(false)
     }
 
+    /// Lends the disk's spare space to a merge that the full disk has paused. Returns whether that took a step. No
+    /// defragmentation may be running, because that has the spare.
+    ///
+    /// Deleted rows keep their space until a merge drops them. Without the spare, deleting them would free nothing.
+    pub(super) fn merge_with_spare(&self) -> Result<bool, StoreError> {
+        let Some(rows) = self.row_stores().find(|rows| rows.can_retry_merge()) else { return Ok(false) };
+        self.disk.release_spare()?;
+        let has_stepped = rows.retry_merge();
+        self.disk.reserve_spare();
+        Ok(has_stepped)
+    }
+
     /// Makes a flush durable.
     pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
         if flush.file == StoreFile::Shared {

@@ -252,7 +252,7 @@ impl Worker {
                 tick_at = Instant::now() + TICK;
             }
             // A failed commit also poisons the store, so the next flush stops the member.
-            reclaiming = match self.files.reclaim() {
+            reclaiming = match self.reclaim() {
                 Ok(has_stepped) => has_stepped,
                 Err(error) => {
                     tracing::warn!(%error, "cannot return unused space to the disk");
@@ -272,6 +272,17 @@ impl Worker {
                 self.publish_size();
             }
         }
+    }
+
+    /// Takes one step to free unused space. Returns whether there was one.
+    fn reclaim(&self) -> Result<bool, StoreError> {
+        if self.files.reclaim()? {
+            return Ok(true);
+        }
+        if self.defragmenter.is_running() || self.purger.is_rewriting() {
+            return Ok(false);
+        }
+        self.files.merge_with_spare()
     }
 
     /// Ends the snapshot transfers that have stalled or paused for long enough, repeats the postponed jobs, and begins a
@@ -485,7 +496,7 @@ fn deserves_spare(flush: &Flush) -> bool {
     values().any(Option::is_none) && added_bytes <= SPARE_FLUSH_BYTES_MAX
 }
 
-/// A quarter of the smallest spare, because rows take more space in the file than their values.
+/// A small part of the spare, because rows take more space in the file than their values, and merges need it too.
 const SPARE_FLUSH_BYTES_MAX: usize = 256 << 10;
 
 fn failed(group: GroupId, error: &StoreError) -> Request {

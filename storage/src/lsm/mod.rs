@@ -87,6 +87,19 @@ struct Merges {
     wanted: BTreeSet<Table>,
     /// Why the last step has failed. No step follows while this is set.
     failure: Option<StoreError>,
+    /// Whether [`LsmStore::retry_merge`] has met that failure too.
+    retry_has_failed: bool,
+}
+
+impl Merges {
+    fn is_paused(&self) -> bool {
+        self.failure.as_ref().is_some_and(StoreError::is_full)
+    }
+
+    fn end_pause(&mut self) {
+        self.failure.take_if(|error| error.is_full());
+        self.retry_has_failed = false;
+    }
 }
 
 impl<S: OrderedStore> LsmStore<S> {
@@ -120,12 +133,33 @@ impl<S: OrderedStore> LsmStore<S> {
         let mut merges = self.lock_merges();
         merges.wanted.extend(self.tables.iter());
         // The disk may have room by now, and an idle store has no commit that would end the pause.
-        merges.failure.take_if(|error| error.is_full());
+        merges.end_pause();
     }
 
     /// Whether merges have paused because the disk was full. Old rows then keep their space.
     pub fn is_merge_paused(&self) -> bool {
-        self.lock_merges().failure.as_ref().is_some_and(StoreError::is_full)
+        self.lock_merges().is_paused()
+    }
+
+    /// Whether merges have paused, and [`Self::retry_merge`] has not failed since.
+    pub fn can_retry_merge(&self) -> bool {
+        let merges = self.lock_merges();
+        merges.is_paused() && !merges.retry_has_failed
+    }
+
+    /// Ends a pause with the smallest step, for a caller that has made room for it. Returns whether it has succeeded.
+    ///
+    /// The step rewrites one block of each run that it merges, and a few more. It then frees about as much.
+    pub fn retry_merge(&self) -> bool {
+        let mut merges = self.lock_merges();
+        merges.end_pause();
+        for &table in self.tables.iter() {
+            if merges.failure.is_none() {
+                merges.failure = self.small_step(table, &mut merges.wanted).err();
+            }
+        }
+        merges.retry_has_failed = merges.failure.is_some();
+        !merges.retry_has_failed
     }
 
     fn lock_merges(&self) -> MutexGuard<'_, Merges> {
@@ -198,16 +232,19 @@ impl<S: OrderedStore> LsmStore<S> {
         let usual = |loaded_bytes: usize| (4 * loaded_bytes).max(self.step_bytes());
         let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
             // A small step may fit, and free the room for larger ones.
-            Err(error) if error.is_full() => {
-                merges.wanted.insert(table);
-                self.merge(table, &mut merges.wanted, |_| self.config.block_bytes)
-            }
+            Err(error) if error.is_full() => self.small_step(table, &mut merges.wanted),
             result => result,
         });
         done.sum::<Result<_, _>>().unwrap_or_else(|error| {
             merges.failure = Some(error);
             0
         })
+    }
+
+    /// Moves one block of rows on a full disk. That begins a merge of all runs, if none is running.
+    fn small_step(&self, table: Table, wanted: &mut BTreeSet<Table>) -> Result<usize, StoreError> {
+        wanted.insert(table);
+        self.merge(table, wanted, |_| self.config.block_bytes)
     }
 
     /// Moves about `bytes` of rows, if a merge is running or due. Returns how many steps that was worth.
@@ -269,7 +306,7 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
         if let Some(error) = merges.failure.clone().filter(|error| !error.is_full()) {
             return Err(error);
         }
-        merges.failure = None;
+        merges.end_pause();
         let mut steps: usize =
             self.tables.iter().map(|table| self.add_run(*table, &mut batch)).sum::<Result<_, _>>()?;
         let result = self.inner.commit(batch);

@@ -322,6 +322,38 @@ fn deletions_free_their_space_even_on_a_full_disk() {
 }
 
 #[test]
+fn the_spare_of_a_full_disk_lets_the_widest_merge_free_deleted_rows() {
+    const RUNS: u64 = 30;
+    const ROWS: u64 = RUNS * 200;
+    let inner = Arc::new(Metered::default());
+    let store = open_with(&inner, LsmConfig::default());
+    for first in 0..RUNS {
+        store.commit(large_rows((first..ROWS).step_by(RUNS as usize), 1_000)).unwrap();
+    }
+    store.commit(rows((0..ROWS).step_by(3), false)).unwrap();
+    assert_eq!(manifest(&inner).len() as u64, RUNS + 1);
+    let full_bytes = inner.bytes();
+    let retry_with = |room_bytes: usize| {
+        inner.bytes_max.store(full_bytes + room_bytes, Relaxed);
+        let has_stepped = store.retry_merge();
+        inner.bytes_max.store(full_bytes, Relaxed);
+        has_stepped
+    };
+
+    inner.bytes_max.store(full_bytes, Relaxed);
+    store.request_full_merge();
+    assert!(!store.merge_step() && store.can_retry_merge());
+    // A retry that fails is not offered again, because each failed commit is costly.
+    assert!(!retry_with(1 << 20));
+    assert!(store.is_merge_paused() && !store.can_retry_merge());
+
+    store.request_full_merge();
+    while store.merge_step() || store.can_retry_merge() && retry_with(crate::file::SPARE_BYTES as usize) {}
+    assert!(!store.is_merge_paused());
+    assert!(inner.bytes() < full_bytes * 7 / 10, "{} of {full_bytes} bytes are left", inner.bytes());
+}
+
+#[test]
 fn a_request_resumes_the_merges_that_a_full_disk_has_paused() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);

@@ -4,7 +4,7 @@
 //!
 //! One time does not count towards the 3 s: that in which a member receives a snapshot of the group that it is asked
 //! to write to. This world keeps 40 entries and sends 128 KiB of snapshots a second, so a link to the leader that
-//! returns 200 ms after the others can cost a healthy member a second.
+//! returns 200 ms after the others can cost a healthy member a second. At most 3 s more are excused in this way.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,12 +3,11 @@
 //! Each field has its help text, its parser, its key in the configuration file, its flag and its default. A `shared`
 //! setting should be equal on all members, and a `local` one may differ.
 
-use std::path::PathBuf;
-
 use triune_member::settings::{Parsed, boolean, local, number, positive, shared, size};
+use triune_storage::bucket::BucketUrl;
 
+use crate::TopicDefaults;
 use crate::store::Limits;
-use crate::{TopicDefaults, check_topic_name};
 
 triune_member::settings! {
     /// The section `mq` of a configuration file.
@@ -44,21 +43,6 @@ triune_member::settings! {
     }
 }
 
-/// Where tiered topics keep their records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BucketUrl {
-    /// A folder that exists, and is the same for all members.
-    Folder(PathBuf),
-    /// A service that speaks S3, which needs the feature `s3`. The server and the credentials come from AWS's variables
-    /// and files.
-    S3 {
-        /// The name of a bucket that exists.
-        name: String,
-        /// The beginning of each key. It is empty, or ends with a slash.
-        prefix: String,
-    },
-}
-
 impl Settings {
     /// Returns the settings that new topics get. The limit on timestamps is Kafka's: one record with a timestamp far
     /// ahead would block retention in its partition.
@@ -91,24 +75,7 @@ fn rack(text: &str) -> Parsed<Option<String>> {
 }
 
 fn bucket(text: &str) -> Parsed<Option<BucketUrl>> {
-    const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a folder";
-    let Some(path) = text.strip_prefix("s3://") else {
-        return match text {
-            "" => Ok(None),
-            _ if text.starts_with('/') => Ok(Some(BucketUrl::Folder(text.into()))),
-            _ => Err(EXPECTED),
-        };
-    };
-    if !cfg!(feature = "s3") {
-        return Err("the path of a folder, because this binary was built without the feature s3");
-    }
-    let parts: Vec<_> = path.split_terminator('/').collect();
-    // Names of topics have the characters that every server takes in a key.
-    if parts.iter().any(|part| check_topic_name(part).is_err()) {
-        return Err(EXPECTED);
-    }
-    let (name, prefix) = parts.split_first().ok_or(EXPECTED)?;
-    Ok(Some(BucketUrl::S3 { name: (*name).into(), prefix: prefix.iter().flat_map(|part| [part, "/"]).collect() }))
+    if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
 }
 
 fn retention(text: &str) -> Parsed<Option<i64>> {

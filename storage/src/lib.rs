@@ -48,9 +48,11 @@
 //! |---|---|
 //! | `file` | the real disk, and one that loses unsynced writes when its process dies |
 //! | `redb` | an ordered store on a disk |
+//! | `s3` | a [bucket] on a service that speaks S3 |
 //! | `conformance` | the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
 //! | `testing` | what only simulators and fuzzers need |
 
+pub mod bucket;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "file")]
@@ -100,9 +102,10 @@ pub use wal::{
     Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError, WalReader,
 };
 
-/// What only simulators, fuzzers and tests need: the disk model under [`MemDisk`], and a look inside the log.
+/// What only simulators, fuzzers and tests need: the disk model under [`MemDisk`], a bucket in memory, and a look inside the log.
 #[cfg(feature = "testing")]
 pub mod testing {
+    pub use crate::bucket::mem::MemObjects;
     pub use crate::image::{CrashReport, DiskImage, Inode, SECTOR_BYTES};
     pub use crate::wal::{Location, Pin, Section};
 }

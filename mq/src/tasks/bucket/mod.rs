@@ -1,14 +1,11 @@
 //! One member's access to the bucket of tiered storage: requests, a cache of blocks, counters and log messages.
 //!
 //! The tasks of tiering put, get and delete objects through [`Client`]. The queue's fetch plans read *blocks*, which
-//! are byte ranges of objects, through the trait [`Bucket`]. A [`Backend`] makes the requests, to a folder or to S3.
+//! are byte ranges of objects, through the trait [`Bucket`]. An [`ObjectStore`] makes the requests, to a folder or to S3.
 //!
 //! Requests run on a separate pool of threads. So a bucket that hangs holds up neither the member's runtime nor its
 //! shutdown, and a download continues after its reader has given up.
 
-mod folder;
-#[cfg(feature = "s3")]
-mod s3;
 #[cfg(test)]
 mod tests;
 
@@ -21,9 +18,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
+use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore, get_if_present, probe};
 
 use super::task::{Finding, TaskError};
-use crate::config::BucketUrl;
 use crate::{Block, Bucket, QueueError};
 
 /// One member's traffic with the bucket since it started.
@@ -47,7 +44,7 @@ pub(super) struct Client(Arc<Shared>);
 
 struct Shared {
     /// The backend, or the reason why there is none. Every request then fails with that text.
-    backend: Result<Box<dyn Backend>, String>,
+    backend: Result<Box<dyn ObjectStore>, String>,
     state: Mutex<State>,
     /// Wakes the readers whenever a download ends.
     downloaded: Condvar,
@@ -76,31 +73,11 @@ struct Download {
     was_read: bool,
 }
 
-/// A kind of bucket. Each method makes one request, and blocks until it has ended.
-trait Backend: Send + Sync {
-    /// Stores an object, which is durable when this returns.
-    fn put(&self, key: &str, object: Bytes) -> Result<(), Fault>;
-    fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault>;
-    fn delete(&self, key: &str) -> Result<(), Fault>;
-}
-
-/// Why a request to a backend failed.
-enum Fault {
-    /// The object does not exist, or is too short.
-    Missing,
-    /// The cause and what to do. It is logged, so it must not contain credentials.
-    Failed(String),
-}
-
 impl Client {
     pub(super) fn new(url: Option<&BucketUrl>) -> Self {
         let backend = match url {
             None => Err("this member has no bucket; start it with --mq-bucket".into()),
-            Some(BucketUrl::Folder(root)) => Ok(Box::new(folder::Folder(root.clone())) as _),
-            #[cfg(feature = "s3")]
-            Some(BucketUrl::S3 { name, prefix }) => s3::S3::new(name, prefix).map(|s3| Box::new(s3) as _),
-            #[cfg(not(feature = "s3"))]
-            Some(BucketUrl::S3 { .. }) => Err("this binary was built without the feature s3".into()),
+            Some(url) => bucket::open(url, "--mq-bucket"),
         };
         if let (Some(_), Err(cause)) = (url, &backend) {
             tracing::error!(cause, "cannot use the bucket");
@@ -108,7 +85,7 @@ impl Client {
         Self::with_backend(backend)
     }
 
-    fn with_backend(backend: Result<Box<dyn Backend>, String>) -> Self {
+    fn with_backend(backend: Result<Box<dyn ObjectStore>, String>) -> Self {
         Self(Arc::new(Shared { backend, state: Mutex::default(), downloaded: Condvar::new() }))
     }
 
@@ -137,8 +114,8 @@ impl Client {
 
     /// Deletes an object, which need not exist. A failure is counted and logged here.
     pub(super) async fn delete(&self, key: String) -> Result<(), TaskError> {
-        let delete = |backend: &dyn Backend, key: &str| match backend.delete(key) {
-            Err(Fault::Missing) => Ok(()),
+        let delete = |backend: &dyn ObjectStore, key: &str| match backend.delete(key) {
+            Err(ObjectError::Missing) => Ok(()),
             result => result,
         };
         self.request("cannot delete an object from the bucket; it will be retried", key, 0, delete).await
@@ -212,7 +189,7 @@ impl Client {
         message: &'static str,
         key: String,
         bytes: u64,
-        request: impl FnOnce(&dyn Backend, &str) -> Result<T, Fault> + Send + 'static,
+        request: impl FnOnce(&dyn ObjectStore, &str) -> Result<T, ObjectError> + Send + 'static,
     ) -> Result<T, TaskError> {
         let due = Instant::now() + READ_WAIT_MAX + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let shared = Arc::clone(&self.0);
@@ -242,7 +219,7 @@ impl Client {
         let shared = Arc::clone(&self.0);
         let wanted = block.clone();
         POOL.spawn_blocking(move || {
-            let result = shared.backend().and_then(|backend| backend.get(&wanted.key, wanted.bytes.clone()));
+            let result = shared.backend().and_then(|backend| backend.get_range(&wanted.key, wanted.bytes.clone()));
             shared.state.lock().finish(&wanted, result);
             shared.downloaded.notify_all();
         });
@@ -276,7 +253,7 @@ impl Bucket for Client {
             }
             if self.0.downloaded.wait_until(&mut state, deadline).timed_out() {
                 let cause = format!("no answer within {READ_WAIT_MAX:?}; check the server and the network");
-                state.fail(READ_FAILED, &block.key, &Fault::Failed(cause));
+                state.fail(READ_FAILED, &block.key, &ObjectError::Failed(cause));
                 return Err(QueueError::BucketUnavailable);
             }
         }
@@ -303,8 +280,8 @@ impl fmt::Debug for Client {
 }
 
 impl Shared {
-    fn backend(&self) -> Result<&dyn Backend, Fault> {
-        self.backend.as_deref().map_err(|cause| Fault::Failed(cause.clone()))
+    fn backend(&self) -> Result<&dyn ObjectStore, ObjectError> {
+        self.backend.as_deref().map_err(|cause| ObjectError::Failed(cause.clone()))
     }
 }
 
@@ -322,14 +299,16 @@ impl State {
     }
 
     /// Stores the result of a download.
-    fn finish(&mut self, block: &Block, result: Result<Bytes, Fault>) {
+    fn finish(&mut self, block: &Block, result: Result<Bytes, ObjectError>) {
         let result = match result {
             Ok(bytes) => {
                 self.stats.fetched_bytes += bytes.len() as u64;
                 Ok(bytes)
             }
-            Err(Fault::Missing) => Err(self.report_lost(block, "an object is missing from the bucket, or too short")),
-            Err(fault @ Fault::Failed(_)) => {
+            Err(ObjectError::Missing) => {
+                Err(self.report_lost(block, "an object is missing from the bucket, or too short"))
+            }
+            Err(fault @ ObjectError::Failed(_)) => {
                 self.fail(READ_FAILED, &block.key, &fault);
                 Err(QueueError::BucketUnavailable)
             }
@@ -341,10 +320,10 @@ impl State {
     }
 
     /// Counts and logs a failed request.
-    fn fail(&mut self, message: &'static str, key: &str, fault: &Fault) {
+    fn fail(&mut self, message: &'static str, key: &str, fault: &ObjectError) {
         self.stats.errors += 1;
         self.problems.insert(FAILS);
-        let cause = if let Fault::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
+        let cause = if let ObjectError::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
         if self.may_log(message) {
             tracing::error!(key, cause, "{message}");
         }
@@ -381,38 +360,6 @@ impl State {
 impl Download {
     fn is_overdue(&self) -> bool {
         self.result.is_none() && self.at.elapsed() >= READ_WAIT_MAX
-    }
-}
-
-/// Returns `None` if the object is missing or too short. Some servers silently shorten a range that passes its end.
-fn get_if_present(backend: &dyn Backend, key: &str, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-    let len = range.end - range.start;
-    match backend.get(key, range) {
-        Ok(bytes) => Ok((bytes.len() as u64 == len).then_some(bytes)),
-        Err(Fault::Missing) => Ok(None),
-        Err(fault) => Err(fault),
-    }
-}
-
-/// Puts an object, replaces it as a claim does with its token, reads a range of it, and deletes it.
-fn probe(backend: &dyn Backend, key: &str) -> Result<(), Fault> {
-    let failed_at = |step: &str, fault| match fault {
-        Fault::Missing => Fault::Failed(format!("{step}: not found; check --mq-bucket")),
-        Fault::Failed(cause) => Fault::Failed(format!("{step}: {cause}")),
-    };
-    for content in ["an old probe", "a new probe."] {
-        backend.put(key, content.into()).map_err(|fault| failed_at("putting an object", fault))?;
-    }
-    let found = backend.get(key, 2..5);
-    backend.delete(key).map_err(|fault| failed_at("deleting an object", fault))?;
-    if found.map_err(|fault| failed_at("reading a range", fault))? != "new" {
-        return Err(Fault::Failed("a range has other bytes than were put; use another server".into()));
-    }
-    // Without the right to list the bucket, AWS answers as if the key were refused. Tiering must tell the two apart.
-    match get_if_present(backend, key, 2..5) {
-        Ok(None) => Ok(()),
-        Ok(Some(_)) => Err(Fault::Failed("a deleted object can still be read; use another server".into())),
-        Err(fault) => Err(failed_at("reading a missing object, which needs s3:ListBucket", fault)),
     }
 }
 

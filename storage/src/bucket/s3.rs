@@ -1,7 +1,7 @@
-//! The backend of the bucket's client for a service that speaks S3. It is configured like AWS's own tools.
+//! A bucket in a service that speaks S3. It is configured like AWS's own tools.
 //!
-//! It uses only PutObject, GetObject with a range, and DeleteObject. The servers disagree on conditional puts, multipart
-//! uploads and the order of listings.
+//! It uses only PutObject, GetObject, HeadObject, ListObjectsV2 and DeleteObject. The servers disagree on conditional
+//! puts, multipart uploads and the order of listings.
 
 use std::error::Error;
 use std::ops::Range;
@@ -11,17 +11,20 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::path::Path;
-use object_store::{Certificate, ClientOptions, ObjectStoreExt as _, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::{Backend, Fault};
+use super::{ObjectError, ObjectStore};
 
 pub(super) struct S3 {
     store: AmazonS3,
     prefix: String,
+    /// What the operator must correct if there is no such bucket.
+    setting: &'static str,
 }
 
 /// Runs the connections, so that TLS takes no time from the member's runtime.
@@ -31,7 +34,7 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 
 impl S3 {
     /// Creates the client without making a request. The error says what is wrong with the configuration.
-    pub(super) fn new(name: &str, prefix: &str) -> Result<Self, String> {
+    pub(super) fn new(name: &str, prefix: &str, setting: &'static str) -> Result<Self, String> {
         #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let build = |options: ClientOptions| {
@@ -50,7 +53,7 @@ impl S3 {
         let store = build(ClientOptions::new())
             .or_else(|_| build(bundled.fold(ClientOptions::new(), ClientOptions::with_root_certificate)))
             .map_err(|error| format!("{error}; check the AWS variables and files"))?;
-        Ok(Self { store, prefix: prefix.into() })
+        Ok(Self { store, prefix: prefix.into(), setting })
     }
 
     /// Runs `request` for the object `key` on the runtime of the connections, and blocks until it ends.
@@ -59,22 +62,26 @@ impl S3 {
         key: &str,
         timeout: Duration,
         request: impl AsyncFnOnce(&Path) -> object_store::Result<T>,
-    ) -> Result<T, Fault> {
-        let runtime = RUNTIME.as_ref().map_err(|error| Fault::Failed(error.to_string()))?;
+    ) -> Result<T, ObjectError> {
+        let runtime = RUNTIME.as_ref().map_err(|error| ObjectError::Failed(error.to_string()))?;
         let path = Path::from(format!("{}{key}", self.prefix));
         match runtime.block_on(async { tokio::time::timeout(timeout, request(&path)).await }) {
-            Ok(result) => result.map_err(|error| fault(&error)),
-            Err(_) => Err(Fault::Failed(format!("no answer within {timeout:?}; {CHECK_SERVER}"))),
+            Ok(result) => result.map_err(|error| explain(&error, self.setting)),
+            Err(_) => Err(ObjectError::Failed(format!("no answer within {timeout:?}; {CHECK_SERVER}"))),
         }
     }
 }
 
-impl Backend for S3 {
-    fn put(&self, key: &str, object: Bytes) -> Result<(), Fault> {
+impl ObjectStore for S3 {
+    fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
         self.request(key, PUT_TIMEOUT, async |path| self.store.put(path, object.into()).await.map(drop))
     }
 
-    fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault> {
+    fn publish(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
+        self.put(key, object)
+    }
+
+    fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ObjectError> {
         // A check reads as much as an upload writes.
         let timeout = if range.end - range.start > LARGE_GET_BYTES { PUT_TIMEOUT } else { GET_TIMEOUT };
         self.request(key, timeout, async |path| {
@@ -86,8 +93,39 @@ impl Backend for S3 {
         })
     }
 
-    fn delete(&self, key: &str) -> Result<(), Fault> {
+    fn get(&self, key: &str) -> Result<Bytes, ObjectError> {
+        self.request(key, PUT_TIMEOUT, async |path| {
+            // As above, a task collects the pieces.
+            let store = self.store.clone();
+            let path = path.clone();
+            JoinSet::from_iter([async move { store.get(&path).await?.bytes().await }]).join_all().await.remove(0)
+        })
+    }
+
+    fn size(&self, key: &str) -> Result<u64, ObjectError> {
+        self.request(key, GET_TIMEOUT, async |path| Ok(self.store.head(path).await?.size))
+    }
+
+    fn delete(&self, key: &str) -> Result<(), ObjectError> {
         self.request(key, GET_TIMEOUT, async |path| self.store.delete(path).await)
+    }
+
+    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+        let offset = Path::from(format!("{}{}", self.prefix, after.max(folder)));
+        let listing = async |path: &Path| self.store.list_with_offset(Some(path), &offset).try_collect().await;
+        let objects: Vec<_> = self.request(folder, PUT_TIMEOUT, listing)?;
+        let keys = objects.iter().filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix));
+        let mut keys = Vec::from_iter(keys.filter(|key| *key > after).map(str::to_owned));
+        keys.sort_unstable();
+        Ok(keys)
+    }
+
+    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
+        let listing =
+            self.request(folder, GET_TIMEOUT, async |path| self.store.list_with_delimiter(Some(path)).await)?;
+        let mut names = Vec::from_iter(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned));
+        names.sort_unstable();
+        Ok(names)
     }
 }
 
@@ -135,7 +173,7 @@ fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
 
 /// Turns an error into advice. Its text has the server's response, which can repeat the access key and the session
 /// token, so only the status and the code are kept.
-fn fault(error: &object_store::Error) -> Fault {
+fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
     let text = error.to_string();
     let between = |before, after| Some(text.split_once(before)?.1.split_once(after)?.0);
     let code = between("<Code>", "</Code>").filter(|code| code.bytes().all(|byte| byte.is_ascii_alphabetic()));
@@ -143,9 +181,9 @@ fn fault(error: &object_store::Error) -> Fault {
     let status = between("status code: ", " ").and_then(|it| it.parse::<u16>().ok());
 
     let advice = match (status, code) {
-        (_, "NoSuchBucket" | "InvalidBucketName") => "create the bucket, or correct --mq-bucket",
-        // 416 means that the range lies beyond the end, so the object is too short to have the records.
-        (Some(404 | 416), _) => return Fault::Missing,
+        (_, "NoSuchBucket" | "InvalidBucketName") => &format!("create the bucket, or correct {setting}"),
+        // 416 means that the range lies beyond the end, so the object is too short.
+        (Some(404 | 416), _) => return ObjectError::Missing,
         (Some(507), _) => "the bucket is full; make room in it",
         (Some(_), _) if between("<Message>", "</Message>").is_some_and(|it| it.contains("quota")) => {
             "the bucket is full; raise its quota"
@@ -155,15 +193,15 @@ fn fault(error: &object_store::Error) -> Fault {
         // Without configured credentials, `object_store` asks EC2's metadata service at this path. That request has
         // failed.
         (None, _) if text.contains("/latest/api/token") => {
-            return Fault::Failed("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
+            return ObjectError::Failed("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
         }
         (None, _) => {
             let causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
             let cause = causes.filter(|cause| cause.is::<io::Error>()).last().map(ToString::to_string);
-            return Fault::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid answer")));
+            return ObjectError::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid answer")));
         }
     };
-    Fault::Failed(format!("the server answers {} {code}; {advice}", status.unwrap_or(0)))
+    ObjectError::Failed(format!("the server answers {} {code}; {advice}", status.unwrap_or(0)))
 }
 
 const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";

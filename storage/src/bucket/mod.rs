@@ -1,0 +1,114 @@
+//! Named objects in a folder or in a service that speaks S3: the home of tiered records, backups and the archive.
+//!
+//! [`open`] turns a [`BucketUrl`] into an [`ObjectStore`]. A *key* names an object, and consists of parts that are joined
+//! by `/`. Each method blocks until its requests have ended, which can take minutes.
+//!
+//! Only what all servers agree on is used. There are no conditional puts and no multipart uploads.
+
+#[cfg(feature = "file")]
+mod folder;
+#[cfg(feature = "testing")]
+pub(crate) mod mem;
+#[cfg(feature = "s3")]
+mod s3;
+#[cfg(test)]
+mod tests;
+mod url;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+pub use self::url::BucketUrl;
+
+/// A bucket, or a part of one.
+pub trait ObjectStore: Send + Sync {
+    /// Stores an object, which is durable when this returns. Until then, and after a failure, a reader may find a part of
+    /// it. An object that it replaces must have the same length.
+    fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError>;
+
+    /// Like [`Self::put`], but readers and listings find either the whole object or what was there before.
+    fn publish(&self, key: &str, object: Bytes) -> Result<(), ObjectError>;
+
+    /// Reads a part of an object. Some servers silently shorten a range that passes the end.
+    fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ObjectError>;
+
+    /// Reads a whole object.
+    fn get(&self, key: &str) -> Result<Bytes, ObjectError>;
+
+    /// Returns the size of an object in bytes.
+    fn size(&self, key: &str) -> Result<u64, ObjectError>;
+
+    /// Deletes an object. If there is none, it succeeds or fails with [`ObjectError::Missing`].
+    fn delete(&self, key: &str) -> Result<(), ObjectError>;
+
+    /// Lists, in order, the keys that begin with `folder` and are greater than `after`. `folder` is empty or ends with `/`.
+    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError>;
+
+    /// Lists, in order, the names of the folders directly in `folder`, which is empty or ends with `/`.
+    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError>;
+}
+
+/// Why a request to a bucket has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ObjectError {
+    /// The object does not exist, or is too short.
+    #[error("not found")]
+    Missing,
+    /// The cause and what to do. It has no credentials, so it can be logged. The request can be repeated.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Connects to a bucket, without making a request. Errors advise to correct `setting`, such as `--archive`.
+///
+/// # Errors
+/// Says what is wrong with the configuration of S3, or that the feature `s3` is missing.
+#[cfg(feature = "file")]
+pub fn open(url: &BucketUrl, setting: &'static str) -> Result<Box<dyn ObjectStore>, String> {
+    match url {
+        BucketUrl::Folder(root) => Ok(Box::new(folder::Folder { root: root.clone(), setting })),
+        #[cfg(feature = "s3")]
+        BucketUrl::S3 { name, prefix } => Ok(Box::new(s3::S3::new(name, prefix, setting)?)),
+        #[cfg(not(feature = "s3"))]
+        BucketUrl::S3 { .. } => Err("this binary was built without the feature s3".into()),
+    }
+}
+
+/// Reads a part of an object. Returns `None` if the object is missing or too short.
+///
+/// # Errors
+/// [`ObjectError::Failed`] only.
+pub fn get_if_present(store: &dyn ObjectStore, key: &str, range: Range<u64>) -> Result<Option<Bytes>, ObjectError> {
+    let len = range.end - range.start;
+    match store.get_range(key, range) {
+        Ok(bytes) => Ok((bytes.len() as u64 == len).then_some(bytes)),
+        Err(ObjectError::Missing) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Puts, replaces, reads and deletes an object with this key, and checks the answers.
+///
+/// # Errors
+/// [`ObjectError::Failed`], with the step that has failed.
+pub fn probe(store: &dyn ObjectStore, key: &str) -> Result<(), ObjectError> {
+    let failed_at = |step: &str, error| match error {
+        ObjectError::Missing => ObjectError::Failed(format!("{step}: not found; check the bucket's URL")),
+        ObjectError::Failed(cause) => ObjectError::Failed(format!("{step}: {cause}")),
+    };
+    for content in ["an old probe", "a new probe."] {
+        store.put(key, content.into()).map_err(|error| failed_at("putting an object", error))?;
+    }
+    let found = store.get_range(key, 2..5);
+    store.delete(key).map_err(|error| failed_at("deleting an object", error))?;
+    if found.map_err(|error| failed_at("reading a range", error))? != "new" {
+        return Err(ObjectError::Failed("a range has other bytes than were put; use another server".into()));
+    }
+    // Without the right to list the bucket, AWS answers as if the key were refused. Callers must tell the two apart.
+    match get_if_present(store, key, 2..5) {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(ObjectError::Failed("a deleted object can still be read; use another server".into())),
+        Err(error) => Err(failed_at("reading a missing object, which needs s3:ListBucket", error)),
+    }
+}

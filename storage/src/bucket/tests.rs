@@ -1,0 +1,94 @@
+//! The listings of a folder, and the probe against the faults that real servers have.
+
+use super::mem::MemObjects;
+use super::*;
+use crate::testdir::TestDir;
+
+#[test]
+fn a_folder_lists_like_a_server() {
+    let dir = TestDir::new("bucket");
+    std::fs::create_dir_all(dir.path()).unwrap();
+    let folder = open(&BucketUrl::Folder(dir.path().into()), "--test").unwrap();
+    for store in [&*folder, &MemObjects::default()] {
+        for key in ["a/2/y", "a/1/x", "a/2/x", "a/z", "a-b", "b/1"] {
+            store.publish(key, "first".into()).unwrap();
+        }
+        store.publish("a/z", "new".into()).unwrap();
+        assert_eq!((store.get("a/z").unwrap(), store.size("a/z")), ("new".into(), Ok(3)));
+        assert_eq!(store.list("", "").unwrap(), ["a-b", "a/1/x", "a/2/x", "a/2/y", "a/z", "b/1"]);
+        assert_eq!(store.list("a/", "a/2/x").unwrap(), ["a/2/y", "a/z"]);
+        assert_eq!(store.list("c/", ""), Ok(Vec::new()));
+        assert_eq!(store.folders("a/").unwrap(), ["1", "2"]);
+
+        store.delete("a/1/x").unwrap();
+        assert_eq!(store.folders("a/").unwrap(), ["2"]);
+        assert_eq!(store.get("a/1/x"), Err(ObjectError::Missing));
+    }
+}
+
+#[test]
+fn a_missing_folder_is_a_failure_and_not_an_empty_bucket() {
+    let dir = TestDir::new("unmounted");
+    let folder = open(&BucketUrl::Folder(dir.path().join("absent")), "--test").unwrap();
+    assert!(matches!(folder.list("", ""), Err(ObjectError::Failed(cause)) if cause.contains("correct --test")));
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Defect {
+    IgnoresRanges,
+    IgnoresDeletions,
+    RefusesMissingKeys,
+}
+
+struct Server(MemObjects, Defect);
+
+impl ObjectStore for Server {
+    fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
+        self.0.put(key, object)
+    }
+
+    fn publish(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
+        self.0.publish(key, object)
+    }
+
+    fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ObjectError> {
+        match (self.1, self.0.get_range(key, range)) {
+            (Defect::IgnoresRanges, _) => self.get(key),
+            (Defect::RefusesMissingKeys, Err(_)) => Err(ObjectError::Failed("403".into())),
+            (_, result) => result,
+        }
+    }
+
+    fn get(&self, key: &str) -> Result<Bytes, ObjectError> {
+        self.0.get(key)
+    }
+
+    fn size(&self, key: &str) -> Result<u64, ObjectError> {
+        self.0.size(key)
+    }
+
+    fn delete(&self, key: &str) -> Result<(), ObjectError> {
+        if self.1 == Defect::IgnoresDeletions { Ok(()) } else { self.0.delete(key) }
+    }
+
+    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+        self.0.list(folder, after)
+    }
+
+    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
+        self.0.folders(folder)
+    }
+}
+
+#[test]
+fn the_probe_names_what_a_server_gets_wrong() {
+    assert!(probe(&MemObjects::default(), "key").is_ok());
+    for (defect, expected) in [
+        (Defect::IgnoresRanges, "a range has other bytes"),
+        (Defect::IgnoresDeletions, "can still be read"),
+        (Defect::RefusesMissingKeys, "s3:ListBucket"),
+    ] {
+        let result = probe(&Server(MemObjects::default(), defect), "key");
+        assert!(matches!(result, Err(ObjectError::Failed(cause)) if cause.contains(expected)), "{expected}");
+    }
+}

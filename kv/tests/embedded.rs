@@ -43,7 +43,8 @@ async fn a_directory_does_not_start_without_its_store() {
     host.start(MemNetwork::default()).ready().await.unwrap().stop().await;
     let end = open().await.start(MemNetwork::default()).ready().await.unwrap_err();
     assert!(end.to_string().contains("first started with more stores"), "{end}");
-    let options = Recover { data_dir: dir.clone().into(), name: None, dry_run: true, allow_empty: false };
+    let options =
+        Recover { data_dir: dir.clone().into(), name: None, dry_run: true, allow_empty: false, is_exact: false };
     let error = recover(&options, &StoreList::default()).unwrap_err();
     assert!(format!("{error:#}").contains("first started with more stores"), "{error:#}");
     std::fs::remove_dir_all(&dir).unwrap();

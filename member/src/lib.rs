@@ -37,6 +37,7 @@ mod mutants;
 pub mod placement;
 mod protocols;
 mod replica;
+mod rewind;
 mod rng;
 pub mod settings;
 pub mod sizes;

@@ -121,7 +121,8 @@ pub fn envelope() -> Vec<u8> {
 /// Returns the context of the configuration entry that makes the member `name` a cluster of its own, as a forced
 /// recovery does after the loss of a quorum. The member's former disk ID is given as 1.
 pub fn forced_context(name: &str) -> Bytes {
-    crate::machine::forced_context(name, NodeId(1))
+    let is_exact = false;
+    crate::machine::forced_context(name, NodeId(1), is_exact)
 }
 
 /// Returns the frame in which the leader of group 0 forwards a *probe* to `group`: a command that changes no store.

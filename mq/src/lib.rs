@@ -79,7 +79,7 @@ pub use queue::share;
 pub use queue::tier;
 pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
-pub use queue::{Append, Appended, skip_producer_ids};
+pub use queue::{Append, Appended};
 pub(crate) use queue::{Queue, QueueStats};
 pub(crate) use segments::SegmentStore;
 pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};

@@ -53,6 +53,7 @@ pub mod backup {
 
     use triune_member::StoredState;
     use triune_member::api::FIRST_GROUP;
+    use triune_member::format::restore::Rewind;
     use triune_storage::{MemStore, OrderedStore, StoreView};
     use triune_transport::ClusterId;
 
@@ -63,8 +64,7 @@ pub mod backup {
     /// # Errors
     /// If the store fails, or the row with the applied index is invalid.
     pub fn detach(rows: &dyn OrderedStore) -> anyhow::Result<()> {
-        let revision_bump = 0;
-        Ok(restore::detach(FIRST_GROUP, rows, revision_bump)?)
+        Ok(restore::detach(FIRST_GROUP, rows, Rewind::default())?)
     }
 
     /// Takes group 0 of a file through every step of a restore.

@@ -387,13 +387,13 @@ def back_up(world, later_steps, *flags):
 def restore(world):
     """A restored cluster gets what it lacks from the database's history, with the same timestamps."""
     database, backup, lost = back_up(world, 200)
-    records = lost.records("orders", "%o %T %k %h %s")
+    records = lost.records("orders", "%T %k %h %s")
     lost.stop("m0")
     member = world.restore(backup, database)
     member.has_steps(range(1, 101))
     member.triune("source", "resume", "shop")
     member.has_all(database)
-    assert member.records("orders", "%o %T %k %h %s") == records
+    assert member.records("orders", "%T %k %h %s") == records
 
     # The same backup once more, after the first restore has added to the history.
     database.steps(50)

@@ -187,7 +187,7 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
         applied: vec![ids[1]],
         rejected: vec![(ids[0], "no right".into())],
         failed: vec![FailedCall { id: ids[1], number: 1, reason: "WRONGTYPE".into() }],
-        rewind: None,
+        ..Settlement::default()
     };
     assert!(outbox.settle(&Mark::default(), &mark(1), &settlement).await.unwrap());
     let reasons = server.sql("SELECT reason, failed FROM triune.rejected ORDER BY seq");

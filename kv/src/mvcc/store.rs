@@ -534,6 +534,16 @@ impl Store {
         }
     }
 
+    /// Continues at a later revision, and compacts the history there. No revision in between has a change.
+    pub(crate) fn jump_to(&mut self, revision: Revision) {
+        if revision > self.revision {
+            self.revision = revision;
+            self.last_changes = 0;
+            self.last_rows = 0;
+            self.set_compacted(revision);
+        }
+    }
+
     /// Puts a compaction in force. The sweep follows with the flushes.
     pub(super) fn set_compacted(&mut self, at: Revision) {
         assert!(at > self.compacted, "compactions ascend");

@@ -33,7 +33,7 @@ impl KvStore {
         }
     }
 
-    /// Reports that a snapshot has replaced the store, so that any key may have changed.
+    /// Reports that any key may have changed, after a snapshot or a rewind.
     pub(super) fn report_installed(&mut self, cx: &mut Context<Self>) {
         self.reported_revision = self.store.revision();
         if !self.followed.is_empty() {

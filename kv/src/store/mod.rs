@@ -31,8 +31,8 @@ use triune_member::api::{Call, FIRST_GROUP, Refusal, Status};
 use triune_member::format::mark::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    self as member, Branch, Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Rng, Setup, StateError,
-    Step, Ticket,
+    self as member, Branch, Context, Deferrable, Engine, Failure, Jump, Notice, Origin, Outcome, Rewound, Rng, Setup,
+    StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -272,6 +272,7 @@ impl Engine for KvStore {
             // Large entries have blocked all requests, renewals too. Leases must not expire because of that.
             Notice::Stalled(time) => self.lease_clock.extend_all(time),
             Notice::Stopping => self.watches.stop(cx),
+            Notice::Rewound(Rewound { jump: Some(jump), .. }) => self.jump(cx, jump),
             _ => {}
         }
     }
@@ -355,6 +356,14 @@ impl KvStore {
             self.store.reading_work(txn, self.work_max.saturating_mul(UNITS_PER_LIMIT)).div_ceil(UNITS_PER_LIMIT);
         self.peak_work.update(|peak| peak.max(work));
         if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
+    }
+
+    /// Passes all revisions that clients can have seen before a rewind. The compaction ends their watches with an error,
+    /// so that they read their keys again.
+    fn jump(&mut self, cx: &mut Context<Self>, jump: Jump) {
+        self.store.jump_to(jump.ahead_of(self.store.revision()));
+        self.watches.hub.resync(&self.store);
+        self.report_installed(cx);
     }
 
     /// Runs one slice of `write`, and keeps the write for the next turn if it is not done.

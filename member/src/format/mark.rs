@@ -17,6 +17,7 @@ use triune_transport::NodeId;
 
 use crate::error::{OlderFormat, StateError};
 use crate::limits::LoggedLimits;
+use crate::rewind::PendingRewind;
 use crate::rng::mix;
 use crate::time::Time;
 use crate::version::ClusterVersion;
@@ -66,6 +67,8 @@ pub(crate) struct Mark {
     pub(crate) stamp_ms: u64,
     /// The time of day minus log time, according to the last command. `None` until a command is applied.
     pub(crate) day_offset_ms: Option<i64>,
+    /// Set from a restore or a forced recovery until the next command, which tells the stores.
+    pub(crate) rewind: Option<PendingRewind>,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
 }
@@ -90,6 +93,7 @@ impl Mark {
             config_index: self.config_index.0,
             stamp_ms: self.stamp_ms,
             day_offset_ms: self.day_offset_ms,
+            rewind: self.rewind,
             chain: self.chain,
             quorums: self.config.quorums.encode(),
             settled_index: self.settled_index.0,
@@ -147,6 +151,7 @@ impl TryFrom<MarkRow> for Mark {
             limits: row.limits.unwrap_or_default(),
             stamp_ms: row.stamp_ms,
             day_offset_ms: row.day_offset_ms,
+            rewind: row.rewind,
             chain: row.chain,
         })
     }
@@ -183,6 +188,8 @@ struct MarkRow {
     limits: Option<LoggedLimits>,
     #[prost(sint64, optional, tag = "14")]
     day_offset_ms: Option<i64>,
+    #[prost(message, optional, tag = "15")]
+    rewind: Option<PendingRewind>,
 }
 
 fn corrupt() -> StateError {
@@ -217,6 +224,7 @@ mod tests {
             limits: LoggedLimits::default(),
             stamp_ms: 77,
             day_offset_ms: Some(-8),
+            rewind: Some(PendingRewind { is_promotion: true, ..PendingRewind::default() }),
             chain: 5,
         };
         assert_eq!(read(mark.row().2), Ok(Some(mark)));

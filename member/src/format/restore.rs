@@ -9,6 +9,8 @@
 //! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
 //! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
 //! 3. The cluster version stays, so a binary that is too old for the rows refuses them.
+//! 4. The stores' rows stay as they are, so all founders get equal ones. The mark only notes the [`Rewind`]. The stores
+//!    learn of it with the group's first command, whose time says how far their numbers jump.
 //!
 //! To *detach* is to remove everything about the old cluster from a group's rows, and to *attach* is to give them the
 //! new voters. The *mark* is the row with the log position and the configuration.
@@ -21,6 +23,17 @@ use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 
 use super::mark::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
 use crate::error::StateError;
+use crate::rewind::PendingRewind;
+
+/// How a new cluster continues from restored rows. All founders must use the same.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rewind {
+    /// Clients go on as after a restart of all members: no number jumps, and nobody is fenced. That is safe only if
+    /// no client has seen a write that the rows lack.
+    pub is_exact: bool,
+    /// The old cluster is fenced and gone for good, so the new one takes over its SQL sources and its tiered objects.
+    pub is_promotion: bool,
+}
 
 /// Records the founding voters in detached rows. It can be repeated until the member first runs.
 ///
@@ -33,13 +46,13 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 
 /// Returns the changes that remove the old cluster's members, alarms, sessions and configuration from a group's rows.
 ///
-/// `index` is the log index of the rows. By default it is read from their mark. A store that has handed out ids since
-/// the backup must add its own changes.
+/// `index` is the log index of the rows. By default it is read from their mark.
 ///
 /// # Errors
 /// If the rows cannot be read, or their index is unknown or 0.
-pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, StateError> {
-    let Mark { version, position, stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
+pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
+    let Mark { version, position, stamp_ms, day_offset_ms, rewind: earlier, .. } =
+        Mark::read(view)?.unwrap_or_default();
     let index = index.unwrap_or(position.index.0);
     if index == 0 {
         return Err(missing_mark());
@@ -53,7 +66,13 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, St
     }
     // Deadlines are in log time, so it goes on as if the cluster had been down since the backup.
     let position = Position::new(0, index);
-    batch.ops.push(Mark { version, position, stamp_ms, day_offset_ms, ..Mark::default() }.row());
+    // The rows may be from just after an earlier rewind, whose jump they still owe.
+    let rewind = Some(PendingRewind {
+        is_exact: rewind.is_exact && earlier.is_none_or(|earlier| earlier.is_exact),
+        is_promotion: rewind.is_promotion,
+        is_forced: earlier.is_some_and(|earlier| earlier.is_forced),
+    });
+    batch.ops.push(Mark { version, position, stamp_ms, day_offset_ms, rewind, ..Mark::default() }.row());
     Ok(batch)
 }
 

@@ -52,6 +52,8 @@ pub struct Recover {
     pub dry_run: bool,
     /// Go on although the directory has no complete replica of some data groups.
     pub allow_empty: bool,
+    /// The directory has every committed entry, so revisions and offsets need not jump.
+    pub is_exact: bool,
 }
 
 /// Recovers the directory of a member that has these `stores`, and returns what was done.
@@ -95,6 +97,10 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
     let was_interrupted = identity.forcing.is_some();
     // This saves the new IDs, after which the directory does not start until the recovery is complete (rule 2).
     let record_start = |found: &Found| {
+        // Data groups are forced only when the member starts, and always jump.
+        if options.is_exact && !found.data.is_empty() {
+            bail!("nothing was changed, because the cluster has data groups: leave --exact out");
+        }
         if was_interrupted || dry_run {
             return Ok(());
         }
@@ -108,7 +114,7 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
         }
         Ok(Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)?)
     };
-    let found = force_log(disk, stores, &identity, NodeId(forcing.disk), record_start)?;
+    let found = force_log(disk, stores, &identity, NodeId(forcing.disk), options.is_exact, record_start)?;
     if !dry_run {
         identity.forced(forcing).save(&**disk)?;
     }
@@ -157,6 +163,7 @@ fn force_log(
     stores: &StoreList,
     identity: &Identity,
     node: NodeId,
+    is_exact: bool,
     before_write: impl FnOnce(&Found) -> anyhow::Result<()>,
 ) -> anyhow::Result<Found> {
     data_dir::check_stores(identity, stores)?;
@@ -188,7 +195,7 @@ fn force_log(
     }
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
     let force = |group, from| {
-        let context = forced_context(&identity.name, NodeId(identity.disk));
+        let context = forced_context(&identity.name, NodeId(identity.disk), is_exact);
         let forced = protocols.of(group).force_sole_voter(group, from, node, context).map_err(|error| match error {
             RecoverError::Faulty { .. } => anyhow::anyhow!("{error}: {DAMAGED}"),
             error => error.into(),
@@ -311,7 +318,13 @@ mod tests {
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
     fn force(disk: &Arc<dyn Disk>, name: Option<&str>, ids: Forcing, dry_run: bool) -> anyhow::Result<Report> {
-        let options = Recover { data_dir: PathBuf::new(), name: name.map(str::to_owned), dry_run, allow_empty: false };
+        let options = Recover {
+            data_dir: PathBuf::new(),
+            name: name.map(str::to_owned),
+            dry_run,
+            allow_empty: false,
+            is_exact: false,
+        };
         super::force(disk, &StoreList::default(), &options, ids)
     }
 

@@ -156,6 +156,9 @@ impl Member {
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
+        if replica.view().config.voters.iter().eq([&node]) {
+            state.on_start_alone();
+        }
         let factory = Factory {
             leased_groups: stores.leased_groups(),
             free_bytes_min: limits.free_bytes_min,
@@ -423,8 +426,8 @@ impl Machine for Member {
 
 /// Returns the context of the configuration entry that makes the member `name`, which had the disk `from`, a cluster of
 /// its own.
-pub(crate) fn forced_context(name: &str, from: NodeId) -> Bytes {
-    ConfigContext { forced_from: from.0, forced_name: name.to_owned(), ..ConfigContext::default() }
+pub(crate) fn forced_context(name: &str, from: NodeId, is_exact: bool) -> Bytes {
+    ConfigContext { forced_from: from.0, forced_name: name.to_owned(), is_exact, ..ConfigContext::default() }
         .encode_to_vec()
         .into()
 }

@@ -23,6 +23,7 @@ use crate::error::{AuthError, Refusal, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::rewind::{Jump, Rewound};
 use crate::rng::Rng;
 use crate::status::Status;
 use crate::time::Time;
@@ -400,17 +401,17 @@ pub enum Notice {
     /// The group's version has risen, or the store was loaded. Equal on all members, so results and rows may depend on
     /// it. A group other than 0 learns of a new version with its next command.
     ClusterVersion(ClusterVersion),
-    /// This member was made a cluster of its own, so its groups may lack different entries. Equal on all members.
-    ForcedRecovery {
-        /// The log time of the entry that records the recovery.
-        stamp_ms: u64,
-    },
+    /// The group was restored, or recovered by force, and has lost entries. It comes before the group's next operation
+    /// or read, and is equal on all members. A store must not issue a number again that clients may have seen.
+    Rewound(Rewound),
     /// A data group was recovered by force, so it may have lost any of its entries. In group 0, and equal on all members.
     GroupRecovered {
         /// The data group.
         group: GroupId,
         /// The log time of the entry that records the recovery.
         stamp_ms: u64,
+        /// How far the numbers of the data group jump, if it has lost everything.
+        jump: Jump,
     },
 }
 

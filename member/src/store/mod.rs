@@ -26,5 +26,6 @@ pub use self::plain::{Plain, PlainAnswer, PlainOp, PlainStore, RowTooLarge, Rows
 pub use crate::error::{OlderFormat, StateError};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;
+pub use crate::rewind::{Jump, Rewound};
 pub use crate::rng::Rng;
 pub use crate::value::{Message, Value};

@@ -202,12 +202,15 @@ pub(crate) struct ConfigContext {
     /// Whether the member is removed.
     #[prost(bool, tag = "4")]
     pub(crate) removes: bool,
-    /// After `triune recover`, the survivor's previous disk ID. Otherwise 0.
+    /// After a forced recovery, the disk ID that the survivor had before it. Otherwise 0.
     #[prost(fixed64, tag = "5")]
     pub(crate) forced_from: u64,
     /// The survivor's name.
     #[prost(string, tag = "6")]
     pub(crate) forced_name: String,
+    /// The operator knows that the survivor has every committed entry, so no number jumps.
+    #[prost(bool, tag = "7")]
+    pub(crate) is_exact: bool,
 }
 
 /// Raises or clears an alarm.

@@ -2,6 +2,9 @@
 //!
 //! A marker is a control batch with one record. Its key is a version (i16) and a type (i16: 0 aborts, 1 commits). Its
 //! value is a version and the coordinator's epoch (i32). Source: Apache Kafka's documentation, "Control Batches".
+//!
+//! A *gap marker* follows the offsets that a partition has skipped after a restore. It commits nothing, and only moves
+//! readers to the end of the gap. Its producer id is one that is never issued, and says where the gap begins.
 
 use std::collections::BTreeSet;
 
@@ -62,6 +65,11 @@ impl Batch {
             .with_attributes(TRANSACTIONAL | CONTROL)
     }
 
+    /// Builds the marker that follows a gap. `gap_start` is the first offset of the gap, and is below 2^62.
+    pub(crate) fn of_gap(gap_start: i64, timestamp_ms: i64) -> Self {
+        Self::of_marker(Marker { producer_id: GAP_PRODUCER_MIN + gap_start, epoch: 0, commit: true }, timestamp_ms)
+    }
+
     fn with_attributes(self, attributes: u16) -> Self {
         let mut bytes = Vec::from(self.0);
         overwrite(&mut bytes, ATTRIBUTES, attributes.to_be_bytes());
@@ -74,7 +82,20 @@ impl BatchView<'_> {
         self.attributes() & CONTROL != 0
     }
 
+    /// Returns where the batch before this one has ended. Only a gap marker begins at another offset.
+    pub(crate) fn previous_end(self) -> i64 {
+        match self.sequence() {
+            Some(Sequence { producer_id, .. }) if self.is_marker() && producer_id >= GAP_PRODUCER_MIN => {
+                producer_id - GAP_PRODUCER_MIN
+            }
+            _ => self.base_offset(),
+        }
+    }
+
     pub(crate) fn is_commit_marker(self) -> bool {
         self.is_marker() && self.records().flatten().any(|record| record.key == Some(&[0, 0, 0, 1]))
     }
 }
+
+/// The producer id of a gap marker is this plus the first offset of the gap.
+const GAP_PRODUCER_MIN: i64 = 1 << 62;

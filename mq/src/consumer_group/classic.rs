@@ -453,7 +453,7 @@ impl ConsumerGroup {
     }
 
     /// Removes these members of either protocol, and rebalances the rest.
-    fn evict(&mut self, rows: &mut Rows, ids: &[String]) {
+    pub(super) fn evict(&mut self, rows: &mut Rows, ids: &[String]) {
         self.remove_consumers(rows, ids);
         let mut shrunk = false;
         for id in ids {

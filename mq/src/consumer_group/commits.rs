@@ -102,6 +102,13 @@ impl CommitIndex {
         (position, Slot { key, time_ms })
     }
 
+    /// Continues after `position`, which must not be below the end. Returns the tombstone that takes it (rule 1).
+    pub(super) fn skip_to(&mut self, position: i64, key: CommitKey) -> Slot {
+        let slot = Slot { key, time_ms: self.last_time_ms() };
+        self.load_tombstone(position, slot.clone());
+        slot
+    }
+
     /// Removes the commit at `position` without a tombstone. A later record must exist (rule 1).
     pub(super) fn forget(&mut self, position: i64) {
         debug_assert!(position + 1 < self.end());

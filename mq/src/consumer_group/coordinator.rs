@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::classic::ConsumerGroup;
 use super::commits::{CommitKey, Slot, TOMBSTONES_MAX};
-use super::offsets::{Committed, Sent, key_of};
+use super::offsets::{Committed, Sent, key_of, skip_positions};
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
@@ -101,6 +101,21 @@ impl Coordinator {
         for (id, group) in &mut self.groups {
             group.offsets.remove_topic(&mut self.rows, id, topic, &mut tombstones_left);
         }
+    }
+
+    /// Removes all members after entries were lost. They join again and continue from the committed offsets, and so
+    /// process the records again whose effects are lost too. `ahead_of` returns where the positions of commits continue.
+    pub(crate) fn rewind(&mut self, ahead_of: &dyn Fn(i64) -> i64, stamp_ms: u64) {
+        let in_use: Vec<_> = self.groups.values().filter(|it| !it.is_empty()).map(|it| it.id.clone()).collect();
+        for id in in_use {
+            let evict_all = |group: &mut ConsumerGroup, rows: &mut Rows| {
+                let members: Vec<_> = group.members.keys().chain(group.consumers.keys()).cloned().collect();
+                group.evict(rows, &members);
+                Ok(())
+            };
+            self.change(&id, stamp_ms, evict_all).expect("the id of an existing group is valid");
+        }
+        skip_positions(&mut self.rows, ahead_of);
     }
 
     /// Answers a query. After [`ConsumerGroupReply::Wait`], the store keeps the request among its waiters.

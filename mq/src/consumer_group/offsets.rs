@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::commits::{CommitKey, TOMBSTONES_MAX};
+use super::commits::{CommitKey, Slot, TOMBSTONES_MAX};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -263,7 +263,23 @@ pub(super) fn key_of(group_id: &str, topic: &str, partition: i32) -> CommitKey {
 /// Writes the tombstone of a deleted offset, from which readers of the commits learn of the deletion.
 fn write_tombstone(rows: &mut Rows, key: CommitKey, old: &Committed) {
     let (position, tombstone) = rows.commits.delete(key, old.position);
-    rows.put(&tombstone.key.group_id, Key::Tombstone(position), &tombstone);
+    store_tombstone(rows, position, &tombstone);
+}
+
+/// Passes the positions that readers of the commits can have seen before a rewind. The gap ends with the tombstone of
+/// an offset that cannot exist.
+pub(super) fn skip_positions(rows: &mut Rows, ahead_of: &dyn Fn(i64) -> i64) {
+    let end = rows.commits.end();
+    // A coordinator without rows must stay so, or a restored queue could not spread its names over more groups.
+    if end > 0 {
+        let position = ahead_of(end);
+        let tombstone = rows.commits.skip_to(position, key_of("", "", 0));
+        store_tombstone(rows, position, &tombstone);
+    }
+}
+
+fn store_tombstone(rows: &mut Rows, position: i64, tombstone: &Slot) {
+    rows.put(&tombstone.key.group_id, Key::Tombstone(position), tombstone);
     if let Some((position, oldest)) = rows.commits.pop_excess() {
         rows.delete(&oldest.key.group_id, Key::Tombstone(position));
     }

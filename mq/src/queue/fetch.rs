@@ -64,7 +64,7 @@ pub struct Fetched {
     pub aborted: Vec<Aborted>,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
-    /// Batches in order, with gaps only in a compacted topic. Each element holds one or more whole ones.
+    /// Batches in order, with gaps only after a compaction or a restore. Each element holds one or more whole ones.
     pub records: Vec<Bytes>,
 }
 

@@ -15,7 +15,7 @@
 //!           └──────────────── unwritten ─────────────────┘
 //! ```
 //! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
-//! 2. Offsets are assigned without gaps from 0. Only `cleanup` removes records.
+//! 2. Offsets are assigned from 0, and only `rewind` leaves gaps. Only `cleanup` removes records.
 //! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
 //! 4. A change that fails has no effect, except that old producer state may expire, and a refusal be remembered.
 
@@ -35,6 +35,7 @@ mod producers;
 pub(crate) mod quotas;
 pub(crate) mod replication;
 pub(crate) mod request_stamp;
+mod rewind;
 mod rows;
 pub mod share;
 mod sweep;
@@ -163,6 +164,9 @@ struct Totals {
     /// `remembered_from`, because a producer may continue its sequence from a deleted topic of the same name.
     #[prost(int64, tag = "6")]
     undeleted_from: i64,
+    /// The producer ids below this one are from before the last rewind. Their transactional producers are fenced.
+    #[prost(int64, tag = "7")]
+    fenced_below: i64,
     /// `None` while the queue knows of no other group.
     #[prost(message, optional, tag = "20")]
     layout: Option<GroupLayout>,
@@ -185,25 +189,6 @@ impl Totals {
         let row = view.get(tables::TOTALS, &[])?.unwrap_or_default();
         Self::decode(row).map_err(|_| rows::corrupt(tables::TOTALS))
     }
-
-    /// Passes all ids that a lost part of the log can have issued. Their producers' state may be lost too.
-    const fn skip_producer_ids(&mut self) {
-        self.next_producer_id = self.next_producer_id.saturating_add(1 << 32);
-        self.remembered_from = self.next_producer_id;
-    }
-}
-
-/// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
-/// producers with one id would have their batches dropped as duplicates. It also ends the backup's freeze.
-///
-/// # Errors
-/// If the store fails or the row is damaged.
-pub fn skip_producer_ids(view: &dyn StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
-    let mut totals = Totals::load(view)?;
-    totals.skip_producer_ids();
-    totals.frozen_until_ms = 0;
-    batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
-    Ok(())
 }
 
 impl Queue {
@@ -412,6 +397,7 @@ impl Queue {
             crc32c::crc32c(&rows::encode(&topic.replication)).into(),
         ]);
         let altered = self.topics.put(topic);
+        self.skip_to_offset_min(&change.name);
         self.announce(&change.name);
         Ok(altered)
     }

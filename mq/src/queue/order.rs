@@ -16,6 +16,7 @@
 //! 1. The newest run starts are part of the partition's row, so most checkpoints write no further row for them.
 //! 2. The run starts of records that were removed or compacted are deleted with them. Compacted records count as
 //!    position 0.
+//! 3. The gap of a rewind is a run of its own, at `GAP_POSITION`. It has no records, and so no place in the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -152,12 +153,14 @@ impl Part {
             if end <= next {
                 continue;
             }
-            next_position = shift.wrapping_add_signed(next);
+            // A gap is listed where the run before it ends, so that the partition's runs stay in their order.
+            let position_of = |offset| Some(shift.wrapping_add_signed(offset)).filter(|it| *it < GAP_POSITION);
+            next_position = position_of(next).unwrap_or(next_position);
             let visible = next..end.min(self.stable_end);
             if !visible.is_empty() && out.len() < out_max {
                 out.push((next_position, Run { query: self.query, offsets: visible.clone() }));
                 next = visible.end;
-                next_position = shift.wrapping_add_signed(next);
+                next_position = position_of(next).unwrap_or(next_position);
             }
             // The run was cut short by an open transaction, or the list is full.
             if next < end {
@@ -201,6 +204,8 @@ fn decode(mut run_starts: &[u8], end: i64) -> impl Iterator<Item = (i64, u64)> {
     })
 }
 
+/// The position at which every gap begins. No record reaches it.
+pub(super) const GAP_POSITION: u64 = 1 << 63;
 /// About the most that the run starts add to a partition's row and to its memory.
 const ROW_BYTES: usize = if cfg!(test) { 8 } else { 256 };
 /// The most rows of run starts that a plan reads for one partition.

@@ -166,13 +166,14 @@ impl Partition {
         self.open.len() + batch.len() <= CHUNK_BYTES && !is_chunk_of_its_own(batch)
     }
 
-    pub(super) fn append(&mut self, batch: BatchView<'_>) {
+    /// Appends a batch at `base_offset`, which is the partition's end unless the batch is a gap marker.
+    pub(super) fn append(&mut self, batch: BatchView<'_>, base_offset: i64) {
         // A busy partition skips the larger doublings of the buffer, each of which would copy it.
         if self.open.len() >= CHUNK_BYTES / 8 {
             self.open.reserve_exact(CHUNK_BYTES.saturating_sub(self.open.len()));
         }
-        batch.stamp(self.end.end_offset, &mut self.open);
-        self.end.end_offset += i64::from(batch.last_offset_delta()) + 1;
+        batch.stamp(base_offset, &mut self.open);
+        self.end.end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
         self.end.bytes += batch.len() as u64;
         self.end.max_timestamp_ms = self.end.max_timestamp_ms.max(Some(batch.max_timestamp_ms()));
     }

@@ -129,6 +129,18 @@ impl Partitions {
     /// Appends a batch, and returns the offsets of its records. `position` is the place of the first in the total
     /// order.
     pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
+        let offset_min = 0;
+        self.append_from(id, batch, offset_min, position)
+    }
+
+    /// Like [`Self::append`], and skips the offsets below `offset_min`. The result includes them.
+    pub(super) fn append_from(
+        &mut self,
+        id: PartitionId,
+        batch: BatchView<'_>,
+        offset_min: i64,
+        position: u64,
+    ) -> Range<i64> {
         let partition = self.by_id.entry(id).or_insert(Partition::EMPTY);
         if !partition.has_room_for(batch) {
             self.chunks.seal(id, partition);
@@ -138,7 +150,7 @@ impl Partitions {
             self.unstored_run_starts.insert((id, before.end_offset), row.clone());
             self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
         }
-        partition.append(batch);
+        partition.append(batch, before.end_offset.max(offset_min));
         if is_chunk_of_its_own(batch) {
             self.chunks.seal(id, partition);
         }

@@ -51,7 +51,7 @@ impl Store {
     }
 
     /// Visits the batches that end above `offset`, a chunk at a time, until `visit` returns true. Returns whether it
-    /// did. Only compaction may have left gaps.
+    /// did. Only compaction and a rewind may have left gaps.
     pub(super) fn read(&self, id: PartitionId, mut offset: i64, visit: &mut Visit<'_>) -> Result<bool, QueueError> {
         let end = match self.scan(id, &mut offset, visit) {
             // The chunk may have moved to another file since the view was opened.
@@ -152,7 +152,7 @@ impl Store {
             view.scan_shared(tables::RECORDS, rows::between(&from, &below), &mut |key, chunk| {
                 let passed = BatchView::all(&chunk).take_while(|batch| batch.end_offset() <= *offset);
                 let rest = chunk.slice(passed.map(BatchView::len).sum::<usize>()..);
-                let lacks_offset = BatchView::all(&rest).next().is_none_or(|first| first.base_offset() > *offset);
+                let lacks_offset = BatchView::all(&rest).next().is_none_or(|first| first.previous_end() > *offset);
                 // Among compacted chunks, a missing offset is normal.
                 if series == id && lacks_offset {
                     end = End::Gap;

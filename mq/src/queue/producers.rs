@@ -9,6 +9,7 @@
 //! | has a newer epoch | must start at sequence number 0 |
 //! | overlaps one of the last five, from before an abort | the producer must start a new epoch |
 //! | equals one of the last five | duplicate: the earlier offset |
+//! | is the first after a rewind | may skip ahead, in any newer epoch too |
 //! | otherwise | must follow the last one |
 //!
 //! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
@@ -58,6 +59,9 @@ struct Producer {
     /// Set in the row of a refusal: a batch with this first sequence number was refused at `used_secs`.
     #[prost(int32, optional, tag = "4")]
     awaited: Option<i32>,
+    /// The producer's batches after `batches` may have been lost in a rewind, although they were acknowledged.
+    #[prost(bool, tag = "5")]
+    may_skip: bool,
 }
 
 /// The sequence numbers of a batch, and its place in the partition.
@@ -170,10 +174,9 @@ impl Producers {
         now_ms: u64,
     ) -> Option<AfterRefusal> {
         let refused = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
-        let distance = sequence.first.wrapping_sub(refused.awaited?) & i32::MAX;
+        let awaited = refused.awaited?;
         let overtakes = if refused.epoch == i32::from(sequence.epoch) {
-            // Sequence numbers wrap, so half of them count as later.
-            (1..1 << 30).contains(&distance)
+            is_later(sequence.first, awaited)
         } else {
             // A new epoch must begin at 0. Any other number means that an earlier batch is missing.
             sequence.first != 0
@@ -191,7 +194,7 @@ impl Producers {
         }
         let epoch = sequence.epoch.into();
         let awaited = Some(sequence.first);
-        self.awaited.insert(key, Producer { epoch, batches: Vec::new(), used_secs, awaited });
+        self.awaited.insert(key, Producer { epoch, batches: Vec::new(), used_secs, awaited, may_skip: false });
         self.awaited_by_age.insert((used_secs, key));
         self.dirty.insert(key);
         true
@@ -212,8 +215,9 @@ impl Producers {
             None if remembered => 0,
             None => span.first,
             Some(producer) if epoch < producer.epoch => return Err(QueueError::StaleProducerEpoch),
+            Some(producer) if epoch > producer.epoch && producer.may_skip => span.first,
             Some(producer) if epoch > producer.epoch => 0,
-            Some(Producer { batches, .. }) => {
+            Some(Producer { batches, may_skip, .. }) => {
                 // An abort makes librdkafka drop a batch that waits for its retry, and give its numbers to the next
                 // records. If the first attempt was stored, they would pass for a duplicate and be lost, or be out of
                 // order, which is fatal. After this error it aborts once more and starts a new epoch.
@@ -223,7 +227,8 @@ impl Producers {
                 if let Some(earlier) = batches.iter().find(|old| (old.first, old.last) == (span.first, span.last)) {
                     return Ok(Some(*earlier));
                 }
-                batches.last().map_or(0, |previous| advance(previous.last, 1))
+                let next = batches.last().map_or(0, |previous| advance(previous.last, 1));
+                if *may_skip && is_later(span.first, next) { span.first } else { next }
             }
         };
         if span.first == expected { Ok(None) } else { Err(QueueError::OutOfOrderSequence) }
@@ -251,7 +256,16 @@ impl Producers {
             producer.batches.remove(0);
         }
         producer.batches.push(span);
+        producer.may_skip = false;
         self.dirty.insert(key);
+    }
+
+    /// Lets the next batch of each producer in each partition skip sequence numbers.
+    pub(super) fn allow_skips(&mut self) {
+        for (key, producer) in &mut self.by_key {
+            producer.may_skip = true;
+            self.dirty.insert(*key);
+        }
     }
 
     /// Notes that the producer has aborted a transaction in the partition.
@@ -322,6 +336,11 @@ impl Producers {
 /// Whether a producer would have repeated a refused batch by now.
 pub(super) const fn is_given_up(refused_secs: u64, now_ms: u64) -> bool {
     (now_ms / 1000).saturating_sub(refused_secs) > AWAITED_SECS_MAX
+}
+
+/// Sequence numbers wrap, so half of them count as later.
+fn is_later(sequence: i32, other: i32) -> bool {
+    (1..1 << 30).contains(&(sequence.wrapping_sub(other) & i32::MAX))
 }
 
 const fn advance(sequence: i32, by: i32) -> i32 {

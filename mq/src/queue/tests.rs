@@ -44,12 +44,24 @@ pub(super) fn append(queue: &mut Queue, partition: i32, records: &[Record]) -> i
     queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
 }
 
+/// Lets all numbers jump by [`JUMP`], as after a restore.
+pub(super) fn rewind(queue: &mut Queue, now_ms: u64) {
+    queue.skip_offsets(&|offset| offset + JUMP, now_ms);
+    queue.skip_producer_ids(&|id| id + JUMP);
+}
+
+pub(super) const JUMP: i64 = 1 << 50;
+
 pub(super) fn record(bytes: usize) -> Record {
     Record { value: Some(vec![bytes as u8; bytes].into()), ..Record::default() }
 }
 
 /// Sends two records to partition 0 as an idempotent producer.
-fn send(queue: &mut Queue, (producer_id, epoch, first): (i64, i16, i32), now_ms: u64) -> Result<i64, QueueError> {
+pub(super) fn send(
+    queue: &mut Queue,
+    (producer_id, epoch, first): (i64, i16, i32),
+    now_ms: u64,
+) -> Result<i64, QueueError> {
     let batch = Batch::build(&[record(1), record(1)], Some(Sequence { producer_id, epoch, first }));
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, now_ms).map(|appended| appended.base_offset)
 }

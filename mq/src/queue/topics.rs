@@ -139,6 +139,10 @@ pub(crate) struct Topic {
     pub(super) version: u64,
     #[prost(message, required, tag = "9")]
     pub(super) replication: Replication,
+    /// A partition that appears after a rewind begins above this offset, because it may have had records before. It is 0
+    /// in a topic that has not been through a rewind.
+    #[prost(int64, tag = "10")]
+    pub(super) offset_min: i64,
     #[prost(message, required, tag = "20")]
     pub(super) placement: Placement,
     /// The group that has this copy of the row.

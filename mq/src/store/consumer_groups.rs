@@ -139,13 +139,20 @@ impl ConsumerGroups {
     }
 }
 
+impl MqStore {
+    /// Starts the timeouts of all consumers and transactions in full.
+    pub(super) fn start_timers(&mut self, now: Nanos) {
+        self.consumer_groups.timers = Some(Timers::new(now, &self.consumer_groups.coordinator));
+        self.transactions.timers = Some(transaction::Timers::new(now, &self.transactions.coordinator));
+    }
+}
+
 impl LeaderState for MqStore {
     type Request = Request;
     type Response = Response;
 
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
-        self.consumer_groups.timers = Some(Timers::new(cx.now, &self.consumer_groups.coordinator));
-        self.transactions.timers = Some(transaction::Timers::new(cx.now, &self.transactions.coordinator));
+        self.start_timers(cx.now);
         self.publish_receipts(cx);
     }
 

@@ -151,20 +151,6 @@ impl MqStore {
         });
     }
 
-    /// Makes the groups agree again after this member was made a cluster of its own. They may lack different entries.
-    pub(crate) fn on_forced_recovery(&mut self, stamp_ms: u64) {
-        let mut local =
-            LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        local.resynchronize(&mut self.transactions.coordinator);
-    }
-
-    /// Makes a data group agree with the others again after it was recovered by force, and may have lost entries.
-    pub(super) fn on_group_recovered(&mut self, group: u32, stamp_ms: u64) {
-        let mut local =
-            LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        local.resynchronize_data_group(&mut self.transactions.coordinator, group);
-    }
-
     /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
     pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
         let queue = &self.queue;

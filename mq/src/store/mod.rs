@@ -30,6 +30,7 @@ mod op;
 mod participant;
 mod relay;
 mod remote;
+mod rewind;
 pub(crate) mod rights;
 pub(crate) mod routing;
 mod shares;
@@ -455,8 +456,8 @@ impl Engine for MqStore {
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
-            Notice::ForcedRecovery { stamp_ms } => self.on_forced_recovery(stamp_ms),
-            Notice::GroupRecovered { group, stamp_ms } => self.on_group_recovered(group.0, stamp_ms),
+            Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
+            Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
             _ => {}
         }
     }

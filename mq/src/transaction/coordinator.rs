@@ -172,13 +172,14 @@ impl Coordinator {
 
     /// Gives every id a new producer id, after this group has lost entries. No transaction may be ongoing.
     ///
-    /// Other groups may have batches of the lost epochs. Issuing such an epoch again would make new batches pass for
-    /// duplicates.
+    /// The producer in the row may have been replaced in those entries, and must not return. Other groups may also have
+    /// batches of the lost epochs. Issuing such an epoch again would make new batches pass for duplicates.
     pub(crate) fn replace_producers(&mut self, local: &mut LocalState<'_>) {
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
             let producer = Producer { id: local.queue.init_producer(), epoch: 0 };
             let replace = |transaction: &mut Transaction| {
                 transaction.producer = producer;
+                transaction.previous = Producer::default();
                 Ok(())
             };
             self.change(&id, local.stamp_ms, replace).expect("the id exists");
@@ -194,6 +195,8 @@ impl Coordinator {
         }
         let scope = &mut Scope { id, local };
         match &op.action {
+            // The id may have been created in the lost entries. Its row then cannot tell which producer was the last.
+            Action::Init { .. } if scope.local.queue.is_fenced(sender.id) => Err(ErrorCode::PRODUCER_FENCED),
             Action::Init { timeout_ms } => {
                 self.create(id, *timeout_ms, stamp_ms)?;
                 self.change(id, stamp_ms, |transaction| transaction.init(scope, sender, *timeout_ms))

@@ -1,5 +1,5 @@
-//! Applies what other groups send, and makes the groups agree again after a forced recovery. A *group* is one
-//! replicated log, and each sends the others an ordered stream of messages through its outbox.
+//! Applies what other groups send, and continues after a *rewind*, which is a restore or a forced recovery. A *group*
+//! is one replicated log, and each sends the others an ordered stream of messages through its outbox.
 //!
 //! A *forced recovery* continues the cluster from one surviving member. Each group may then have lost the end of its
 //! log, at a different point. A receiver may lack messages that its sender has trimmed, or have messages that its
@@ -53,23 +53,40 @@ impl Delivery {
 }
 
 impl LocalState<'_> {
-    /// Makes this group agree with the others after a forced recovery. Call it in every group but the data groups, at
-    /// the first entry after the loss.
+    /// Continues after a rewind, so that no client takes something new for what it has seen. Call it in every group but
+    /// the data groups, at the first entry after the loss. `ahead_of` returns where a number continues.
     ///
-    /// Open transactions are aborted, because they may lack records. Group 0's topic table replaces the copies. A queue
-    /// without other groups only skips producer ids.
-    pub(crate) fn resynchronize(&mut self, transactions: &mut Coordinator) {
-        let has_other_groups = self.queue.skip_ahead();
-        if has_other_groups {
-            transactions.abort_all(self);
-            transactions.replace_producers(self);
+    /// Open transactions are aborted, because they may lack records. With `is_forced`, the groups are also made to agree
+    /// again. Restored groups agree already, and their streams must go on: they may carry the commit of a transaction.
+    pub(crate) fn rewind(&mut self, transactions: &mut Coordinator, ahead_of: &dyn Fn(i64) -> i64, is_forced: bool) {
+        // The jumps come first, so that no marker and no producer gets a number that was issued before.
+        self.queue.skip_offsets(ahead_of, self.stamp_ms);
+        self.queue.skip_producer_ids(ahead_of);
+        self.consumer_groups.rewind(ahead_of, self.stamp_ms);
+        if self.queue.layout().index == 0 {
+            let only_in = None;
+            self.queue.raise_offsets_min(ahead_of, only_in);
         }
+        if is_forced {
+            self.queue.resynchronize();
+        } else {
+            self.queue.announce_all();
+        }
+        self.queue.announce_producer_ids();
+        transactions.abort_all(self);
+        transactions.replace_producers(self);
     }
 
     /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another
     /// message.
-    pub(crate) fn resynchronize_data_group(&mut self, transactions: &mut Coordinator, group: u32) {
+    pub(crate) fn resynchronize_data_group(
+        &mut self,
+        transactions: &mut Coordinator,
+        ahead_of: &dyn Fn(i64) -> i64,
+        group: u32,
+    ) {
         if self.queue.layout().data_count > 0 {
+            self.queue.raise_offsets_min(ahead_of, Some(group));
             self.queue.announce_again(group);
             self.on_recovered(transactions);
         }

@@ -11,25 +11,24 @@ use std::path::Path;
 use anyhow::Context as _;
 use triune_member::StoredState;
 use triune_member::api::FIRST_GROUP;
-use triune_member::format::restore;
+use triune_member::format::restore::{self, Rewind};
 use triune_member::host::{self, End};
 use triune_member::store::StateError;
 use triune_member::system::founding::{self, Share};
-use triune_mq::{GLOBAL_GROUPS_MAX, skip_producer_ids};
+use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
 use super::{ReadSeek, Verified, kv_metadata};
 use crate::stores;
 
-/// Restores `backup` into the empty directory `dir`, and returns the revision. A failed attempt removes what it wrote.
+/// Restores `backup` into the empty directory `dir`, and returns its revision. A failed attempt removes what it wrote.
 ///
-/// A `revision_bump` above 0 is added to the revision, and compacts all history. With a `share`, only the data groups
-/// that this founder will vote in are imported.
+/// With a `share`, only the data groups that this founder will vote in are imported.
 pub(crate) fn run(
     file: &mut dyn ReadSeek,
     backup: Verified,
-    revision_bump: i64,
+    rewind: Rewind,
     share: Option<Share>,
     dir: &Path,
 ) -> anyhow::Result<i64> {
@@ -45,7 +44,7 @@ pub(crate) fn run(
         }
         for (group, rows) in files.by_group() {
             backup.import(file, group, &**rows)?;
-            detach(group, &**rows, revision_bump)?;
+            detach(group, &**rows, rewind)?;
             if group == FIRST_GROUP {
                 revision = kv_metadata(&*rows.view()?)?.revision;
                 // Group 0 must list all data groups of the backup, also those that this founder does not import.
@@ -57,28 +56,20 @@ pub(crate) fn run(
 
         // The directory keeps this line until its first start, where `check_groups` reads it.
         let data = if data_groups > 0 { format!("{DATA_LABEL}{data_groups}") } else { String::new() };
-        Ok(format!("sha256 {} revision {revision}{data}{GROUPS_LABEL}{groups}", backup.checksum))
+        // Founders that differ in this would compute different results, so their lines must keep them apart.
+        let exact = if rewind.is_exact { " exact" } else { "" };
+        Ok(format!("sha256 {} revision {revision}{exact}{data}{GROUPS_LABEL}{groups}", backup.checksum))
     })?;
     Ok(revision)
 }
 
-/// Removes what ties imported rows to their old cluster: its members, alarms, sessions and producer ids.
-pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
+/// Removes what ties imported rows to their old cluster, and notes how the new one continues from them.
+pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, rewind: Rewind) -> Result<(), StateError> {
     let view = rows.view()?;
     // A group has a row of metadata with the last log index that its rows include. An etcd snapshot lacks that row, so
     // for group 0 the index comes from the key-value store's own metadata.
-    let metadata = if group == FIRST_GROUP { Some(kv_metadata(&*view)?) } else { None };
-    let mut batch = restore::detach(&*view, metadata.as_ref().map(|metadata| metadata.applied))?;
-    // The old cluster may have issued more producer ids after the backup. A repeated id would drop batches as
-    // duplicates.
-    skip_producer_ids(&*view, &mut batch)?;
-    if let Some(mut metadata) = metadata {
-        if revision_bump > 0 {
-            metadata.revision = metadata.revision.saturating_add(revision_bump);
-            metadata.compacted = metadata.revision;
-        }
-        batch.ops.push(metadata.row(triune_kv::store::TABLES));
-    }
+    let index = if group == FIRST_GROUP { Some(kv_metadata(&*view)?.applied) } else { None };
+    let batch = restore::detach(&*view, index, rewind)?;
     drop(view);
     Ok(rows.commit(batch)?)
 }

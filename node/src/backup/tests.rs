@@ -6,6 +6,7 @@ use std::sync::Arc;
 use triune_kv::mvcc::{CompactOp, DeleteRangeOp, PutOp};
 use triune_kv::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
+use triune_member::format::restore::Rewind;
 use triune_member::users::{Accounts, User};
 use triune_mq::testing::SegmentStore;
 use triune_storage::{Index, MemDisk, MemStore};
@@ -25,7 +26,7 @@ fn files() -> [Vec<u8>; 2] {
     let user = |name: &str, disabled| User { name: name.into(), disabled, ..User::default() };
     Accounts::new(true, 3, vec![user("root", false), user("former", true)], Vec::new()).write(&mut rows);
     store.commit(rows).unwrap();
-    restore::detach(GroupId(0), &*store, 0).unwrap();
+    restore::detach(GroupId(0), &*store, Rewind::default()).unwrap();
 
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];

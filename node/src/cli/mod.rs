@@ -276,13 +276,16 @@ struct RecoverOptions {
     /// Continue with empty partitions in the data groups that the directory lacks
     #[arg(long)]
     allow_empty: bool,
+    /// Keep the revision, the history and the offsets as they are. Use it only if the member has every acknowledged write
+    #[arg(long)]
+    exact: bool,
 }
 
 impl RecoverOptions {
     fn resolve(self) -> Recover {
-        let Self { force_new_cluster, data_dir, name, dry_run, allow_empty } = self;
+        let Self { force_new_cluster, data_dir, name, dry_run, allow_empty, exact } = self;
         debug_assert!(force_new_cluster, "clap requires it");
-        Recover { data_dir, name, dry_run, allow_empty }
+        Recover { data_dir, name, dry_run, allow_empty, is_exact: exact }
     }
 }
 
@@ -354,7 +357,10 @@ mod tests {
         let Ok(Action::Recover(options)) = parse("triune recover --force-new-cluster --data-dir d --dry-run") else {
             panic!("recover parses")
         };
-        assert_eq!(options.resolve(), Recover { data_dir: "d".into(), name: None, dry_run: true, allow_empty: false });
+        assert_eq!(
+            options.resolve(),
+            Recover { data_dir: "d".into(), name: None, dry_run: true, allow_empty: false, is_exact: false }
+        );
     }
 
     #[test]

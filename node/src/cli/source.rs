@@ -6,6 +6,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
+use serde::Serialize;
 
 use super::admin::AdminClient;
 
@@ -13,7 +14,7 @@ use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::types::{Name, Retried, SourceStatus, path};
+use crate::admin::api::types::{Name, ResumeSource, Retried, SourceStatus, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -28,6 +29,9 @@ pub(super) enum Action {
     Resume {
         /// The source, as in --source NAME=URL
         name: String,
+        /// After a restore, leave out the calls that the old cluster applied after the backup
+        #[arg(long)]
+        skip: bool,
         #[command(flatten)]
         options: Options,
     },
@@ -79,16 +83,18 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             let sources: Vec<SourceStatus> = AdminClient::new(&options.target).get(path::SOURCES).await?;
             print(&sources, options.format)?;
         }
-        Action::Resume { name, options } => change(path::SOURCES_RESUME, name, &options).await?,
+        Action::Resume { name, skip, options } => {
+            change(path::SOURCES_RESUME, &ResumeSource { name, skip }, &options).await?
+        }
         Action::Retry { name, options } => retry(name, &options).await?,
-        Action::Forget { name, options } => change(path::SOURCES_FORGET, name, &options).await?,
+        Action::Forget { name, options } => change(path::SOURCES_FORGET, &Name { name }, &options).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Changes one source, and prints all of them.
-async fn change(path: &str, name: String, options: &Options) -> anyhow::Result<()> {
-    let sources: Vec<SourceStatus> = AdminClient::new(&options.target).post(path, &Name { name }).await?;
+async fn change(path: &str, request: &(impl Serialize + Sync), options: &Options) -> anyhow::Result<()> {
+    let sources: Vec<SourceStatus> = AdminClient::new(&options.target).post(path, request).await?;
     print(&sources, options.format)
 }
 

@@ -17,7 +17,7 @@ fn keys_history_leases_and_users_move_between_etcd_and_triune() {
     let lease = fill(&debian);
     let expected = describe(&debian, &lease);
 
-    let mut ours = Cluster::restore(&save_and_stop(&mut debian), 1, &[]);
+    let mut ours = restore_exactly(&save_and_stop(&mut debian));
     assert_eq!(describe(&ours, &lease), expected);
     for command in ["user add late:secret", "user grant-role late reader", "put /a 4"] {
         etcdctl(&ours, ROOT, command).unwrap();
@@ -30,14 +30,14 @@ fn keys_history_leases_and_users_move_between_etcd_and_triune() {
     assert_eq!(describe(&current, &lease), expected);
     etcdctl(&current, "late:secret", "get /a").unwrap();
     let file = save_and_stop(&mut current);
-    assert_eq!(describe(&through_own_backup(Cluster::restore(&file, 1, &[])), &lease), expected);
+    assert_eq!(describe(&through_own_backup(restore_exactly(&file)), &lease), expected);
 
     // etcd rebalances the tree that Triune wrote.
     current.launch(0);
     await_service(&current);
     let revision = revision(&etcdctl(&current, ROOT, "del --prefix /bulk/ -w json").unwrap());
     etcdctl(&current, ROOT, &format!("compact --physical {revision}")).unwrap();
-    a_bumped_revision_hides_the_history(&save_and_stop(&mut current), revision);
+    a_jump_hides_the_history(&save_and_stop(&mut current), revision);
 }
 
 fn through_own_backup(old: Cluster) -> Cluster {
@@ -46,17 +46,22 @@ fn through_own_backup(old: Cluster) -> Cluster {
     let save = |user| triune(&[&"backup", &file, &"--endpoints", endpoint, &"--user", &user, &"--password=pw"]);
     assert!(save("app").unwrap_err().contains("permission denied"));
     save("root").unwrap();
-    Cluster::restore(&file, 1, &[])
+    restore_exactly(&file)
 }
 
-fn a_bumped_revision_hides_the_history(file: &Path, old: i64) {
-    let mut ours = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    triune(&[&"restore", &file, &"--data-dir", &ours.data(0), &"--bump-revision=1000"]).unwrap();
-    ours.launch(0);
+fn restore_exactly(file: &Path) -> Cluster {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    triune(&[&"restore", &file, &"--data-dir", &cluster.data(0), &"--exact"]).unwrap();
+    cluster.launch(0);
+    cluster
+}
+
+fn a_jump_hides_the_history(file: &Path, old: i64) {
+    let ours = Cluster::restore(file, 1, &[]);
     await_service(&ours);
     assert_eq!(etcdctl(&ours, ROOT, "get /a").unwrap(), "/a\n4\n");
     assert!(etcdctl(&ours, ROOT, &format!("get /a --rev {old}")).unwrap_err().contains("compacted"));
-    assert_eq!(revision(&etcdctl(&ours, ROOT, "put /a 5 -w json").unwrap()), old + 1001);
+    assert!(revision(&etcdctl(&ours, ROOT, "put /a 5 -w json").unwrap()) > old + 1_000_000_000);
 }
 
 /// Returns the ID of a lease.

@@ -116,6 +116,8 @@ pub(super) struct Cluster {
     pub(super) version_max: ClusterVersion,
     /// Members that are started from now on are in this many zones, in turn.
     pub(super) zones: usize,
+    /// The time of day at the start of members that are started from now on.
+    pub(super) wall_ms: u64,
     /// The [`Config::batch_after`] of members that are started from now on.
     pub(super) batch_after: u32,
     protocols: Protocols,
@@ -190,6 +192,7 @@ impl Cluster {
             groups,
             version_max: ClusterVersion::NEWEST,
             zones: 0,
+            wall_ms: 1_700_000_000_000,
             batch_after: 0,
             protocols,
             next_request: 0,
@@ -280,7 +283,7 @@ impl Cluster {
             client_urls: vec![format!("http://{}:2379", node.name)],
             version: "0.1.0".into(),
             version_max: self.version_max,
-            wall_ms: 1_700_000_000_000,
+            wall_ms: self.wall_ms,
             stores: self.stores.clone(),
             limits: self.limits.clone(),
             protocols: self.protocols.clone(),

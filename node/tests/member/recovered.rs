@@ -3,15 +3,15 @@
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Refusal};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace};
-use triune_mq::store::{Op, QueueReply};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, Record, Sequence};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan as _, Record, Sequence};
 use triune_transport::Nanos;
 
 use super::kit::Cluster;
 use super::placement::{append, balance, begin_removal, end_offset, holders, placed, produce};
-use crate::typed::Reply;
+use crate::typed::{Reply, read_call};
 
 /// Members 4, 5 and 6 have the only data group, with three records. Only the first of them votes in group 0.
 fn cluster(protocol: ProtocolKind) -> Cluster {
@@ -38,6 +38,24 @@ fn recover(c: &mut Cluster, allow_empty: bool) -> Result<(), String> {
     }
 }
 
+/// Counts the records and the markers of aborts in a member's replica. It must be stable up to its end.
+fn count_batches(c: &mut Cluster, n: usize) -> i64 {
+    let (mut offset, mut count, end) = (0, 0, end_offset(c, n, 0));
+    while offset < end {
+        let partitions = vec![FetchPartition { topic: "t".into(), partition: 0, offset, bytes_max: 1 << 20 }];
+        let query = Query::Fetch(Fetch { partitions, bytes_max: 1 << 20, ..Fetch::default() });
+        let answer = c.call(n, read_call(query, true).in_group(FIRST_DATA_GROUP));
+        let Ok(Reply::Mq(QueueReply::Fetch(plan))) = answer else { panic!("{answer:?}") };
+        for batch in plan.finish().remove(0).unwrap().batches() {
+            // Only the marker of a gap does not follow the batch before it.
+            count += i64::from(batch.base_offset() == offset);
+            offset = batch.end_offset();
+        }
+    }
+    assert!(offset == end && end > 1 << 32, "the offsets have jumped: {offset}, {end}");
+    count
+}
+
 /// Expects three voters with this many records, a current topic table, and that the group takes more.
 fn assert_serves(c: &mut Cluster, records: i64) {
     balance(c);
@@ -46,7 +64,7 @@ fn assert_serves(c: &mut Cluster, records: i64) {
     // The answer waits until every group has the topic.
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new(&format!("t{}", c.now.0), 1)]))).unwrap();
     produce(c, 0, 10);
-    voters.into_iter().for_each(|n| assert_eq!(end_offset(c, n, 0), records + 1));
+    voters.into_iter().for_each(|n| assert_eq!(count_batches(c, n), records + 1));
     c.check_digests();
 }
 

@@ -1,14 +1,21 @@
 //! A new cluster that begins with the rows of another one.
 
 use triune_consensus::Configuration;
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, KvReply, StreamId};
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmAction, AlarmKind, Call, Fatal};
+use triune_member::format::restore::{Rewind, detach};
 use triune_member::format::snapshot;
 use triune_member::testing::{MemberError, MemberLimits, attach};
+use triune_mq::store::{Op, QueueReply};
+use triune_mq::{Append, Batch, NewTopic, Record};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
 use super::kit::{Cluster, Disk, get, put, value_of};
+use super::serving::{events, watch_all};
+use crate::typed::{Reply, read_call};
 
 #[test]
 fn restored_rows_survive_restarts_and_reach_a_new_member_with_every_protocol() {
@@ -54,10 +61,83 @@ fn founders_may_crash_at_any_moment_of_the_first_election() {
     }
 }
 
+#[test]
+fn one_file_that_is_restored_again_and_again_gives_no_number_twice() {
+    let (rows, mut seen) = (backup(), [1_000_000; 3]);
+    for (minutes, protocol) in (1..).zip(["raft", "paxos", "zab"]) {
+        let mut c = restored_as(&rows, protocol, 3, Rewind::default(), minutes);
+        c.settle();
+        let first = issue_numbers(&mut c);
+        assert!(first.iter().zip(seen).all(|(new, old)| *new > old + 1_000_000), "{first:?} after {seen:?}");
+        // A restart is no rewind, whether the jump is in the rows or only in the log.
+        for (restarts, wait_s) in [(1, 0), (2, 10)] {
+            c.run_for(Nanos::from_secs(wait_s));
+            (0..3).for_each(|n| c.stop(n));
+            (0..3).for_each(|n| c.start(n));
+            c.settle();
+            seen = issue_numbers(&mut c);
+            // Each of the two groups issues every second producer id.
+            assert_eq!(seen, [first[0] + restarts, first[1] + restarts, first[2] + 2 * restarts]);
+        }
+        c.run_for(Nanos::from_secs(1));
+        c.check_digests();
+    }
+}
+
+#[test]
+fn a_clock_that_is_behind_the_backup_still_makes_the_numbers_jump() {
+    let mut c = restored_as(&backup(), "raft", 1, Rewind::default(), -1_000_000);
+    c.settle();
+    assert!(issue_numbers(&mut c).iter().all(|number| *number > 1 << 32));
+}
+
+#[test]
+fn reads_and_watches_wait_for_the_jump() {
+    let mut c = restored(&backup(), "raft", 3);
+    (1..3).for_each(|n| c.stop(n));
+    let range = kv::Query::Range(mvcc::RangeOp { key: "old".into(), ..Default::default() });
+    let is_linearizable = false;
+    let read = c.ask(0, read_call(range, is_linearizable));
+    watch_all(&mut c, 0, 1, 100);
+    c.run_for(Nanos::from_secs(1));
+    assert!(!c.nodes[0].answers.contains_key(&read) && c.nodes[0].watched.is_empty());
+
+    (1..3).for_each(|n| c.start(n));
+    let Ok(Reply::Kv(KvReply::Range(range))) = c.answer(0, read).1 else { panic!("the read has failed") };
+    assert!(range.revision > 1 << 32 && range.kvs.len() == 1);
+    c.run_for(Nanos::from_secs(1));
+    assert_eq!(c.nodes[0].watched[&StreamId(1)].last().unwrap().compact_revision, range.revision);
+}
+
+#[test]
+fn an_exact_restore_is_like_a_restart() {
+    let mut c = restored_as(&backup(), "raft", 3, Rewind { is_exact: true, is_promotion: true }, 1);
+    watch_all(&mut c, 0, 1, 1);
+    c.settle();
+    assert_eq!(issue_numbers(&mut c)[..2], [4, 1]);
+    c.run_for(Nanos::from_secs(1));
+    assert_eq!(events(&c, 0, 1).len(), 3);
+}
+
+/// Returns a new revision, offset and producer id.
+fn issue_numbers(c: &mut Cluster) -> [i64; 3] {
+    c.call(0, put("counted", "")).unwrap();
+    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+    let calls = [get("counted"), Call::write(Op::Produce(vec![append])), Call::write(Op::InitProducer)];
+    calls.map(|call| match c.call(0, call).unwrap() {
+        Reply::Kv(KvReply::Range(range)) => range.kvs[0].mod_revision,
+        Reply::Mq(QueueReply::Produce(appended)) => appended[0].as_ref().unwrap().base_offset,
+        Reply::Mq(QueueReply::Producer(id)) => id,
+        other => panic!("{other:?}"),
+    })
+}
+
 fn backup() -> StoreBatch {
     let mut c = Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, "paxos".parse().unwrap());
     c.settle();
     c.call(0, put("old", "1")).unwrap();
+    c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
+    assert_eq!(issue_numbers(&mut c), [3, 0, 0]);
     c.call(0, Call::Alarm { action: AlarmAction::Activate, member: 1, alarm: Some(AlarmKind::NoSpace) }).unwrap();
     c.run_for(Nanos::from_secs(1));
     let tables = triune_node::testing::stores().state_tables();
@@ -77,13 +157,20 @@ fn restored_rows_keep_their_cluster_version() {
 }
 
 fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {
+    restored_as(rows, protocol, size, Rewind::default(), 0)
+}
+
+/// The members' clocks are `minutes` ahead of the old cluster's start.
+fn restored_as(rows: &StoreBatch, protocol: &str, size: usize, rewind: Rewind, minutes: i64) -> Cluster {
     let mut c = Cluster::with_protocols(size as u64, 2, MemberLimits::default(), 10_000, protocol.parse().unwrap());
     (0..size).for_each(|n| c.stop(n));
+    c.wall_ms = c.wall_ms.saturating_add_signed(minutes * 60_000);
     for n in 0..size {
         c.nodes[n].disk = Disk::default();
         let store = &*c.nodes[n].disk.files.first;
         store.commit(rows.clone()).unwrap();
-        triune_node::testing::backup::detach(store).unwrap();
+        let changes = detach(&*store.view().unwrap(), None, rewind).unwrap();
+        store.commit(changes).unwrap();
         attach(store, Configuration::of(c.nodes.iter().map(|node| node.id))).unwrap();
         c.start(n);
     }

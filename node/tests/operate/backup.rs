@@ -50,7 +50,8 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$-1 +OK $7 durable");
     assert!(Redis::connect(&new.redis_addrs()[0]).call("CONFIG GET cache-memory-databases").ends_with(" 0-7"));
     let mut kafka = Client::connect(&new.kafka_addrs()[0]);
-    assert_eq!([0, 1].map(|first| kafka.produce(&numbered(first))), [Ok(0), Ok(1)], "the repeated batch is recognised");
+    assert_eq!(kafka.produce(&numbered(0)), Ok(0), "the repeated batch is recognised");
+    assert!(kafka.produce(&numbered(1)).unwrap() > crate::rewind::JUMP_MIN);
     assert!(kafka.call(&InitProducerIdRequest::default()).producer_id > lost_id);
     assert_eq!(new.data(0).metadata().unwrap().permissions().mode() & 0o777, 0o700);
     let offsets = kafka.call(&OffsetFetchRequest { group_id: "g".into(), ..Default::default() });

@@ -8,7 +8,8 @@ use serde_json::Value;
 use triune_mq::wire::ErrorCode;
 
 use crate::harness::{Cluster, Server, triune, until};
-use crate::kafka::client::{Client, batch, fetch, produce, values};
+use crate::kafka::client::{Client, batch, fetch, page, produce};
+use crate::rewind::JUMP_MIN;
 
 /// Partition n of the topic `t` is in the nth data group.
 struct Placed {
@@ -64,7 +65,7 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     until("each has its share", || (0..restored).all(|at| new.stored(at) == 3 * groups / restored).then_some(()));
     Client::connect(&new.cluster.kafka_addrs()[0]).create("later");
     for partition in 0..groups {
-        new.produce(partition, value(partition, 8));
+        assert!(new.produce(partition, value(partition, 8)) > JUMP_MIN);
         assert!(new.records(partition).into_iter().eq((0..9).map(|n| value(partition, n))), "partition {partition}");
     }
 }
@@ -72,7 +73,7 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
 #[test]
 fn a_survivor_keeps_its_data_groups_and_empties_the_others_only_on_request() {
     let mut placed = Placed::start(3, 4);
-    (0..4).for_each(|partition| placed.produce(partition, "old".into()));
+    (0..4).for_each(|partition| _ = placed.produce(partition, "old".into()));
     // Member 3 then votes under IDs that differ from its disk ID, and member 0 has erased a replica.
     placed.join();
     placed.balance();
@@ -90,7 +91,7 @@ fn a_survivor_keeps_its_data_groups_and_empties_the_others_only_on_request() {
         placed.running = [survivor].into();
         Client::connect(&placed.cluster.kafka_addrs()[survivor]).create("later");
         for partition in 0..4 {
-            placed.produce(partition, "new".into());
+            assert!(placed.produce(partition, "new".into()) > JUMP_MIN, "partition {partition} on m{survivor}");
             let expected: &[&str] = if partition == lost { &["new"] } else { &["old", "new"] };
             assert_eq!(placed.records(partition), expected, "partition {partition} on m{survivor}");
         }
@@ -112,7 +113,7 @@ fn a_data_group_continues_from_its_last_voter() {
         triune(&[&"group", &"recover", &"2000", &"--force", &"--endpoints", &endpoint]).ok()
     });
     assert!(report.contains(&format!("continues from its replica on m{}", voters[2])), "{report}");
-    placed.produce(0, "new".into());
+    assert!(placed.produce(0, "new".into()) > JUMP_MIN);
     until("it has three voters", || (placed.voters()[0].len() == 3).then_some(()));
     placed.kill(voters[2]);
     placed.cluster.launch(voters[2]);
@@ -200,21 +201,22 @@ impl Placed {
         })
     }
 
-    fn produce(&self, partition: usize, value: Bytes) {
+    fn produce(&self, partition: usize, value: Bytes) -> i64 {
         let mut request = produce("t", batch(value));
         request.topic_data[0].partition_data[0].index = partition as i32;
-        self.at_a_voter(partition, |client| client.produce(&request));
+        self.at_a_voter(partition, |client| client.produce(&request))
     }
 
     fn records(&self, partition: usize) -> Vec<Bytes> {
-        let mut records = Vec::new();
+        let (mut records, mut offset) = (Vec::new(), 0);
         loop {
-            let mut request = fetch("t", records.len() as i64, 0);
+            let mut request = fetch("t", offset, 0);
             request.topics[0].partitions[0].partition = partition as i32;
-            match self.at_a_voter(partition, |client| values(client.call(&request))) {
-                more if more.is_empty() => return records,
-                more => records.extend(more),
-            }
+            let (more, Some(next)) = self.at_a_voter(partition, |client| page(client.call(&request))) else {
+                return records;
+            };
+            records.extend(more);
+            offset = next;
         }
     }
 }

@@ -44,6 +44,7 @@ mod redis_memory;
 mod redis_scripts;
 mod redis_users;
 mod requests;
+mod rewind;
 mod sickness;
 mod slots;
 mod sources;

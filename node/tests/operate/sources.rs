@@ -297,4 +297,12 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
     assert!(list(&first, 0).starts_with("shop removed 2"));
     run(&first, 0, "source forget shop").unwrap();
     assert_eq!(list(&first, 0), "");
+
+    // The same backup once more, without what came later.
+    drop(restored);
+    let skipping = Cluster::restore(&backup, 1, &[source, CLASSES]);
+    push(&postgres, "c");
+    assert!(connect(&skipping, 0).call(WAIT).contains("--skip"));
+    run(&skipping, 0, "source resume shop --skip").unwrap();
+    assert_eq!(connect(&skipping, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *2 $1 a $1 c");
 }

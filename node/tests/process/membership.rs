@@ -415,7 +415,8 @@ async fn recover_survivor(mut world: World, survivor: usize, some: usize) -> Res
     world.shared.hold().await;
     let data = world.cluster.data(survivor).display().to_string();
     let recover = |more: &[&str]| {
-        let mut args = vec!["recover", "--force-new-cluster", "--data-dir", &data];
+        // The survivor has every acknowledged write, and the checker needs the whole history.
+        let mut args = vec!["recover", "--force-new-cluster", "--exact", "--data-dir", &data];
         args.extend(more);
         triune(args.into_iter().map(str::to_owned).collect())
     };

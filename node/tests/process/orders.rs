@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
-use triune_mq::Batch;
+use triune_mq::{Batch, CommittedFilter};
 
 use super::atomic::{Found, History};
 use super::workload::{Random, Shared};
@@ -92,9 +92,10 @@ impl Run {
             self.history.borrow_mut().read(order, store, (start, Instant::now()), present)
         };
         while !self.shared.is_over() {
-            let events =
+            let batches =
                 timeout(CALL_LIMIT, fetch(&self.kafka[member], offset)).await.ok().flatten().unwrap_or_default();
-            offset += events.len();
+            offset = batches.last().map_or(offset, Batch::end_offset);
+            let events = orders_in(&batches);
             events.iter().for_each(|order| record(*order, "the queue", Instant::now(), true));
             for order in events.last().copied().into_iter().chain([self.shared.sent() as u64]) {
                 let start = Instant::now();
@@ -121,9 +122,9 @@ impl Run {
             found.entry(order).or_default().cache_entry = cache.get(order).await? == Some(order.to_string());
         }
         let mut offset = 0;
-        while let events @ [_, ..] = &fetch(&self.kafka[member], offset).await?[..] {
-            offset += events.len();
-            events.iter().for_each(|order| found.entry(*order).or_default().events += 1);
+        while let batches @ [.., last] = &fetch(&self.kafka[member], offset).await?[..] {
+            offset = last.end_offset();
+            orders_in(batches).into_iter().for_each(|order| found.entry(order).or_default().events += 1);
         }
         Some(found)
     }
@@ -190,15 +191,15 @@ impl Redis {
     }
 }
 
-/// Returns the orders in partition 0 of the topic from `offset` on, using version 4 of Kafka's Fetch.
-async fn fetch(addr: &str, offset: usize) -> Option<Vec<u64>> {
+/// Returns the batches in partition 0 of the topic from `offset` on, using version 4 of Kafka's Fetch.
+async fn fetch(addr: &str, offset: i64) -> Option<Vec<Batch>> {
     const TOPIC: &[u8] = b"\0\0\0\x01\0\x06orders\0\0\0\x01\0\0\0\0";
     let mut request = b"\0\x01\0\x04\0\0\0\x01\xff\xff".to_vec();
     // The replica id, the wait, the least and the most bytes, and the isolation level.
     [-1, 20, 1, 1 << 20].into_iter().for_each(|field| request.put_i32(field));
     request.put_u8(0);
     request.put_slice(TOPIC);
-    request.put_u64(offset as u64);
+    request.put_i64(offset);
     request.put_i32(1 << 20);
     let mut stream = TcpStream::connect(addr).await.ok()?;
     stream.write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat()).await.ok()?;
@@ -206,8 +207,13 @@ async fn fetch(addr: &str, offset: usize) -> Option<Vec<u64>> {
     stream.read_exact(&mut response).await.ok()?;
     let mut partition = Bytes::from(response).slice(8 + TOPIC.len()..);
     // After the error code come two offsets, an empty list of aborted transactions and the length of the records.
-    let batches = (partition.get_i16() == 0).then(|| Batch::split(partition.slice(24..)))?;
-    Some(batches.flat_map(|batch| batch.records().unwrap()).map(|record| number(&record.value.unwrap())).collect())
+    (partition.get_i16() == 0).then(|| Batch::split(partition.slice(24..)).collect())
+}
+
+fn orders_in(batches: &[Batch]) -> Vec<u64> {
+    // A restore leaves a marker.
+    let batches = batches.iter().filter(|batch| CommittedFilter::new([]).accepts(batch));
+    batches.flat_map(|batch| batch.records().unwrap()).map(|record| number(&record.value.unwrap())).collect()
 }
 
 fn number(text: &[u8]) -> u64 {

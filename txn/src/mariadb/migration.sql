@@ -264,7 +264,7 @@ END //
 
 -- If the state is the expected one: deletes the calls `ids`, and sets the state. First it copies those that `reasons`
 -- names to `rejected`; each item is [id, reason], and `failed` as a string if it is not NULL. `rewind_batch` is where
--- the cluster stood before it adopted this outbox.
+-- the cluster stood before it adopted this outbox. If `from_batch` is NULL, any batch of `from_cluster` is expected.
 CREATE OR REPLACE PROCEDURE settle(
     from_cluster TEXT, from_batch BIGINT UNSIGNED, to_cluster TEXT, to_batch BIGINT UNSIGNED,
     ids LONGTEXT, reasons LONGTEXT, rewind_batch BIGINT UNSIGNED
@@ -277,7 +277,8 @@ BEGIN
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     START TRANSACTION;
     INSERT INTO state VALUES (1, NULL, 0, FALSE) ON DUPLICATE KEY UPDATE batch = batch;
-    SELECT cluster <=> from_cluster AND batch = from_batch INTO is_current FROM state FOR UPDATE;
+    SELECT cluster <=> from_cluster AND batch = COALESCE(from_batch, batch), batch INTO is_current, from_batch
+    FROM state FOR UPDATE;
     IF is_current THEN
         FOR item IN (
             SELECT * FROM JSON_TABLE(reasons, '$[*]' COLUMNS (

@@ -101,7 +101,7 @@ impl Outbox for PostgresOutbox {
     }
 
     async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error> {
-        let Settlement { applied, rejected, failed, rewind } = settlement;
+        let Settlement { applied, rejected, failed, rewind, takes_over } = settlement;
         // The rejected ids come first, so that they line up with `reasons`.
         let (txns, lasts): (Vec<i64>, Vec<i64>) =
             rejected.iter().map(|(id, _)| id).chain(applied).copied().map(parts::split).unzip();
@@ -109,7 +109,8 @@ impl Outbox for PostgresOutbox {
         let (failed_txns, failed_ns): (Vec<i64>, Vec<i64>) =
             failed.iter().map(|call| (parts::split(call.id).0, call.number)).unzip();
         let failed_reasons: Vec<_> = failed.iter().map(|call| printable(&call.reason)).collect();
-        let [from_batch, to_batch] = [from.batch, to.batch].map(u64::cast_signed);
+        let from_batch = (!takes_over).then_some(from.batch.cast_signed());
+        let to_batch = to.batch.cast_signed();
         let rewind_cluster = rewind.as_ref().and_then(|mark| mark.cluster.as_deref());
         let rewind_batch = rewind.as_ref().map(|mark| mark.batch.cast_signed());
         let values = [

@@ -52,6 +52,13 @@ pub struct Cursor {
     /// Whether a reader has ever started the source. A source that stops at its first round has a cursor without it.
     #[prost(bool, tag = "10")]
     pub was_started: bool,
+    /// This cluster is a promoted standby, and takes the database from the old one without an operator. It is cleared
+    /// by the next batch or stop.
+    #[prost(bool, tag = "11")]
+    pub is_promoted: bool,
+    /// The operator has resumed the source without the calls that the cluster lacks. It is cleared with `is_resumed`.
+    #[prost(bool, tag = "12")]
+    pub skips_history: bool,
 }
 
 impl Cursor {
@@ -64,12 +71,29 @@ impl Cursor {
         self.stopped.is_none() && !self.is_resumed
     }
 
+    /// Whether the cursor has accepted this mark without proof.
+    pub(super) fn has_adopted(&self, mark: &Mark) -> bool {
+        self.adopted.as_ref() == Some(mark) || self.takes_over(mark)
+    }
+
+    /// Whether the mark is the old cluster's, after a promotion. That may still run, and move the mark at any time.
+    pub(super) fn takes_over(&self, mark: &Mark) -> bool {
+        let follows =
+            |adopted: &Mark| adopted.cluster == mark.cluster && (adopted.batch..self.batch).contains(&mark.batch);
+        self.is_promoted && self.adopted.as_ref().is_some_and(follows)
+    }
+
+    /// Whether a promoted cluster may adopt this mark by itself: the old cluster has written it, and it loses nothing.
+    pub(super) fn may_inherit(&self, mark: &Mark) -> bool {
+        self.is_promoted && matches!(self.settled_until(mark), Ok(_) | Err(Conflict::Ahead { .. }))
+    }
+
     /// Returns the batch after which a database with this mark may still have rows.
     pub(super) fn settled_until(&self, mark: &Mark) -> Result<u64, Conflict> {
         match &mark.cluster {
             // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete the rows of all
             // kept ids.
-            _ if self.adopted.as_ref() == Some(mark) => Ok(0),
+            _ if self.has_adopted(mark) => Ok(0),
             Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
             _ if mark.batch > self.batch => Err(Conflict::Ahead { mark: mark.batch, cursor: self.batch }),
             _ if mark.batch < self.floor => Err(Conflict::Behind { mark: mark.batch, floor: self.floor }),
@@ -89,7 +113,7 @@ pub(super) enum Conflict {
     #[error(
         "this cluster was restored or recovered from another ({other}); make sure that the other one no longer reads \
          the database. Resuming takes the outbox over, and applies the calls since the backup again, as far as the \
-         database has kept them"
+         database has kept them. With --skip, it leaves those calls out"
     )]
     Restored { other: String },
     #[error(

@@ -16,6 +16,7 @@
 //! 4. A failover or a restore takes the mark back together with the rows. The kept ids then delete those rows again.
 //! 5. Where the mark and the cursor do not prove all this, the source stops until an operator resumes it.
 //! 6. A cluster that was restored from a backup has the database repeat its history from the backup's cursor on.
+//!    It waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
 //! 7. A cluster on a copy of another's disks cannot be told from it by any number. So a reader of a cluster that has
 //!    just started knocks at the database first, and a running original answers. Only this depends on a clock.
 //!

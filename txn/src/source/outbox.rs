@@ -125,6 +125,9 @@ pub struct Settlement {
     pub failed: Vec<FailedCall>,
     /// The mark that the cursor had before it adopted the outbox. Later pages repeat the history after that mark.
     pub rewind: Option<Mark>,
+    /// Whether any mark of the expected cluster will do, whatever its batch. A busy reader could otherwise keep the
+    /// outbox from the cluster that replaces its own.
+    pub takes_over: bool,
 }
 
 /// A call that got an error as its reply, while the rest of its transaction took effect.

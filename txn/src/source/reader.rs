@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! read ─┬─ empty, and the mark is unchanged ─▶ end
-//!       └─ look ─┬─ new or resumed ─▶ write "start"
+//!       └─ look ─┬─ new, resumed or promoted ─▶ write "start"
 //!                ├─ conflict, twice ─▶ write "stop"
 //!                ├─ not established ─▶ knock ─▶ pause ─▶ read
 //!                ├─ the mark is behind ─▶ flush ─▶ settle
@@ -345,6 +345,9 @@ impl Reader {
             (Some(Cursor { is_resumed: true, .. }), conflict) => {
                 Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
             }
+            (Some(cursor), Some(Conflict::Restored { .. })) if cursor.may_inherit(&page.mark) => {
+                Change::Start(Start { owner, adopts: Some(page.mark) })
+            }
             (None, None) => Change::Start(Start { owner, adopts: None }),
             (Some(cursor), None) => return self.knock_or_serve(page, &cursor, unsettled),
             // Another reader may have moved the cursor since the page was read, which looks like a conflict. The
@@ -379,7 +382,7 @@ impl Reader {
             // the one before it was: a batch is committed only after its predecessor is settled.
             let known_batch = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
             // An operator has already accepted an adopted mark, so a low one needs no warning.
-            let is_adopted = cursor.adopted.as_ref() == Some(&page.mark);
+            let is_adopted = cursor.has_adopted(&page.mark);
             let went_back = page.mark.batch < known_batch && !is_adopted;
             let is_unseen = page.mark.batch < cursor.batch
                 && self.replied_batch != Some(cursor.batch)

@@ -30,8 +30,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, Refusal, Reply};
 use triune_member::store::{
-    self, Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Payload,
-    Setup, StateError, Step, Ticket, Weight,
+    self, Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Notice, Operation, Origin, Outcome,
+    Payload, Rewound, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -76,8 +76,9 @@ pub(super) enum Change {
     Advance(Advance),
     #[prost(message, tag = "5")]
     Stop(Stop),
-    #[prost(message, tag = "6")]
-    Resume(()),
+    /// Ends a stop. With true, the database does not repeat its history.
+    #[prost(bool, tag = "6")]
+    Resume(bool),
     #[prost(message, tag = "7")]
     Forget(()),
 }
@@ -176,7 +177,12 @@ struct Source {
 impl Op {
     /// Lets a stopped source go on from whatever its database holds. The guard is that it is stopped.
     pub const fn resume(name: String) -> Self {
-        Self { name, batch: 0, change: Some(Change::Resume(())) }
+        Self { name, batch: 0, change: Some(Change::Resume(false)) }
+    }
+
+    /// Like [`Self::resume`], without the calls that another cluster has applied and this one lacks.
+    pub const fn skip(name: String) -> Self {
+        Self { name, batch: 0, change: Some(Change::Resume(true)) }
     }
 
     /// Deletes a source's cursor and ids. The guard is that it has a cursor.
@@ -224,18 +230,22 @@ impl Source {
         if let Some(mark) = adopts {
             // Without a batch since the last adoption, the cluster still lacks what it lacked then.
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
-            if !is_adopted_again {
+            if cursor.skips_history {
+                cursor.rewind = None;
+            } else if !is_adopted_again {
                 // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
                 cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.mark());
             }
             // Go on from a number that neither the cursor nor the database has used. If the database is later restored
             // to a state from before the adoption, its mark cannot be mistaken for the current one.
-            cursor.batch = cursor.batch.max(mark.batch).saturating_add(1);
+            let distance = if cursor.is_promoted { TAKEOVER_BATCHES } else { 1 };
+            cursor.batch = cursor.batch.max(mark.batch).saturating_add(distance);
             cursor.floor = cursor.batch;
             cursor.adopted = Some(mark);
         }
         cursor.owner = owner;
         cursor.is_resumed = false;
+        cursor.skips_history = false;
         cursor.was_started = true;
     }
 
@@ -244,6 +254,7 @@ impl Source {
         let total = if batch.rejection.is_some() { &mut self.cursor.rejected } else { &mut self.cursor.applied };
         *total += batch.ids().len() as u64;
         self.cursor.batch = self.cursor.batch.saturating_add(1);
+        self.cursor.is_promoted = false;
         self.keep(self.cursor.batch, batch);
         let mut changed = vec![self.cursor.batch];
         // The last batch always stays, because it is not settled yet.
@@ -288,8 +299,9 @@ impl Source {
         if self.cursor.is_running()
             && let Ok(settled) = self.cursor.settled_until(mark)
         {
-            if self.cursor.adopted.as_ref() == Some(mark) {
+            if self.cursor.has_adopted(mark) {
                 unsettled.rewind.clone_from(&self.cursor.rewind);
+                unsettled.takes_over = self.cursor.takes_over(mark);
             }
             for (_, batch) in self.batches.range(settled.saturating_add(1)..) {
                 unsettled.add(batch, batch.ids());
@@ -335,8 +347,10 @@ impl SourceStore {
                     source.cursor.owner = owner;
                 }
                 source.cursor.stopped = Some(reason);
+                source.cursor.is_promoted = false;
             }
-            Change::Resume(()) => {
+            Change::Resume(skips_history) => {
+                source.cursor.skips_history = skips_history;
                 source.cursor.stopped = None;
                 source.cursor.is_resumed = true;
             }
@@ -396,11 +410,13 @@ impl Engine for SourceStore {
         let cursor = self.sources.get(&op.name).map(|source| &source.cursor);
         Ok(match (&op.change, cursor) {
             (Some(Change::Start(_) | Change::Stop(_)), None) => op.batch == 0,
-            (Some(Change::Start(_)), Some(cursor)) => cursor.is_resumed && cursor.batch == op.batch,
+            (Some(Change::Start(_)), Some(cursor)) => {
+                (cursor.is_resumed || cursor.is_promoted) && cursor.batch == op.batch
+            }
             (Some(Change::Advance(_) | Change::Stop(_)), Some(cursor)) => {
                 cursor.is_running() && cursor.batch == op.batch
             }
-            (Some(Change::Resume(())), Some(cursor)) => cursor.stopped.is_some(),
+            (Some(Change::Resume(_)), Some(cursor)) => cursor.stopped.is_some(),
             (Some(Change::Forget(())), Some(_)) => true,
             _ => false,
         })
@@ -432,6 +448,20 @@ impl Engine for SourceStore {
                 Answer::View(Box::new(self.sources.get(&name).map(|it| it.view(&mark, &ids)).unwrap_or_default()))
             }
         }))
+    }
+
+    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
+        let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
+        for (name, Source { cursor, .. }) in &mut self.sources {
+            // A stop waits for an operator here as it did in the old cluster.
+            cursor.is_promoted = is_promotion && cursor.stopped.is_none();
+            // The operator has resumed the old cluster's source, which does not allow a copy to take the outbox over.
+            if !is_promotion {
+                cursor.is_resumed = false;
+                cursor.skips_history = false;
+            }
+            self.changed.insert((name.clone(), None));
+        }
     }
 
     fn take_rows(&mut self, _: Index, rows: &mut StoreBatch) {
@@ -505,6 +535,10 @@ impl Participant for Part {
         if let Answer::Changed(is_changed) = reply.answer()? { Some(is_changed) } else { None }
     }
 }
+
+/// How far a promoted cluster's batches begin above the old cluster's, which may go on until the outbox is taken over.
+/// The database's history needs ascending numbers.
+const TAKEOVER_BATCHES: u64 = 1 << 32;
 
 const CURSORS: Table = Table(42);
 const BATCHES: Table = Table(43);

@@ -27,7 +27,7 @@ async fn a_retry_repeats_failed_calls_first_and_drops_superseded_changes() {
         applied: vec![calls.id],
         rejected: vec![(changes.id, "no topic".into())],
         failed: vec![FailedCall { id: calls.id, number: calls.calls[1].number, reason: "WRONGTYPE".into() }],
-        rewind: None,
+        ..Settlement::default()
     };
     assert!(outbox.settle(&page.mark, &mark(1), &settlement).await.unwrap());
     server.sql("UPDATE t SET n = 1 WHERE id = 1");
@@ -80,6 +80,21 @@ async fn each_rewind_replays_what_the_cluster_lacks_once_and_before_what_waits()
     rewind(&mut outbox, 4).await;
     assert_eq!(drained(&mut outbox).await, ["KV.DEL b", "KV.DEL c", "KV.DEL d"]);
     assert_eq!(outbox.backlog().await.unwrap().rejected, 0);
+}
+
+#[tokio::test]
+async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_mark() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    for key in ["a", "b", "c"] {
+        server.sql(&call(key));
+        drain(&mut outbox).await;
+    }
+    let heir = Mark { cluster: Some("heir".into()), batch: 1 << 32 };
+    let settlement = Settlement { rewind: Some(mark(1)), takes_over: true, ..Settlement::default() };
+    assert!(!outbox.settle(&heir, &heir, &settlement).await.unwrap(), "the cluster must still be the expected one");
+    assert!(outbox.settle(&mark(2), &heir, &settlement).await.unwrap());
+    assert_eq!(shown(&read(&mut outbox).await.transactions), ["KV.DEL b", "KV.DEL c"]);
 }
 
 #[tokio::test]

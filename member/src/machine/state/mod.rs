@@ -283,6 +283,13 @@ impl State {
         &self.first().local.stores
     }
 
+    /// Notes that this member has started as the cluster's only voter, as it does after a forced recovery.
+    pub(super) fn on_start_alone(&mut self) {
+        for group in self.groups.values_mut() {
+            group.on_start_alone();
+        }
+    }
+
     /// Notes that the disk has a log of this data group.
     pub(super) fn found_log(&mut self, group: GroupId, owner: Owner) {
         self.hosting.found_log(group, owner);

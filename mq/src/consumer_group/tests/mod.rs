@@ -176,6 +176,17 @@ fn joined(answer: ConsumerGroupReply) -> JoinGroupResponse {
 }
 
 #[test]
+fn a_rewind_removes_the_members_and_keeps_the_offsets() {
+    let (mut broker, id) = Broker::with_member(join(""));
+    assert_eq!(broker.commit(&id, 1, 0, 5), ErrorCode::NONE);
+    broker.coordinator.rewind(&|position| position + 1_000, 0);
+    broker.fail_over(0);
+    assert_eq!([broker.heartbeat(&id, 1), broker.commit(&id, 1, 0, 9)], [ErrorCode::UNKNOWN_MEMBER_ID; 2]);
+    assert_eq!((broker.offset(0), broker.commit("", -1, 1, 6)), (5, ErrorCode::NONE));
+    assert_eq!(broker.commits(CommitsFrom::Position(7)).last(), Some(&(1_002, 1, Some(6))));
+}
+
+#[test]
 fn a_member_that_never_uses_its_id_causes_no_rebalance() {
     let (mut broker, first) = Broker::with_member(join(""));
     let pending = joined(broker.apply(Op::Join(Join { two_steps: true, ..join("") })));

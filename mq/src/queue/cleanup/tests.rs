@@ -7,7 +7,7 @@ use triune_storage::{MemDisk, StoreBatch};
 
 use super::*;
 use crate::Setting::*;
-use crate::queue::tests::{append, fetch, record, restart, search, setup, take};
+use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, setup, take};
 use crate::{Append, Batch, Compression, OffsetTarget, Plan, Publish, Record, TopicChange, Txn};
 
 const COMPACT: [(Setting, &str); 4] =
@@ -82,6 +82,26 @@ fn retention_by_time_never_removes_a_younger_record() {
     assert_eq!(clean(&mut queue, 131), [4]);
     assert_eq!((clean(&mut queue, 141), disk.used()), (vec![], 0));
     assert_eq!(append(&mut queue, 0, &[record(1)]), 5);
+}
+
+#[test]
+fn retention_and_compaction_pass_the_gap_of_a_restore() {
+    let (mut queue, disk) = setup_with(&[(RetentionMs, "100")]);
+    append_at(&mut queue, [10], 1);
+    rewind(&mut queue, 20);
+    append_at(&mut queue, [30], 1);
+    assert_eq!(clean(&mut queue, 111), [JUMP + 1, JUMP + 2]);
+    assert_eq!(start_offset(&mut queue), 1, "a reader in the gap must not be out of range");
+    assert_eq!((clean(&mut queue, 131), disk.used()), (vec![], 0));
+
+    let (mut queue, _) = setup_with(&COMPACT);
+    append(&mut queue, 0, &[keyed("a", Some("old")), keyed("b", Some("kept"))]);
+    rewind(&mut queue, 10);
+    append(&mut queue, 0, &[keyed("a", Some("new"))]);
+    append(&mut queue, 0, &[keyed("c", Some("last"))]);
+    let mut offsets = clean(&mut queue, 20);
+    offsets.retain(|offset| *offset != JUMP + 2);
+    assert_eq!(offsets, [1, JUMP + 3, JUMP + 4], "apart from the marker");
 }
 
 #[test]

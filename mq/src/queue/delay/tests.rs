@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use triune_sim::Rng;
 
 use super::*;
-use crate::queue::tests::{fetch, restart, setup, take};
+use crate::queue::tests::{JUMP, fetch, restart, setup, take};
 use crate::{
     Append, BatchError, Compression, DELIVER_AT_HEADER, DeleteRecords, Marker, NewTopic, Plan, Record, Sequence,
     TopicChange, partition_for_key,
@@ -66,6 +66,19 @@ fn values_at(queue: &mut Queue, now_ms: u64) -> String {
 fn waiting_offsets(queue: &Queue, index: i32) -> std::ops::Range<i64> {
     let partition = queue.partitions.get(queue.topics.partition("d", index).unwrap());
     partition.start_offset()..partition.end_offset()
+}
+
+#[test]
+fn records_on_both_sides_of_the_gap_of_a_restore_move() {
+    let mut queue = start();
+    send(&mut queue, &[delayed("late", 20)]).unwrap();
+    queue.skip_offsets(&|offset| offset + JUMP, 0);
+    send(&mut queue, &[delayed("early", 10)]).unwrap();
+    restart(&mut queue);
+    settle(&mut queue, 20);
+    assert_eq!(waiting_offsets(&queue, 0), JUMP + 3..JUMP + 3);
+    let moved = (0..2).map(|partition| queue.offsets("t", partition).unwrap().end - (JUMP + 1));
+    assert_eq!(moved.sum::<i64>(), 2);
 }
 
 #[test]

@@ -39,6 +39,8 @@ pub(crate) enum Message {
     /// Group 0 sends the topic table again before this message. A *data group* has only partitions, and a forced
     /// recovery continues it from one surviving replica.
     Recovered(u32),
+    /// The sender has been through a rewind, and its producer ids continue with this one.
+    Rewound(i64),
     /// Adds partitions or consumer groups of the receiver to the Kafka transaction of this transactional id.
     Join(String, Branch),
     /// Ends the transaction of this transactional id with the marker.
@@ -99,6 +101,7 @@ impl Delivery {
                 queue.totals.layout = Some(GroupLayout { index: self.to, ..layout });
                 queue.totals.next_producer_id = queue.totals.next_producer_id.max(next_producer_id);
             }
+            Message::Rewound(next_producer_id) => queue.on_other_rewound(next_producer_id),
             Message::PutTopic(topic) => queue.copy_topic(topic),
             Message::DeleteTopic(name) => {
                 if let Ok(topic) = queue.delete_topic(&name) {
@@ -205,6 +208,7 @@ impl Wire for Message {
             MARK => Self::Mark(reader.read()?),
             SUBTRANSACTION => Self::Subtransaction(reader.read()?),
             RECOVERED => Self::Recovered(reader.read::<i32>()?.cast_unsigned()),
+            REWOUND => Self::Rewound(reader.read()?),
             RESET_SHARE => Self::ResetShare(reader.read()?),
             DELETE_SHARE => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -226,6 +230,7 @@ impl Wire for Message {
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => ABORT_ALL.encode(writer),
             Self::Recovered(group) => writer.variant(RECOVERED, &group.cast_signed()),
+            Self::Rewound(next_producer_id) => writer.variant(REWOUND, next_producer_id),
             Self::Join(id, branch) => {
                 writer.variant(JOIN, id);
                 branch.encode(writer);
@@ -293,6 +298,7 @@ const ABORT_ALL: i8 = 8;
 const MARK: i8 = 9;
 const SUBTRANSACTION: i8 = 10;
 const RECOVERED: i8 = 11;
+const REWOUND: i8 = 12;
 const RESET_SHARE: i8 = 20;
 const DELETE_SHARE: i8 = 21;
 

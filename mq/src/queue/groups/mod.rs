@@ -116,8 +116,8 @@ impl Queue {
     /// Takes the layout as group 0, and sends it to all groups together with the topics.
     fn become_first(&mut self, layout: GroupLayout, seed: u64) {
         if !self.is_spread() {
-            // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
-            let first_id = (1 << 40) + (seed >> 12).cast_signed();
+            // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
+            let first_id = (1 << 40) + (seed >> 15).cast_signed();
             self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
         }
         self.totals.layout = Some(layout);
@@ -208,7 +208,7 @@ impl Queue {
     }
 
     /// Sends the layout and the whole topic table to the other groups.
-    fn announce_all(&mut self) {
+    pub(crate) fn announce_all(&mut self) {
         let topics: BTreeMap<_, _> = self.topics.iter().map(|topic| (topic.number, topic.clone())).collect();
         self.broadcast(&Message::Open { layout: self.layout(), next_producer_id: self.totals.next_producer_id });
         // A receiver may have topics that group 0 has lost in a forced recovery, or whose deletion it has missed.
@@ -232,7 +232,8 @@ impl Queue {
         // deletions.
         copy.remembered_from = known.unwrap_or(copy.remembered_from.max(self.totals.undeleted_from));
         copy.copy_in = self.layout().index;
-        self.topics.put(copy);
+        let name = self.topics.put(copy).name;
+        self.skip_to_offset_min(&name);
     }
 }
 

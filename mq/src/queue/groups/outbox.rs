@@ -198,12 +198,10 @@ impl Queue {
         position
     }
 
-    /// After a forced recovery, skips all producer ids, topic numbers and positions that the lost entries can have
-    /// used. The other groups are told to abort the transactions that this one coordinates. Returns whether there are
-    /// other groups.
-    pub(crate) fn skip_ahead(&mut self) -> bool {
-        self.totals.skip_producer_ids();
-        let Some(layout) = self.totals.layout else { return false };
+    /// After a forced recovery, skips all topic numbers and positions that the lost entries can have used. The other
+    /// groups are told to abort the transactions that this one coordinates.
+    pub(crate) fn resynchronize(&mut self) {
+        let Some(layout) = self.totals.layout else { return };
         if layout.index == 0 {
             self.totals.next_topic += SKIP;
             self.announce_again(ALL_GROUPS);
@@ -212,7 +210,6 @@ impl Queue {
             self.outbox.skip_ahead(other);
             self.send(other, &Message::AbortAll);
         }
-        true
     }
 
     /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0. `recovered` is
@@ -259,9 +256,7 @@ impl Queue {
             return;
         }
 
-        // Any producer may have had state in the lost entries, so every issued id may now continue at any sequence
-        // number.
-        self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
+        self.bound_forgotten_producers();
         // A data group that has lost everything has also forgotten its earlier skips. The stream of topics has skipped
         // at each recovery too, so its position makes up for them.
         let skipped = self.outbox.received(TOPICS);

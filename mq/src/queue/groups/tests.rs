@@ -114,7 +114,7 @@ impl Cluster {
     fn recover_with(&mut self, mut earlier: Self) {
         std::mem::swap(&mut self.replicas[0], &mut earlier.replicas[0]);
         self.delivered.clear();
-        self.replicas.iter_mut().for_each(|replica| replica.step(|all, transactions| all.resynchronize(transactions)));
+        self.replicas.iter_mut().for_each(|replica| replica.step(recover));
         self.settle();
     }
 
@@ -127,6 +127,19 @@ impl Cluster {
         let holders = |index| (0..3).filter(move |group| self.replicas[*group].queue.check_local(topic, index).is_ok());
         (0..10).flat_map(holders).collect()
     }
+}
+
+/// Every number jumps by this much.
+const JUMP: i64 = 1 << 40;
+
+fn recover(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
+    let is_forced = true;
+    all.rewind(transactions, &|number| number + JUMP, is_forced);
+}
+
+fn restore(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
+    let is_forced = false;
+    all.rewind(transactions, &|number| number + JUMP, is_forced);
 }
 
 fn pinned(name: &str, group: i64) -> NewTopic {
@@ -275,7 +288,7 @@ fn groups_that_have_lost_different_entries_agree_again() {
         c.settle();
         std::mem::swap(&mut c.replicas[loser], &mut earlier.replicas[loser]);
         c.delivered.clear();
-        c.replicas.iter_mut().for_each(|replica| replica.step(|all, transactions| all.resynchronize(transactions)));
+        c.replicas.iter_mut().for_each(|replica| replica.step(recover));
         c.queue(0).create_topic(&pinned("later", 1), 0).unwrap();
         c.settle();
         assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[0].queue.topics())));
@@ -290,10 +303,10 @@ fn a_lost_producer_id_is_not_issued_again() {
     c.send_first(lost, 1);
     c.recover_with(Cluster::new());
     let new = c.queue(0).init_producer();
-    assert_eq!(c.send_first(new, 1), 1);
+    assert_eq!(c.send_first(new, 1), JUMP + 2, "after a record, the gap and its marker");
 
     let mut alone = Replica::new();
-    alone.step(|all, transactions| all.resynchronize(transactions));
+    alone.step(recover);
     assert_ne!(alone.queue.init_producer(), Replica::new().queue.init_producer());
 }
 
@@ -313,7 +326,52 @@ fn a_lost_epoch_is_not_issued_again() {
     commit_one(&mut c);
     c.recover_with(earlier);
     commit_one(&mut c);
-    assert_eq!(c.stable_offsets()[1], 4, "two records and two markers");
+    assert_eq!(c.stable_offsets()[1], JUMP + 5, "two records and two markers, and the gap with its own");
+}
+
+#[test]
+fn a_restore_aborts_an_open_transaction_but_not_a_commit_that_is_on_its_way() {
+    for commits in [false, true] {
+        let mut c = Cluster::new();
+        let producer = c.act(Producer::default(), true, Action::Init { timeout_ms: 1 });
+        c.act(producer, true, Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![1] }]));
+        c.settle();
+        assert!(c.send("id", producer, 1, 0));
+        if commits {
+            c.act(producer, true, Action::End { commit: true });
+        }
+        c.replicas.iter_mut().for_each(|replica| replica.step(restore));
+        c.settle();
+        assert_eq!(c.stable_offsets()[1], JUMP + 3);
+        let fetch = crate::Fetch { read_committed: true, ..crate::queue::tests::fetch(&[(1, 0)], 1 << 20) };
+        let fetched = crate::Plan::finish(c.queue(1).fetch(&fetch)).remove(0).unwrap();
+        assert_eq!(fetched.aborted.is_empty(), commits);
+    }
+}
+
+#[test]
+fn a_restore_fences_every_earlier_producer_of_a_transactional_id() {
+    let (mut c, init) = (Cluster::new(), Action::Init { timeout_ms: 1 });
+    let old = c.act(Producer::default(), true, init.clone());
+    c.replicas.iter_mut().for_each(|replica| replica.step(restore));
+    let add = Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0] }]);
+    for (id, action) in [("id", add), ("id", init.clone()), ("unknown to the backup", init.clone())] {
+        let op = Op { transactional_id: id.into(), producer: old, v2: true, action };
+        let reply = c.replicas[0].step(|all, transactions| transactions.apply(all, &op));
+        assert!(matches!(reply, TransactionReply::Failed(_)), "{op:?}: {reply:?}");
+    }
+    assert!(c.act(Producer::default(), true, init).id >= old.id + JUMP);
+}
+
+#[test]
+fn a_partition_that_is_added_again_after_a_restore_has_a_gap() {
+    let mut c = Cluster::new();
+    c.replicas.iter_mut().for_each(|replica| replica.step(restore));
+    c.queue(0).alter_topic(&TopicChange { name: "t".into(), partitions: Some(6), ..TopicChange::default() }).unwrap();
+    c.settle();
+    for (index, group) in (0..).zip(c.holders("t")) {
+        assert_eq!(c.queue(group).offsets("t", index).unwrap().end, JUMP + 1, "partition {index}");
+    }
 }
 
 #[test]

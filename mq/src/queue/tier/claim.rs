@@ -10,6 +10,9 @@
 //! | files in new directories | the claim records the members' directories | the copy abandons the claim |
 //! | a snapshot of whole disks | the bucket has a token that only the other log knows | both abandon it |
 //!
+//! A promoted standby is no copy, because the old cluster is gone for good. It founds a claim of its own too, which
+//! *inherits* the old one: it deletes those objects in due course. A copy of the promoted cluster inherits nothing.
+//!
 //! A *token* is a random number. Before the leader uploads or retires objects, it logs a new token, and puts it into
 //! the object `<name>.token`. Whichever cluster finds a token there that is not in its log puts `<name>.shared`, which
 //! stops the other one too. Neither can know that it is the original. An object is deleted only a delay after it was
@@ -47,6 +50,9 @@ pub struct Claim {
     /// Whether another member has found the token too, or that member itself if there is no other.
     #[prost(bool, tag = "6")]
     is_confirmed: bool,
+    /// The names of the claims of the clusters that this one has replaced.
+    #[prost(string, repeated, tag = "7")]
+    inherited: Vec<String>,
 }
 
 /// Where one member runs.
@@ -106,7 +112,12 @@ impl Claim {
 
     /// Whether the object was uploaded under this claim.
     pub fn owns(&self, key: &str) -> bool {
-        !self.name.is_empty() && key.strip_prefix(&self.name).is_some_and(|rest| rest.starts_with('/'))
+        is_under(&self.name, key)
+    }
+
+    /// Whether no other cluster needs the object, because it belongs to this claim or to one that this has inherited.
+    pub fn may_delete(&self, key: &str) -> bool {
+        self.owns(key) || self.inherited.iter().any(|name| is_under(name, key))
     }
 
     /// Whether this group has issued the token.
@@ -148,7 +159,9 @@ impl Claim {
     /// Records where a member runs. Returns the name of the old claim if the member shows that the cluster is a copy.
     pub(super) fn register(&mut self, member: &Registration, random: u64) -> Option<String> {
         if !self.name.starts_with(&member.prefix) {
-            *self = Self::founded_by(member, random);
+            // A claim without a name is what a promotion has left. One with another cluster's name is a copy's.
+            let inherited = if self.name.is_empty() { std::mem::take(&mut self.inherited) } else { Vec::new() };
+            *self = Self { inherited, ..Self::founded_by(member, random) };
             return None;
         }
         if self.admits(member) {
@@ -201,10 +214,31 @@ impl Claim {
         }
     }
 
+    /// Gives up the claim after a promotion. The next registration founds a new one, which inherits its objects.
+    pub(super) fn inherit(&mut self) {
+        let Self { name, mut inherited, .. } = std::mem::take(self);
+        if !name.is_empty() {
+            inherited.push(name);
+        }
+        self.inherited = inherited;
+    }
+
+    /// Drops an inheritance that waits for its claim, because this cluster is a copy of the promoted one.
+    pub(super) fn disown_pending(&mut self) {
+        if self.name.is_empty() {
+            self.inherited.clear();
+        }
+    }
+
     fn founded_by(member: &Registration, random: u64) -> Self {
         let name = format!("{}{random:016x}", member.prefix);
         Self { name, directories: [(member.disk, member.directory)].into(), ..Self::default() }
     }
+}
+
+/// Whether the object was uploaded under the claim with this name.
+fn is_under(name: &str, key: &str) -> bool {
+    !name.is_empty() && key.strip_prefix(name).is_some_and(|rest| rest.starts_with('/'))
 }
 
 const TOKENS_MAX: usize = 32;
@@ -251,6 +285,26 @@ mod tests {
             }
             assert!(!claim.owns(&key) && claim.admits(members.last().unwrap()), "{members:?}");
         }
+    }
+
+    #[test]
+    fn a_promoted_cluster_inherits_the_objects_and_a_copy_of_it_does_not() {
+        let in_cluster = |prefix: &str| Registration { prefix: prefix.into(), ..member(4, 0) };
+        let (mut claim, key) = claim_of_three();
+        for prefix in ["d/0/", "e/0/"] {
+            claim.inherit();
+            let mut early_copy = claim.clone();
+            claim.register(&in_cluster(prefix), 9);
+            assert!(claim.may_delete(&key) && !claim.owns(&key));
+            for copy in [&mut early_copy, &mut claim.clone()] {
+                copy.disown_pending();
+                copy.register(&in_cluster("copy/0/"), 9);
+                assert!(!copy.may_delete(&key));
+            }
+        }
+        let name = claim.name().to_owned();
+        claim.abandon(&name);
+        assert!(!claim.may_delete(&key));
     }
 
     #[test]

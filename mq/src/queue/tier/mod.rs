@@ -17,8 +17,8 @@
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.
-//! 3. Only a retired object of the current claim is deleted, and a retired object never comes into use. So any replica
-//!    may do the work, however far it lags, and several may do it at once.
+//! 3. Only a retired object of the current claim, or one that it has inherited, is deleted. A retired object never comes
+//!    into use. So any replica may do the work, however far it lags, and several may do it at once.
 //! 4. A partition's extents have no gaps, and cover all offsets from `trimmed_end` to `local_start`.
 //! 5. A partition with extents is not compacted.
 //! 6. `local_start` passes only an extent of the current claim that has just been read back. The reader is not the
@@ -110,7 +110,7 @@ pub struct Work {
     pub uploads: Vec<Upload>,
     /// Whether [`Op::Retire`] would have an effect.
     pub needs_retire: bool,
-    /// Some of the objects that were retired at least the delay ago. Delete those that the claim owns, and then log
+    /// Some of the objects that were retired at least the delay ago. Delete those that the claim allows, and then log
     /// [`Op::Forget`].
     pub garbage: Vec<String>,
 }
@@ -192,6 +192,14 @@ impl Queue {
                 self.manifest.change_claim(|claim| claim.confirm(name));
                 None
             }
+        }
+    }
+
+    /// Decides after a rewind whether the old cluster's objects are this group's to delete.
+    pub(super) fn change_owner(&mut self, is_promotion: bool) {
+        // A group without objects has nothing to inherit, and needs no row for that.
+        if !self.manifest.is_empty() {
+            self.manifest.change_claim(if is_promotion { Claim::inherit } else { Claim::disown_pending });
         }
     }
 

@@ -35,8 +35,8 @@ pub(super) fn whole(own: &[u8], copy: &[u8], location: Location) -> Option<Bytes
 /// removed theirs. The checksum in the row cannot verify the rest, so the peer's checksums and the offsets do.
 pub(super) fn needed_part(copy: &ChunkCopy, location: Location, needed: Range<i64>) -> Option<Bytes> {
     let mut batches = BatchView::all(&copy.bytes);
-    let first = batches.next().filter(|first| first.base_offset() <= needed.start)?;
-    let end = batches.try_fold(first.end_offset(), |end, next| (next.base_offset() == end).then(|| next.end_offset()));
+    let first = batches.next().filter(|first| first.previous_end() <= needed.start)?;
+    let end = batches.try_fold(first.end_offset(), |end, next| (next.previous_end() == end).then(|| next.end_offset()));
     let is_shorter = (copy.bytes.len() as u64) < location.len;
     (copy.is_intact && is_shorter && end == Some(needed.end) && are_whole_batches(&copy.bytes))
         .then(|| copy.bytes.clone())

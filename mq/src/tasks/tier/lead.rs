@@ -10,7 +10,7 @@
 //! upload   for each topic that is due:  build the object ─▶ log Reserve ─▶ put it ─▶ log Commit
 //! ```
 //!
-//! 1. An object is deleted only if it belongs to the claim, and the same visit has proved that claim.
+//! 1. An object is deleted only if the claim owns or has inherited it, and the same visit has proved that claim.
 //! 2. Objects are retired only after the same visit has put a new token, which a copy of the cluster will notice.
 //! 3. An object is put only after its key is reserved, and committed only after its put has succeeded.
 //! 4. A key is forgotten only after its object was deleted, or if the object belongs to an earlier claim.
@@ -238,8 +238,8 @@ impl TierVisit {
     /// Deletes the next own object of the garbage, of which the first `done` keys are finished.
     fn delete_from(&mut self, now: Now, done: usize) -> Result<Next, TaskError> {
         let Work { claim, garbage, .. } = &self.work;
-        // Another cluster may need the objects of earlier claims. They are forgotten, but not deleted.
-        let Some((index, key)) = garbage.iter().enumerate().skip(done).find(|(_, key)| claim.owns(key)) else {
+        // Another cluster may need the objects of other earlier claims. They are forgotten, but not deleted.
+        let Some((index, key)) = garbage.iter().enumerate().skip(done).find(|(_, key)| claim.may_delete(key)) else {
             return self.forget(now, garbage.len());
         };
         self.state = State::Deleting(index);

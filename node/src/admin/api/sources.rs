@@ -11,19 +11,23 @@ use triune_txn::source::{self, Op, Report, SourceError};
 
 use super::access::{Body, Root};
 use super::error::{Answer, ApiError, Json};
-use super::types::{Name, Retried, SourceStatus};
+use super::types::{Name, ResumeSource, Retried, SourceStatus};
 
 pub(super) async fn list(root: Root) -> Answer<Vec<SourceStatus>> {
     root.catch_up().await?;
     statuses(&root).await
 }
 
-pub(super) async fn resume(root: Root, Body(Name { name }): Body<Name>) -> Answer<Vec<SourceStatus>> {
+pub(super) async fn resume(
+    root: Root,
+    Body(ResumeSource { name, skip }): Body<ResumeSource>,
+) -> Answer<Vec<SourceStatus>> {
     root.catch_up().await?;
-    if !change(&root, Op::resume(name.clone())).await? {
+    let op = if skip { Op::skip(name.clone()) } else { Op::resume(name.clone()) };
+    if !change(&root, op).await? {
         return Err(ApiError::conflict(format!("no source named {name} is stopped")));
     }
-    tracing::warn!(source = name, "an operator has resumed the source");
+    tracing::warn!(source = name, skip, "an operator has resumed the source");
     // The leader reads the sources. Asking it to wait for this one makes it notice the change at once. The result of
     // the wait is dropped, because the statuses below show the outcome.
     let _ = root.api.sources.wait(&name, RESUME_WAIT).await;

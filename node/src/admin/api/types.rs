@@ -73,6 +73,16 @@ pub(crate) struct Name {
     pub(crate) name: String,
 }
 
+/// A request to continue a stopped source.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ResumeSource {
+    pub(crate) name: String,
+    /// Leave out the calls that another cluster has applied and this one lacks.
+    #[serde(default)]
+    pub(crate) skip: bool,
+}
+
 /// How far a rolling upgrade is.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Upgrade {

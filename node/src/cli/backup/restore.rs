@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::ProgressBar;
+use triune_member::format::restore::Rewind;
 use triune_member::system::founding::Share;
 
 use crate::backup::{ReadSeek, Verified, restore};
@@ -24,11 +25,11 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
     /// Only verify the file's checksum and describe it
-    #[arg(long, conflicts_with_all = ["data_dir", "bump_revision"])]
+    #[arg(long, conflicts_with_all = ["data_dir", "exact"])]
     check: bool,
-    /// Add N to the revision and compact the history, so that watching clients read their keys again
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..1 << 60))]
-    bump_revision: Option<i64>,
+    /// Keep the revision, the history and the offsets as they are. Use it only if no client has seen a later write
+    #[arg(long)]
+    exact: bool,
     /// The member's name. With --initial-cluster, it gets only its own data groups and needs no room for the others
     #[arg(long, value_name = "NAME", requires_all = ["initial_cluster", "data_dir"])]
     name: Option<String>,
@@ -50,12 +51,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     print_line(&format!("{name} is {kind}\nsha256 {}", backup.checksum));
 
     if let Some(dir) = &options.data_dir {
-        let revision_bump = options.bump_revision.unwrap_or(0);
-        let restored = with_progress("restoring", &file, |file| restore::run(file, backup, revision_bump, share, dir));
+        let rewind = Rewind { is_exact: options.exact, is_promotion: false };
+        let restored = with_progress("restoring", &file, |file| restore::run(file, backup, rewind, share, dir));
         let groups = if backup.groups() > 1 { format!(" with --groups {}", backup.groups()) } else { String::new() };
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
+        let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
         print_line(&format!(
-            "restored {} at revision {revision}\nnext: restore the same file for every member in --initial-cluster, then \
+            "restored {} at revision {revision}{jump}\nnext: restore the same file for every member in --initial-cluster, then \
              start them all{groups}",
             dir.display()
         ));

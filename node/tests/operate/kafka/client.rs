@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use triune_mq::wire::*;
-use triune_mq::{Batch, Record};
+use triune_mq::{Batch, CommittedFilter, Record};
 
 use crate::harness::{PATIENCE, until};
 
@@ -119,6 +119,16 @@ pub fn fetch(topic: &str, fetch_offset: i64, max_wait_ms: i32) -> FetchRequest {
     let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() }];
     let topics = vec![FetchTopic { topic_id: 0, topic: topic.into(), partitions }];
     FetchRequest { max_wait_ms, min_bytes: 1, topics, ..Default::default() }
+}
+
+/// Returns the values without the markers, and the offset of the next fetch if there was a batch.
+pub fn page(mut response: FetchResponse) -> Result<(Vec<Bytes>, Option<i64>), ErrorCode> {
+    let fetched = response.responses[0].partitions.remove(0);
+    fetched.error_code.into_result()?;
+    let batches = Vec::from_iter(fetched.records.0.into_iter().flat_map(Batch::split));
+    let visible = batches.iter().filter(|batch| CommittedFilter::new([]).accepts(batch));
+    let values = visible.flat_map(|batch| batch.records().unwrap()).map(|record| record.value.unwrap());
+    Ok((values.collect(), batches.last().map(Batch::end_offset)))
 }
 
 pub fn values(mut response: FetchResponse) -> Result<Vec<Bytes>, ErrorCode> {

@@ -25,9 +25,11 @@ pub(super) fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
 }
 
 pub(super) fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
-    let mut values = Vec::new();
+    let (mut values, mut offset) = (Vec::new(), 0);
     until("all records are read", || {
-        values.extend(client.fetch(topic, values.len() as i64, 100).ok()?);
+        let (more, next) = super::client::page(client.call(&super::client::fetch(topic, offset, 100))).ok()?;
+        values.extend(more);
+        offset = next.unwrap_or(offset);
         (values.len() >= count).then_some(())
     });
     values

@@ -97,7 +97,8 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     let (of_old, mut new) = (objects(&bucket), Cluster::restore(&file, 1, &flags(&bucket)));
     connect(&new, 0).create("t");
     write(&new, 3..5);
-    await_upload(&mut new, 1, 5);
+    let end = end_offset(&new);
+    await_upload(&mut new, 1, end);
     assert_eq!(read(&mut connect(&new, 0), "tiered", 5), Vec::from_iter((0..5).map(value)));
     delete_topic(&new);
     assert_eq!(objects(&bucket), of_old);
@@ -147,7 +148,8 @@ fn a_restored_cluster_keeps_the_records_whose_objects_the_old_one_has_deleted() 
     let mut new = Cluster::restore(&file, 1, &flags(&bucket));
     connect(&new, 0).create("t");
     command(&new, "topic alter tiered --set local.retention.bytes=0", "").unwrap();
-    await_upload(&mut new, 1, 3);
+    let end = end_offset(&new);
+    await_upload(&mut new, 1, end);
     assert_eq!(read(&mut connect(&new, 0), "tiered", 3), values);
 }
 
@@ -311,12 +313,17 @@ fn await_log(cluster: &Cluster, text: &str) {
 
 /// The earliest, the earliest local and the last tiered offset.
 fn offsets(cluster: &Cluster) -> [i64; 3] {
-    [-2, -4, -5].map(|timestamp| {
-        let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
-        let topics = vec![ListOffsetsTopic { name: "tiered".into(), partitions }];
-        connect(cluster, 0).call_newest(&ListOffsetsRequest { topics, ..Default::default() }).topics[0].partitions[0]
-            .offset
-    })
+    [-2, -4, -5].map(|timestamp| list_offset(cluster, timestamp))
+}
+
+fn end_offset(cluster: &Cluster) -> i64 {
+    list_offset(cluster, -1)
+}
+
+fn list_offset(cluster: &Cluster, timestamp: i64) -> i64 {
+    let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
+    let topics = vec![ListOffsetsTopic { name: "tiered".into(), partitions }];
+    connect(cluster, 0).call_newest(&ListOffsetsRequest { topics, ..Default::default() }).topics[0].partitions[0].offset
 }
 
 /// Lists the objects with records. The bucket also has a token and a ballast for each group, and at times a probe.

@@ -335,6 +335,7 @@ END $$;
 -- If the state is the expected one: moves the calls of a batch to the history or to triune.rejected, and sets the state.
 -- A transaction, or a part of it, is given by its id and its last `n`. The first ones have a reason each, and are
 -- rejected. It always writes the state, because only a transaction that writes waits for a synchronous standby.
+-- If `from_batch` is NULL, any batch of `from_cluster` is expected.
 CREATE OR REPLACE FUNCTION triune.settle(
     from_cluster text, from_batch bigint, to_cluster text, to_batch bigint, txns bigint[], lasts bigint[], reasons text[],
     failed_txns bigint[], failed_ns bigint[], failed_reasons text[], rewind_cluster text, rewind_batch bigint
@@ -349,7 +350,7 @@ DECLARE
     -- With the row and its index entry.
     bytes     bigint := 150;
 BEGIN
-    IF old.batch <> from_batch OR old.cluster IS DISTINCT FROM from_cluster THEN
+    IF old.batch <> coalesce(from_batch, old.batch) OR old.cluster IS DISTINCT FROM from_cluster THEN
         RETURN false;
     END IF;
     FOR i IN 1 .. cardinality(reasons) LOOP

@@ -60,7 +60,7 @@ impl Database {
     }
 
     pub(super) fn settle(&mut self, from: &Mark, to: Mark, settlement: &Settlement) -> bool {
-        if self.mark != *from {
+        if self.mark.cluster != from.cluster || (self.mark.batch != from.batch && !settlement.takes_over) {
             return false;
         }
         if let Some(applied) = &mut self.applied {

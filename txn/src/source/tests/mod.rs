@@ -69,6 +69,11 @@ fn a_restored_cluster_gets_every_transaction_once_and_in_order() {
 }
 
 #[test]
+fn a_promoted_cluster_takes_over_without_an_operator() {
+    check_seeds(World::run_with_promotion, &["adopted", "replayed", "waits"]);
+}
+
+#[test]
 fn the_checker_finds_planted_mistakes() {
     for (mistake, symptoms) in [
         (Mistake::NoGuard, &["repeated"][..]),
@@ -258,6 +263,32 @@ fn a_restored_cluster_stops_and_then_repeats_nothing_that_it_remembers() {
 }
 
 #[test]
+fn a_promoted_cluster_outruns_an_old_one_that_keeps_moving_the_mark() {
+    let mut world = after_batches(2);
+    let (old, id) = (world.database.mark.cluster.clone(), world.commit(false));
+    world.rewind(true);
+    for _ in 0..100 {
+        world.database.mark.batch += u64::from(world.database.mark.cluster == old);
+        world.step(0, false);
+    }
+    assert!(world.is_done(id) && world.database.mark.cluster != old);
+    assert!(!world.cursor().unwrap().is_promoted, "the next conflict needs an operator again");
+}
+
+#[test]
+fn the_operator_may_skip_what_came_after_the_backup() {
+    for (op, replayed) in [(Op::resume(NAME.into()), Some(2)), (Op::skip(NAME.into()), None)] {
+        let mut world = after_batches(2);
+        world.database.mark.batch = 7;
+        world.rewind(false);
+        assert!(matches!(world.drain(0), End::Stopped(_)));
+        assert!(world.apply(op));
+        world.drain(0);
+        assert_eq!(world.cursor().unwrap().rewind.map(|mark| mark.batch), replayed);
+    }
+}
+
+#[test]
 fn a_forgotten_source_leaves_nothing_and_stops_if_it_returns() {
     let mut world = after_batches(2);
     assert!(world.apply(Op::forget(NAME.into())));
@@ -294,7 +325,7 @@ fn the_store_conforms() {
         let change = match below(40) {
             0 => Change::Forget(()),
             1..3 => Change::Stop(Stop { owner: owner(), reason: "why".into() }),
-            3..6 => Change::Resume(()),
+            3..6 => Change::Resume(below(2) == 0),
             6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(Mark::default) }),
             _ => {
                 let first = below(20);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_member::api::{CommandId, RequestId};
-use triune_member::store::{Context, Engine as _, Origin, Step, Ticket};
+use triune_member::store::{Context, Engine as _, Notice, Origin, Rewound, Step, Ticket};
 use triune_sim::{Counters, Rng};
 use triune_storage::Index;
 use triune_transport::Nanos;
@@ -183,6 +183,26 @@ impl World {
     /// Replaces the cluster with an earlier backup of it, under a new id. The database keeps its history, so the new
     /// cluster must get every transaction once and in order.
     pub(super) fn run_with_restore(&mut self, steps: usize) {
+        let is_promotion = false;
+        self.run_with_rewind(steps, is_promotion);
+    }
+
+    /// Like [`Self::run_with_restore`], but the source must not stop, and the old cluster's last settlements may be late.
+    pub(super) fn run_with_promotion(&mut self, steps: usize) {
+        let is_promotion = true;
+        self.run_with_rewind(steps, is_promotion);
+    }
+
+    /// Gives the cluster a new id, and tells its store of the rewind.
+    pub(super) fn rewind(&mut self, is_promotion: bool) {
+        self.cluster_id += 1;
+        self.may_stop = !is_promotion;
+        let rewound = Rewound { stamp_ms: 0, jump: None, is_promotion, is_forced: false };
+        self.store.notice(&mut Context::new(Nanos::ZERO), Notice::Rewound(rewound));
+        self.readers = vec![self.process(), self.process()];
+    }
+
+    fn run_with_rewind(&mut self, steps: usize, is_promotion: bool) {
         self.database.applied = Some(Vec::new());
         self.drain(0);
         let before = self.rng.below(steps as u64 / 3) as usize;
@@ -194,11 +214,13 @@ impl World {
 
         self.store = store_after(&entries);
         self.entries = entries;
-        self.cluster_id += 1;
-        self.may_stop = true;
-        self.late.clear();
+        (0..self.readers.len()).for_each(|at| self.abandon(at));
+        // Only the settlements of an old cluster that still runs can arrive late. Its log is not this one.
+        let is_harmless =
+            |action: &Action| matches!(action, Action::Settle { settlement, .. } if settlement.rejected.is_empty());
+        self.late.retain(|action| is_promotion && is_harmless(action));
         self.undelivered.clear();
-        self.readers = vec![self.process(), self.process()];
+        self.rewind(is_promotion);
         for (id, facts) in &mut self.transactions {
             // What was rejected stays in its table, and is not part of the history.
             facts.is_done = done.contains(id) || self.database.rejected.contains(id);

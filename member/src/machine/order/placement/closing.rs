@@ -12,6 +12,7 @@
 //! a group that has lost its majority from one replica, the *survivor*.
 
 use bytes::Bytes;
+use prost::Message as _;
 use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, SnapshotMark};
 use triune_storage::{Epoch, IoSeq, StreamBatch};
 use triune_transport::{GroupId, NodeId};
@@ -20,6 +21,7 @@ use super::{Order, ReplicaSlot};
 use crate::error::Fatal;
 use crate::machine::data_log::Owner;
 use crate::machine::queues::{ToState, Turn};
+use crate::system::op::ConfigContext;
 
 impl Order {
     /// Stops the replica and empties its log. `on_closed_write` answers when that is durable.
@@ -51,7 +53,10 @@ impl Order {
     ) {
         let protocol = self.factory.protocols.of(group);
         let log = self.factory.data_logs.entry(group).or_default();
-        let force = |from| protocol.force_sole_voter(group, from, survivor, Bytes::new()).map(|forced| forced.batch);
+        // A data group has no member table, so the context only tells its replicas that the entry is forced.
+        let context =
+            Bytes::from(ConfigContext { forced_from: self.node.0, ..ConfigContext::default() }.encode_to_vec());
+        let force = |from| protocol.force_sole_voter(group, from, survivor, context.clone()).map(|forced| forced.batch);
         let from = Recovered { applied: applied.clone(), ..log.recovered() };
         // If the log is unusable, the group continues from its state file alone, with a log that is reset.
         let without_log = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };

@@ -32,6 +32,7 @@ use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
 use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::ids::Ticket;
 use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
+use crate::rewind::{Jump, PendingRewind};
 use crate::store::{Branch, Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
 use crate::system::SystemStore;
 use crate::system::op::ConfigContext;
@@ -118,11 +119,13 @@ impl Group {
         let index = self.mark.position.index.next();
         self.mark.config = Arc::new(config.clone());
         self.mark.config_index = index;
+        self.review_survivor();
         let about = ConfigContext::decode(context)?;
-        // This configuration was forced by an operator, to make one member a cluster of its own. Other entries have 0
-        // here.
+        // This configuration was forced by an operator, to continue the group from one member. Other entries have 0 here.
         if about.forced_from != 0 {
-            self.notice(Notice::ForcedRecovery { stamp_ms: self.mark.stamp_ms });
+            // An earlier rewind may still owe its jump.
+            let is_exact = about.is_exact && self.mark.rewind.is_none_or(|earlier| earlier.is_exact);
+            self.mark.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
         }
         if self.id == FIRST_GROUP {
             self.stores.with(&mut self.outbox, |system, cx| SystemStore::configure(system, cx, config, &about, index));
@@ -140,7 +143,10 @@ impl Group {
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let id = envelope.id;
         let index = position.index;
-        self.advance_time(&envelope);
+        match self.mark.rewind.take() {
+            Some(pending) => self.end_rewind(pending, &envelope),
+            None => self.advance_time(&envelope),
+        }
 
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
@@ -179,7 +185,9 @@ impl Group {
         // If this entry has recovered a data group by force, the other stores must learn that at the same index.
         let recovered = self.stores.get::<SystemStore>().and_then(|system| system.tables.recovered);
         if let Some((_, group)) = recovered.filter(|(at, _)| *at == index) {
-            self.notice(Notice::GroupRecovered { group, stamp_ms: self.mark.stamp_ms });
+            let last_entry = None;
+            let jump = Jump::new(last_entry, self.mark.time());
+            self.notice(Notice::GroupRecovered { group, stamp_ms: self.mark.stamp_ms, jump });
         }
         self.proceed(turn, entry, outcome)
     }

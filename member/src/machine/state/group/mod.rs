@@ -10,6 +10,7 @@
 //! | `leader` | the leader's term, and the preparation of commands |
 //! | `rows` | flushes and snapshots |
 //! | `placement` | the group's part in a move to other members |
+//! | `rewind` | the first command after a restore or a forced recovery |
 //! | `time` | log time and the time of day |
 //!
 //! A *session* is the identity of one run of a member, by which duplicates of its commands are discarded. The *rows*
@@ -25,6 +26,7 @@ mod apply;
 mod leader;
 mod placement;
 mod reads;
+mod rewind;
 mod rows;
 mod time;
 
@@ -47,6 +49,7 @@ use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
 use placement::Moving;
+use rewind::Hold;
 pub(super) use rows::Urgency;
 use rows::{FlushState, Unloaded};
 
@@ -107,6 +110,7 @@ pub(crate) struct Group {
     pub(super) flush: FlushState,
     /// Set while the stores have freed their state, and wait for that of a snapshot.
     unloaded: Option<Unloaded>,
+    hold: Hold,
     pub(super) moving: Moving,
     outbox: Outbox,
 }
@@ -133,6 +137,7 @@ impl Group {
             limits_at: None,
             preparations: BTreeMap::new(),
             unloaded: None,
+            hold: Hold::default(),
             moving: Moving::default(),
             outbox: Outbox::default(),
         };
@@ -145,6 +150,7 @@ impl Group {
     pub(super) fn run<R>(&mut self, turn: &mut Turn<'_>, work: impl FnOnce(&mut Self, &mut Turn<'_>) -> R) -> R {
         self.outbox.now = turn.now;
         let result = work(self, turn);
+        self.follow_rewind(turn);
         self.execute_effects(turn);
         result
     }
@@ -153,10 +159,7 @@ impl Group {
         match message {
             ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
             ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
-            ToGroup::Input(input) => match &mut self.unloaded {
-                Some(unloaded) => unloaded.inputs.push(input),
-                None => self.stores.input(&mut self.outbox, input),
-            },
+            ToGroup::Input(input) => self.on_input(input),
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
@@ -202,6 +205,9 @@ impl Group {
     }
 
     pub(super) fn notice(&mut self, notice: Notice) {
+        if notice == Notice::Stopping {
+            self.hold.is_stopping = true;
+        }
         self.stores.notice(&mut self.outbox, notice);
     }
 
@@ -216,7 +222,7 @@ impl Group {
 
     /// When the group needs its next turn. [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let own = [self.sweep_at, self.limits_at, self.moving.next_deadline()];
+        let own = [self.sweep_at, self.limits_at, self.hold.probe_at, self.moving.next_deadline()];
         let of_stores = self.stores.next_deadline(self.established).filter(|_| self.unloaded.is_none());
         own.into_iter().flatten().chain(of_stores).min()
     }

@@ -23,7 +23,7 @@ use crate::store::{Failure, LeaderReply};
 impl Group {
     /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
-        if index <= self.mark.position.index && self.unloaded.is_none() {
+        if index <= self.mark.position.index && self.unloaded.is_none() && !self.is_rewinding() {
             for read in reads {
                 self.read(turn, read)?;
             }
@@ -45,6 +45,9 @@ impl Group {
     }
 
     pub(super) fn answer_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
+        if self.is_rewinding() {
+            return Ok(());
+        }
         while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.mark.position.index) {
             for read in first.remove() {
                 self.read(turn, read)?;

@@ -169,6 +169,7 @@ impl Group {
         self.cancel_commands();
 
         self.mark = stored.mark;
+        self.review_survivor();
         self.sessions = stored.sessions;
         self.flush = FlushState::durable_at(mark.position.index);
         // The disk counts as full from a refused flush until a durable one. If a flush of the old state was refused,
@@ -179,7 +180,7 @@ impl Group {
         self.notice(Notice::ClusterVersion(self.mark.version));
         self.stores.set_limits(&self.mark.limits.values());
         for input in self.unloaded.take().into_iter().flat_map(|unloaded| unloaded.inputs) {
-            self.stores.input(&mut self.outbox, input);
+            self.on_input(input);
         }
 
         // A *session* is the identity of one run of a member. The snapshot may have one of an earlier run, which is of

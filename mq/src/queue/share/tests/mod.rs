@@ -223,6 +223,21 @@ fn firsts(offsets: Range<i64>) -> Vec<(i64, i16)> {
 }
 
 #[test]
+fn a_share_group_passes_the_gap_of_a_restore() {
+    use crate::queue::tests::{JUMP, rewind};
+
+    let all = &mut Cluster::new();
+    all.produce(0, 2);
+    rewind(&mut all.queues[0], 1);
+    all.produce(0, 2);
+    all.restart(0);
+    let polled = [(); 3].map(|()| all.poll("a", 9)).concat();
+    assert_eq!(polled, [firsts(0..2), firsts(JUMP + 3..JUMP + 5)].concat());
+    assert_eq!(all.ack("a", &[(0..2, Accept), (JUMP + 3..JUMP + 5, Accept)]), Ok(()));
+    assert_eq!(all.start_and_lag(0), Some((JUMP + 5, 0)));
+}
+
+#[test]
 fn only_the_holder_of_a_live_lock_acknowledges() {
     let all = &mut Cluster::new();
     all.produce(0, 5);

@@ -1,0 +1,138 @@
+//! A *rewind* takes a group back to an earlier state: a restore, or a forced recovery. Clients have seen numbers that
+//! the group has forgotten, such as revisions and offsets. This file says how far those numbers jump ahead.
+//!
+//! ```text
+//! number
+//!   │                      ╭──── second restore
+//!   │            ╭──── first restore                 both start on the *floor*, a line that rises with the time
+//!   │  ── backup ── lost
+//!   ╰──────────────────────────────▶ time
+//! ```
+//! 1. A number jumps at least to the floor, which depends only on the time of the rewind. So a later rewind passes an
+//!    earlier one, even if it starts from another backup, from an etcd snapshot, or from nothing.
+//! 2. It also jumps by at least the same rate for the time since the group's last entry. That covers a number that was
+//!    above the floor already.
+//! 3. Jumps do not add up. However often a cluster is restored, its numbers stay near the floor.
+//!
+//! Both rest on the clocks, and on a group that issues fewer than ten million numbers of one kind in a second.
+
+use crate::time::Time;
+
+/// What the stores learn at the first command after a rewind. It is equal on all members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rewound {
+    /// The log time of that command.
+    pub stamp_ms: u64,
+    /// How far the numbers jump. `None` after an exact restore, which must look like a restart of all members.
+    pub jump: Option<Jump>,
+    /// Whether this cluster replaces the old one, which is fenced and gone for good.
+    pub is_promotion: bool,
+    /// Whether this is a forced recovery, after which each group may lack different entries. Restored groups fit together.
+    pub is_forced: bool,
+}
+
+/// Takes a number past all that clients can have seen before a rewind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Jump {
+    floor: i64,
+    distance_min: i64,
+}
+
+/// A rewind that waits for its first command. It is part of the group's mark.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct PendingRewind {
+    #[prost(bool, tag = "1")]
+    pub(crate) is_exact: bool,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_promotion: bool,
+    #[prost(bool, tag = "3")]
+    pub(crate) is_forced: bool,
+}
+
+impl Jump {
+    /// Returns the jump at the time `now`. `last` is the time of the last entry that the group has kept, if it is known.
+    pub fn new(last: Option<Time>, now: Time) -> Self {
+        // A clock that is behind the last entry cannot tell how much time is lost, so it must be guessed.
+        let guess_ms = if is_behind(last, now) { GUESS_MS } else { 0 };
+        let passed_ms = last.map_or(0, |last| now.log_ms.saturating_sub(last.log_ms));
+        // Log time lags if the time of day was once stepped forward, and then differs between backups.
+        let since_epoch_ms = now.log_ms.max(now.day_ms()).saturating_sub(EPOCH_MS);
+        let numbers_in = |ms: u64| ms.saturating_add(guess_ms).saturating_mul(PER_MS).min(NUMBER_MAX).cast_signed();
+        Self { floor: numbers_in(since_epoch_ms), distance_min: numbers_in(passed_ms.max(1)) }
+    }
+
+    /// Returns where `number` continues. That is above `number`, unless it has reached 2^61.
+    pub fn ahead_of(self, number: i64) -> i64 {
+        let target = number.saturating_add(self.distance_min).max(self.floor);
+        target.min(NUMBER_MAX.cast_signed()).max(number)
+    }
+}
+
+/// Whether the time of day is wrong, because it precedes the group's last entry or the floor's epoch.
+pub(crate) fn is_behind(last: Option<Time>, now: Time) -> bool {
+    now.day_ms() < last.map_or(0, Time::day_ms).max(EPOCH_MS)
+}
+
+// These values decide the results of entries, so they are part of the log's format.
+const PER_MS: u64 = 10_000;
+/// The floor is 0 at the start of 2023. It stays below 2^53, and so exact in floating-point numbers, until 2051.
+const EPOCH_MS: u64 = 1_672_531_200_000;
+/// The time that counts as lost in addition if the clock is behind: one hour.
+const GUESS_MS: u64 = 3_600_000;
+/// No jump goes beyond this. The stores accept twice as much, so that a wrong clock cannot use up their numbers.
+const NUMBER_MAX: u64 = 1 << 61;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: u64 = 1_800_000_000_000;
+    const DAY: u64 = 86_400_000;
+
+    const fn at(log_ms: u64) -> Time {
+        Time { log_ms, day_offset_ms: 0 }
+    }
+
+    #[test]
+    fn a_later_rewind_passes_an_earlier_one_whatever_it_starts_from() {
+        let first = Jump::new(Some(at(NOON - DAY)), at(NOON)).ahead_of(100);
+        let stepped = Time { log_ms: NOON - DAY, day_offset_ms: DAY.cast_signed() };
+        for (last, now) in [
+            (Some(at(NOON - DAY)), at(NOON + 1_000)),
+            (Some(at(NOON - 1)), at(NOON + 1_000)),
+            (None, at(NOON + 1_000)),
+            (Some(stepped), Time { log_ms: stepped.log_ms + 1_000, ..stepped }),
+        ] {
+            assert_eq!(Jump::new(last, now).ahead_of(200), first + 10_000_000, "{last:?}");
+        }
+    }
+
+    #[test]
+    fn jumps_do_not_add_up() {
+        let mut number = 1;
+        for day in 1..=3_650 {
+            number = Jump::new(Some(at(NOON + (day - 1) * DAY)), at(NOON + day * DAY)).ahead_of(number);
+        }
+        assert_eq!(number, Jump::new(None, at(NOON + 3_650 * DAY)).ahead_of(1));
+        assert!(number < 1 << 53);
+    }
+
+    #[test]
+    fn a_number_above_the_floor_jumps_by_the_time_that_has_passed() {
+        assert_eq!(Jump::new(Some(at(NOON)), at(NOON + 7)).ahead_of(1 << 60), (1 << 60) + 70_000);
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_counts_as_an_hour() {
+        let number = Jump::new(None, at(NOON)).ahead_of(1);
+        let behind = Time { log_ms: NOON, day_offset_ms: -DAY.cast_signed() };
+        assert!(Jump::new(Some(at(NOON)), behind).ahead_of(number) >= number + 36_000_000_000);
+        assert!(Jump::new(None, at(0)).ahead_of(1) >= 36_000_000_000);
+    }
+
+    #[test]
+    fn no_clock_makes_a_number_overflow_or_go_back() {
+        let jump = Jump::new(Some(at(0)), at(u64::MAX));
+        assert_eq!([1, 1 << 62, i64::MAX].map(|number| jump.ahead_of(number)), [1 << 61, 1 << 62, i64::MAX]);
+    }
+}

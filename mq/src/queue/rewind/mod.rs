@@ -1,0 +1,124 @@
+//! What one group's partitions do after a *rewind*: a restore or a forced recovery, which has lost entries.
+//!
+//! Consumers have offsets beyond the end of a partition, and producers have ids and sequence numbers that the group has
+//! forgotten. If these were issued again, consumers would skip new records, and new batches would pass for duplicates.
+//!
+//! ```text
+//! 0 ── kept records ──┬── lost records ── never issued ──┬─ marker ─┬── new records ──▶
+//!                     └────────────── the gap ───────────┘
+//! ```
+//! 1. Each partition ends its gap with a marker, so a consumer at any lost offset gets the marker and all that follows.
+//! 2. A gap costs one batch, however long it is.
+//! 3. A partition that the group does not know yet gets its gap when it appears: see `Topic::offset_min`.
+//! 4. A producer from before the rewind may skip sequence numbers once in each partition.
+//!
+//! `ahead_of` returns where a number continues, past all that clients can have seen. A *group* is one replicated log.
+//! The *global* groups issue producer ids, and a *data group* has only partitions.
+
+use super::Queue;
+use super::groups::message::Message;
+use super::order::GAP_POSITION;
+use super::rows::PartitionId;
+use super::topics::Topic;
+use crate::{Batch, FIRST_DATA_GROUP};
+
+impl Queue {
+    /// Does what every rewind needs, even one without a jump.
+    pub(crate) fn on_rewound(&mut self, is_promotion: bool) {
+        // A backup of several groups is taken while the queue is frozen.
+        self.totals.frozen_until_ms = 0;
+        self.change_owner(is_promotion);
+    }
+
+    /// Gives each partition of this group a gap, and lets its producers continue after their lost batches.
+    pub(crate) fn skip_offsets(&mut self, ahead_of: &dyn Fn(i64) -> i64, now_ms: u64) {
+        let ids: Vec<_> = self.topics.iter().flat_map(local_partitions).collect();
+        let timestamp_ms = self.day_ms(now_ms).cast_signed();
+        for id in ids {
+            self.skip_to(id, ahead_of(self.partitions.get(id).end_offset()), timestamp_ms);
+        }
+        self.producers.allow_skips();
+    }
+
+    /// Continues with producer ids that were never issued. Call it in a global group.
+    pub(crate) fn skip_producer_ids(&mut self, ahead_of: &dyn Fn(i64) -> i64) {
+        let next = ahead_of(self.totals.next_producer_id);
+        self.totals.next_producer_id = next;
+        // The state of any earlier producer may be lost.
+        self.totals.remembered_from = next;
+        self.totals.fenced_below = next;
+        self.add_to_digest([next.cast_unsigned()]);
+    }
+
+    /// Tells the other groups where this one's producer ids continue.
+    ///
+    /// Each group jumps at its own moment. The one that was first must catch up, or the others would take its new
+    /// producers for old ones, and accept a first batch of theirs that is out of order.
+    pub(crate) fn announce_producer_ids(&mut self) {
+        for other in self.layout().others() {
+            self.send(other, &Message::Rewound(self.totals.next_producer_id));
+        }
+    }
+
+    /// Accepts any first sequence number, until a global group says which ids are new. Call it in a data group.
+    pub(crate) const fn forget_all_producers(&mut self) {
+        self.totals.remembered_from = i64::MAX;
+    }
+
+    /// Accepts any first sequence number from the producers that exist now, and only from them. Call it in a data group.
+    pub(super) const fn bound_forgotten_producers(&mut self) {
+        self.totals.remembered_from = self.totals.next_producer_id;
+    }
+
+    /// Applies [`Message::Rewound`].
+    pub(super) fn on_other_rewound(&mut self, next_producer_id: i64) {
+        self.totals.next_producer_id = self.totals.next_producer_id.max(next_producer_id);
+        if self.layout().index >= FIRST_DATA_GROUP {
+            self.bound_forgotten_producers();
+        }
+    }
+
+    /// Whether this group has issued the producer id before its last rewind.
+    pub(crate) fn is_fenced(&self, producer_id: i64) -> bool {
+        (0..self.totals.fenced_below).contains(&producer_id)
+    }
+
+    /// Raises `Topic::offset_min` in all topics, or in those with a partition in the group `only_in`. Call it in group 0,
+    /// and then send the topics to the other groups.
+    pub(crate) fn raise_offsets_min(&mut self, ahead_of: &dyn Fn(i64) -> i64, only_in: Option<u32>) {
+        let is_selected = |topic: &&Topic| only_in.is_none_or(|group| topic.describe().groups().any(|it| it == group));
+        let topics: Vec<_> = self.topics.iter().filter(is_selected).cloned().collect();
+        for mut topic in topics {
+            topic.offset_min = ahead_of(topic.offset_min);
+            self.topics.put(topic);
+        }
+    }
+
+    /// Gives a gap to those of the topic's partitions in this group that have never had a record, if it needs one.
+    pub(super) fn skip_to_offset_min(&mut self, name: &str) {
+        let Some(topic) = self.topics.get(name).filter(|topic| topic.offset_min > 0) else { return };
+        let offset_min = topic.offset_min;
+        let blank: Vec<_> = local_partitions(topic).filter(|id| self.partitions.get(*id).end_offset() == 0).collect();
+        // A marker without a timestamp expires with the first record after it.
+        let no_timestamp = -1;
+        for id in blank {
+            self.skip_to(id, offset_min, no_timestamp);
+        }
+    }
+
+    /// Appends a gap marker at `offset`, if that is beyond the partition's end.
+    fn skip_to(&mut self, id: PartitionId, offset: i64, timestamp_ms: i64) {
+        let gap_start = self.partitions.get(id).end_offset();
+        if gap_start < offset {
+            self.partitions.append_from(id, Batch::of_gap(gap_start, timestamp_ms).view(), offset, GAP_POSITION);
+            self.add_to_digest([id.topic, id.index as u64, offset.cast_unsigned()]);
+        }
+    }
+}
+
+fn local_partitions(topic: &Topic) -> impl Iterator<Item = PartitionId> {
+    (0..topic.partitions).filter_map(|index| topic.partition(index).ok())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,87 @@
+//! What readers and producers of a partition with a gap see.
+
+use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, setup};
+use crate::{DeleteRecords, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
+
+/// Returns the base offsets of the batches from `offset` to the end.
+fn read(queue: &mut Queue, mut offset: i64) -> Vec<i64> {
+    let mut bases = Vec::new();
+    while offset < search(queue, 0, OffsetTarget::Latest).unwrap().0 {
+        let fetched = queue.fetch(&fetch(&[(0, offset)], 1)).finish().remove(0).unwrap();
+        offset = fetched.batches().last().expect("a fetch makes progress").end_offset();
+        bases.extend(fetched.batches().map(|batch| batch.base_offset()));
+    }
+    bases
+}
+
+#[test]
+fn a_reader_at_any_lost_offset_gets_all_new_records() {
+    // Large records are chunks of their own, so a chunk ends or begins at the gap.
+    for (bytes, restarts) in [(1, false), (1, true), (600_000, false), (600_000, true)] {
+        let (mut queue, _) = setup();
+        append(&mut queue, 0, &[record(bytes)]);
+        rewind(&mut queue, 0);
+        assert_eq!(read(&mut queue, 7), [JUMP + 1], "the marker takes a reader to the end");
+        assert_eq!(append(&mut queue, 0, &[record(bytes)]), JUMP + 2);
+        rewind(&mut queue, 0);
+        if restarts {
+            restart(&mut queue);
+        }
+        let all = [0, JUMP + 1, JUMP + 2, 2 * JUMP + 3];
+        for (offset, passed) in [(0, 0), (1, 1), (7, 1), (JUMP + 1, 1), (JUMP + 3, 3), (JUMP + 9, 3)] {
+            assert_eq!(read(&mut queue, offset), all[passed..], "from {offset}");
+        }
+    }
+}
+
+#[test]
+fn records_can_be_deleted_up_to_an_offset_in_the_gap() {
+    let (mut queue, _) = setup();
+    append(&mut queue, 0, &[record(1)]);
+    rewind(&mut queue, 0);
+    append(&mut queue, 0, &[record(1)]);
+    assert_eq!(queue.delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(9) }), Ok(9));
+    (0..2).for_each(|_| restart(&mut queue));
+    assert_eq!(read(&mut queue, 9), [JUMP + 1, JUMP + 2]);
+}
+
+#[test]
+fn the_total_order_goes_on_after_the_gaps() {
+    let (mut queue, _) = setup();
+    let write = |queue: &mut Queue| [1, 0, 1].map(|it| (it as usize, append(queue, it, &[record(1)])));
+    let before = write(&mut queue);
+    rewind(&mut queue, 0);
+    let appended = [before, write(&mut queue)].concat();
+    restart(&mut queue);
+    let (mut offsets, mut read) = ([0; 2], Vec::new());
+    while offsets != [JUMP + 3, JUMP + 5] {
+        let queries = [0, 1].map(|it| OrderQuery { topic: "t".into(), partition: it, offset: offsets[it as usize] });
+        let runs = queue.total_order(&queries).unwrap().finish().unwrap();
+        assert!(!runs.is_empty(), "stuck at {offsets:?}");
+        for run in runs {
+            offsets[run.query] = run.offsets.end;
+            read.extend(
+                appended.iter().copied().filter(|(it, offset)| *it == run.query && run.offsets.contains(offset)),
+            );
+        }
+    }
+    assert_eq!(read, appended);
+}
+
+#[test]
+fn a_producer_may_skip_sequence_numbers_once() {
+    let (mut queue, _) = setup();
+    let kept = queue.init_producer();
+    send(&mut queue, (kept, 0, 0), 0).unwrap();
+    rewind(&mut queue, 0);
+    restart(&mut queue);
+    assert_eq!(send(&mut queue, (kept, 0, 0), 0), Ok(0), "a retry is still recognised");
+    let lost = kept + 1;
+    for id in [kept, lost] {
+        assert!(send(&mut queue, (id, 0, 100), 0).unwrap() > JUMP);
+        assert_eq!(send(&mut queue, (id, 0, 200), 0), Err(QueueError::OutOfOrderSequence));
+    }
+    let new = queue.init_producer();
+    assert!(new > JUMP);
+    assert_eq!(send(&mut queue, (new, 0, 100), 0), Err(QueueError::OutOfOrderSequence));
+}

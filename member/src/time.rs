@@ -30,12 +30,15 @@ pub struct ClusterClock {
     /// The log time when the monotonic clock showed 0.
     pub(crate) origin_ms: i64,
     pub(crate) day_offset_ms: i64,
+    /// Whether the clock stays at its origin, as on a read-only member.
+    pub(crate) is_stopped: bool,
 }
 
 impl ClusterClock {
     /// Returns the time at which the monotonic clock shows `now`.
     pub const fn at(self, now: Nanos) -> Time {
-        Time { log_ms: now.as_millis().saturating_add_signed(self.origin_ms), day_offset_ms: self.day_offset_ms }
+        let elapsed_ms = if self.is_stopped { 0 } else { now.as_millis() };
+        Time { log_ms: elapsed_ms.saturating_add_signed(self.origin_ms), day_offset_ms: self.day_offset_ms }
     }
 }
 

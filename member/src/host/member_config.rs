@@ -71,6 +71,7 @@ pub(super) fn member_config(
         waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), host.request_bytes_max),
         quota_bytes: host.quota_bytes,
         free_bytes_min: host.free_bytes_min,
+        is_read_only: host.is_read_only,
         log_keep,
         flush_bytes,
         // The log cannot drop an entry before its flush. So a deferred one keeps within the log's limits on time and size.

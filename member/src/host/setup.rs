@@ -40,6 +40,15 @@ pub struct Host {
     pub quota_bytes: u64,
     /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
     pub free_bytes_min: u64,
+    /// Makes the member a part of a frozen copy of restored data. Set it on all members, before the stores are added.
+    /// Default false.
+    ///
+    /// 1. Log time and the time of day stand still at the last entry of the data, so nothing expires by them.
+    /// 2. Only operations that [pass](crate::store::Operation::passes_read_only) are logged. So the stores' own timers
+    ///    have no effect either.
+    ///
+    /// A store that acts outside the log, as on a bucket, must not start that work.
+    pub is_read_only: bool,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
     /// The data directory. It stays locked while this exists.
@@ -81,6 +90,7 @@ impl Host {
             request_bytes_max,
             quota_bytes,
             free_bytes_min,
+            is_read_only: false,
             client_urls: Vec::new(),
             client_addrs: ClientAddrs::default(),
             settings,

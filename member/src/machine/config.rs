@@ -103,6 +103,8 @@ pub struct MemberLimits {
     pub replace_after: Nanos,
     /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
     pub shared: LimitValues,
+    /// See [`Host::is_read_only`](crate::host::Host::is_read_only). It must be equal on all members. Default false.
+    pub is_read_only: bool,
 }
 
 impl Default for MemberLimits {
@@ -121,6 +123,7 @@ impl Default for MemberLimits {
             member_stable_for: Nanos::ZERO,
             replace_after: Nanos::from_secs(300),
             shared: LimitValues::default(),
+            is_read_only: false,
         }
     }
 }

@@ -116,7 +116,8 @@ impl Member {
         let stored = read_global_groups(&config)?;
         let groups = stored.len() as u32;
         // The latest time that a leader has stamped on an applied entry. The member's clock must not start behind it.
-        let stamp_ms = stored.iter().map(|group| group.mark.stamp_ms).max().unwrap_or(0);
+        let last_time = stored.iter().map(|group| group.mark.time()).max_by_key(|time| time.log_ms).unwrap_or_default();
+        let stamp_ms = last_time.log_ms;
         let edge = Edge::new(edge_config(&config, groups));
         let MemberConfig {
             cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, others, ..
@@ -129,6 +130,7 @@ impl Member {
             boot,
             version_max,
             waiting_max: limits.waiting_max,
+            is_read_only: limits.is_read_only,
             limits: Arc::new(limits.shared.replicated().clone()),
             stores: stores.clone(),
         };
@@ -170,7 +172,11 @@ impl Member {
             data_logs,
             formed,
         };
-        let order = Order::new(now, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));
+        let mut clocks = Clocks::new(node, now, wall_ms, stamp_ms);
+        if limits.is_read_only {
+            clocks.stop_at(last_time);
+        }
+        let order = Order::new(now, boot, replica, factory, clocks);
         Ok(Self { order, state, edge, queues, activity: Activity::Nothing, fatal: None })
     }
 

@@ -310,6 +310,12 @@ pub trait Operation: Message {
     fn space(&self) -> Space {
         Space::Any
     }
+    /// Whether a [read-only](crate::host::Host::is_read_only) member logs it. That is right for an operation that reads
+    /// need, and for one that only completes a change which the state already has. Any other call is refused, and any
+    /// other proposal of a store is dropped.
+    fn passes_read_only(&self) -> bool {
+        false
+    }
 }
 
 /// Which of an operation's two lists of steps runs. All operations of an entry take the same branch.
@@ -394,6 +400,8 @@ pub enum Notice {
     /// This member could take no request for this long, because of large entries, a pause, its disk or a silent majority.
     /// The time must not count against any client.
     Stalled(Nanos),
+    /// The member is [read-only](crate::host::Host::is_read_only), so log time stands still. It follows `new`.
+    ReadOnly,
     /// The member shuts down or was removed. Streams must end.
     Stopping,
     /// The offset of the time of day has changed, or the store was loaded. Equal on all members.

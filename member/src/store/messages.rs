@@ -49,6 +49,10 @@ impl Op {
         self.0.since()
     }
 
+    pub(crate) fn passes_read_only(&self) -> bool {
+        self.0.passes_read_only()
+    }
+
     pub(crate) fn needs_prepare(&self) -> bool {
         self.0.needs_prepare()
     }
@@ -279,6 +283,7 @@ trait AnyOperation: Any + fmt::Debug + Send + Sync {
     fn weight(&self) -> Weight;
     fn since(&self) -> ClusterVersion;
     fn space(&self) -> Space;
+    fn passes_read_only(&self) -> bool;
     fn needs_prepare(&self) -> bool;
     fn encode(self: Box<Self>, body: &mut Body);
     fn to_op(&self) -> Op;
@@ -300,6 +305,10 @@ impl<O: Operation> AnyOperation for O {
 
     fn space(&self) -> Space {
         Operation::space(self)
+    }
+
+    fn passes_read_only(&self) -> bool {
+        Operation::passes_read_only(self)
     }
 
     fn needs_prepare(&self) -> bool {

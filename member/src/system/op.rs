@@ -55,6 +55,11 @@ impl Operation for Op {
         }
     }
 
+    /// The members and their groups are no part of the restored data. But a new member would not be read-only.
+    fn passes_read_only(&self) -> bool {
+        !matches!(self, Self::MemberAdd(_))
+    }
+
     fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
             17 => Self::FormCluster(Message::decode(field)?),

@@ -187,6 +187,11 @@ impl Operation for Op {
         Encoded::decode(&field[..])?.op.ok_or(CommandError::Unknown { op: number })
     }
 
+    /// Logins need these.
+    fn passes_read_only(&self) -> bool {
+        matches!(self, Self::IssueToken(_) | Self::Bootstrap(_))
+    }
+
     fn weight(&self) -> Weight {
         // No alarm refuses it, because an operator may need it to recover the cluster.
         Weight::Essential

@@ -263,6 +263,20 @@ impl Operation for Op {
         })
     }
 
+    /// Consumers can join a group and commit, because many cannot read otherwise.
+    fn passes_read_only(&self) -> bool {
+        match self.unstamped() {
+            // The groups catch up with each other, and a backup can be taken.
+            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
+            // A producer would retry a refusal of this without a message. It reports that of its first batch.
+            Self::InitProducer => true,
+            Self::ConsumerGroup(op) => {
+                !matches!(**op, consumer_group::Op::Delete(_) | consumer_group::Op::DeleteOffsets(_))
+            }
+            _ => false,
+        }
+    }
+
     /// Tells the member which alarms refuse the operation. A full disk refuses only the growing ones.
     fn weight(&self) -> Weight {
         match self {

@@ -65,13 +65,16 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         bucket: bucket.clone(),
         directory: creation_time(&host.settings().data_dir),
     };
-    host.spawn(shell.clone().run_cleaner(interval));
-    host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay_ms));
     host.spawn(shell.clone().run_bucket_monitor());
-    if settings.bucket.is_some() {
-        host.spawn(shell.clone().run_bucket_probe(interval));
+    // The member would refuse their entries, but tiering and the probe change the bucket without asking it.
+    if !host.is_read_only {
+        host.spawn(shell.clone().run_cleaner(interval));
+        host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay_ms));
+        if settings.bucket.is_some() {
+            host.spawn(shell.clone().run_bucket_probe(interval));
+        }
+        host.spawn(shell.run_schedulers());
     }
-    host.spawn(shell.run_schedulers());
 
     if let Some(rack) = &settings.rack {
         host.client_addrs.set(ClientAddrs::ZONE, rack.clone());

@@ -15,7 +15,7 @@ use triune_txn::global::Branch;
 
 use crate::model::partition::Step;
 use crate::store::txn::Txn;
-use crate::{Batch, Class, Eviction};
+use crate::{Batch, Class, Eviction, Flags};
 
 /// A change to the cache that goes through the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,6 +97,17 @@ impl Operation for Op {
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
+    }
+
+    /// Long reads and reads across groups are logged. A move of slots that has begun must end, or nobody serves them.
+    fn passes_read_only(&self) -> bool {
+        match self {
+            Self::Batch(batch) => !batch.has(Flags::WRITE),
+            Self::Txn(txn) => txn.only_reads(),
+            Self::Step(step) => !matches!(step, Step::Assign(_) | Step::Rebalance(_)),
+            Self::Finish(_) => true,
+            Self::Expire(_) | Self::Evict(_) => false,
+        }
     }
 
     /// Says what a full disk does to the operation: `Growing` ones are refused, and `Essential` ones pass every alarm.

@@ -344,6 +344,12 @@ impl Txn {
             || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
     }
 
+    /// Whether no branch can change a key. Scripts count as writes, because they have not run yet.
+    pub(crate) fn only_reads(&self) -> bool {
+        let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
+        self.scripts.is_none() && self.all_steps().chain(on_copies).all(Step::only_reads)
+    }
+
     /// The memory-class keys that `WATCH` and `GET` look at. Those that are bound to the key-value store (`cache.bind`)
     /// must be loaded from it first.
     pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
@@ -471,6 +477,10 @@ impl Step {
         };
         let is_denied = (self.reads && !rules.allows(&[b"get", &self.key])) || (self.writes && !may_write());
         is_denied.then_some(&self.key)
+    }
+
+    fn only_reads(&self) -> bool {
+        !self.writes && self.request().is_none_or(|(command, _)| !command.is_write())
     }
 
     fn adds_data(&self) -> bool {

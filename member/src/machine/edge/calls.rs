@@ -277,6 +277,9 @@ impl Edge {
     /// Checks a write against its stores, the cluster version, the size limits and the alarms, and encodes it.
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
         let EdgeConfig { limits, stores, .. } = &self.config;
+        if limits.is_read_only && !ops.as_slice().iter().all(Op::passes_read_only) {
+            return Err(Refusal::Invalid("this cluster is a read-only copy of a backup".into()));
+        }
         stores.admit(&mut ops, &mut self.rng)?;
         let version = self.state.version;
         if let Some(since) = ops.as_slice().iter().map(Op::since).find(|since| *since > version) {

@@ -283,6 +283,7 @@ impl Edge {
         if matches!(&message, ToLane::Role(role) if role.leads()) {
             self.gossip.hurry(group);
         }
+        let is_read_only = self.config.limits.is_read_only;
         let lane = self.lane(group);
         match message {
             ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),
@@ -307,6 +308,8 @@ impl Edge {
             ToLane::Retry(read) => lane.reads.push_remote(read),
             ToLane::Question { from, req, question } => self.on_question(turn, group, (from, req), question),
             ToLane::Hosted(is_hosted) => lane.set_hosted(turn, is_hosted),
+            // A store has decided this by itself, as when a lease expires. It must expect to lose a proposal.
+            ToLane::Propose { op, .. } | ToLane::Offer(op) if is_read_only && !op.passes_read_only() => {}
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
                 let ops = Ops::One(op);

@@ -14,6 +14,8 @@
 //! 2. Only the second way to start derives log time from the time of day. That is how downtime counts.
 //! 3. The time of day moves only as far as a majority agrees: see `DayRange`.
 //!
+//! A read-only member shows one fixed time instead. Its clocks still run underneath, for the reports.
+//!
 //! Replication does not depend on either clock for safety.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +39,8 @@ pub(crate) struct Clocks {
     stamp_ms: u64,
     /// The end of group 0's log, once this member has applied it as the leader.
     log_end: Option<Time>,
+    /// The time that a read-only member shows.
+    stopped_at: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,12 +60,19 @@ struct DayRange {
 impl Clocks {
     pub(crate) fn new(node: NodeId, now: Nanos, wall_ms: u64, stamp_ms: u64) -> Self {
         let walls = [(node, origin(wall_ms, now))].into();
-        Self { node, walls, voters: BTreeSet::new(), running: None, stamp_ms, log_end: None }
+        Self { node, walls, voters: BTreeSet::new(), running: None, stamp_ms, log_end: None, stopped_at: None }
+    }
+
+    /// Makes [`Self::get`] show this time from now on.
+    pub(crate) const fn stop_at(&mut self, time: Time) {
+        self.stopped_at = Some(time);
     }
 
     /// Returns `None` while the clocks are unset.
     pub(super) fn get(&self) -> Option<ClusterClock> {
-        self.running.map(|Origins { log, day }| ClusterClock { origin_ms: log, day_offset_ms: day - log })
+        let running = self.running?.clock();
+        let Some(Time { log_ms, day_offset_ms }) = self.stopped_at else { return Some(running) };
+        Some(ClusterClock { origin_ms: origin(log_ms, Nanos::ZERO), day_offset_ms, is_stopped: true })
     }
 
     /// How far this member's system clock is ahead of the cluster's time of day.
@@ -71,7 +82,7 @@ impl Clocks {
 
     pub(super) fn report(&self, now: Nanos) -> Report {
         let wall_ms = now.as_millis().saturating_add_signed(self.own_wall());
-        Report { wall_ms, time: self.get().map(|clock| clock.at(now)) }
+        Report { wall_ms, time: self.running.map(|origins| origins.clock().at(now)) }
     }
 
     /// The system clock showed `wall_ms` at the monotonic time `at`.
@@ -158,6 +169,12 @@ impl Clocks {
     }
 }
 
+impl Origins {
+    const fn clock(self) -> ClusterClock {
+        ClusterClock { origin_ms: self.log, day_offset_ms: self.day - self.log, is_stopped: false }
+    }
+}
+
 impl DayRange {
     /// Moves `day` into the range. The own clock is preferred if it is close, because no network delays its readings.
     fn choose(&self, day: i64, own: i64) -> i64 {
@@ -226,6 +243,16 @@ mod tests {
     fn log_time_goes_on_from_a_stamp_that_is_ahead() {
         let (mut clocks, _) = start(ended_at(NOON + DAY), &[NOON; 3]);
         assert_eq!(review(&mut clocks, Nanos::from_secs(2)), Some((NOON + DAY + 2_000, NOON + 2_000)));
+    }
+
+    #[test]
+    fn stopped_clocks_show_one_time_and_report_the_real_one() {
+        let (mut clocks, _) = start(ended_at(NOON - DAY), &[NOON; 3]);
+        clocks.stop_at(ended_at(NOON - DAY));
+        let now = Nanos::from_secs(2);
+        assert_eq!(review(&mut clocks, now), Some((NOON - DAY, NOON - DAY)));
+        assert_eq!(clocks.report(now).time, Some(ended_at(NOON + 2_000)));
+        assert_eq!(clocks.skew_ms(), 0);
     }
 
     #[test]

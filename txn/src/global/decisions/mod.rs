@@ -32,11 +32,11 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, Refusal};
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Operation, Origin, Outcome, Payload,
-    Rng, Setup, StateError, Step, Ticket, Weight,
+    Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Notice, Operation, Origin, Outcome,
+    Payload, Rng, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, Table};
 use triune_transport::{GroupId, Nanos};
 
 use self::recovery::Recovery;
@@ -49,6 +49,10 @@ use super::voter::{PreparedTxn, RetryReason, Vote, Voter};
 pub struct Decisions<V> {
     log: DecisionLog,
     recovery: Recovery,
+    /// Whether log time stands still, so that neither a deadline nor a pause ever ends by it.
+    is_read_only: bool,
+    /// On a read-only member, each group's last serial at the start. The prepares up to it have no coordinator.
+    restored_serials: Option<BTreeMap<GroupId, u64>>,
     voter: PhantomData<fn() -> V>,
 }
 
@@ -174,7 +178,7 @@ impl<V: Voter> Engine for Decisions<V> {
     }
 
     fn new(log: DecisionLog, (): &(), _: &Setup) -> Self {
-        Self { log, recovery: Recovery::default(), voter: PhantomData }
+        Self { log, recovery: Recovery::default(), is_read_only: false, restored_serials: None, voter: PhantomData }
     }
 
     fn install(&mut self, _: &mut Context<Self>, log: DecisionLog) {
@@ -207,6 +211,12 @@ impl<V: Voter> Engine for Decisions<V> {
         match query {}
     }
 
+    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
+        if notice == Notice::ReadOnly {
+            self.is_read_only = true;
+        }
+    }
+
     fn next_turn(&self) -> Option<Nanos> {
         self.recovery.next_look
     }
@@ -234,6 +244,14 @@ impl<V: Voter> Engine for Decisions<V> {
 impl<V: Voter> LeaderState for Decisions<V> {
     type Request = ();
     type Response = bool;
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        // A backup has the pause in which it was taken. It would never run out, and reads across groups would fail.
+        let Header { pause_id, paused_until_ms, clock_ms } = self.log.header;
+        if self.is_read_only && clock_ms < paused_until_ms {
+            cx.propose(DecisionOp::Pause { id: pause_id, ms: 0 });
+        }
+    }
 }
 
 impl DecisionLog {
@@ -357,6 +375,11 @@ impl Operation for DecisionOp {
             PAUSE => Arguments::decode(field).map(|Arguments { id, ms, .. }| Self::Pause { id, ms })?,
             op => return Err(CommandError::Unknown { op }),
         })
+    }
+
+    /// A decision changes no data by itself, and a transaction that only reads needs one too.
+    fn passes_read_only(&self) -> bool {
+        true
     }
 
     fn weight(&self) -> Weight {

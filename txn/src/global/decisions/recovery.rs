@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | a voting group | a prepared transaction with a record in group 0 | the commit |
 //! | a voting group | one without a record, and group 0's log time past its deadline | the abort |
+//! | a voting group of a read-only member | one without a record that came with the restored data | the abort |
 //! | group 0 | one without a record, before its deadline | an entry, so that log time passes |
 //! | group 0 | a record whose groups have all prepared and finished it | to forget it |
 //!
@@ -39,12 +40,17 @@ pub(super) struct Recovery {
 /// Takes a look if one is due, and proposes what the table above says for the groups that this member leads.
 pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let now = groups.now();
-    let Some(Decisions { log, recovery, .. }) = groups.get(FIRST_GROUP) else { return };
+    let Some(Decisions { log, recovery, is_read_only, restored_serials, .. }) = groups.get(FIRST_GROUP) else { return };
     if recovery.next_look.is_some_and(|at| now < at) {
         return;
     }
     // Groups are numbered without gaps, so the first missing one ends the list.
     let voters = || (1..V::GROUPS_MAX).map(GroupId).map_while(|group| Some((group, groups.other::<V>(group)?)));
+    let last_serials = || BTreeMap::from_iter(voters().map(|(group, voter)| (group, voter.last_serial())));
+    if *is_read_only && restored_serials.is_none() {
+        let serials = last_serials();
+        return groups.update(FIRST_GROUP, |decisions, _| decisions.restored_serials = Some(serials));
+    }
     let is_idle = log.records.is_empty() && voters().all(|(_, voter)| voter.prepared().next().is_none());
     if is_idle && recovery.next_look.is_none() {
         return;
@@ -59,17 +65,20 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
         if lingering().any(|txn| log.verdict(txn) == Verdict::Undecided) {
             needs_time = true;
         }
+        let restored = restored_serials.as_ref().and_then(|serials| serials.get(&group)).copied().unwrap_or(0);
         if groups.leads(group) {
             let ends = lingering().filter_map(|txn| match log.verdict(txn) {
                 Verdict::Committed(branch) => Some(V::finish(txn.id, Some(branch))),
                 Verdict::Aborted => Some(V::finish(txn.id, None)),
+                // Its deadline never comes on a read-only member, so its keys could never be read.
+                Verdict::Undecided if txn.serial <= restored => Some(V::finish(txn.id, None)),
                 Verdict::Undecided => None,
             });
             finishes.extend(ends.take(FINISHES_MAX).map(|op| (group, op)));
         }
     }
 
-    let seen: BTreeMap<_, _> = voters().map(|(group, voter)| (group, voter.last_serial())).collect();
+    let seen = last_serials();
     let mut forget = None;
     if groups.leads(FIRST_GROUP) {
         let unfinished: BTreeSet<_> = voters().flat_map(|(_, voter)| voter.prepared()).map(|txn| txn.id).collect();

@@ -65,6 +65,7 @@ pub(crate) struct Local {
     pub(crate) version_max: ClusterVersion,
     /// The most reads that may wait in one group, and the most commands that it may prepare at once.
     pub(crate) waiting_max: usize,
+    pub(crate) is_read_only: bool,
     /// The replicated limits that this member logs as a leader.
     pub(crate) limits: Arc<LoggedLimits>,
     pub(crate) stores: StoreList,
@@ -143,6 +144,9 @@ impl Group {
         };
         group.pass_day_offset();
         group.notice(Notice::ClusterVersion(group.mark.version));
+        if group.local.is_read_only {
+            group.notice(Notice::ReadOnly);
+        }
         group
     }
 

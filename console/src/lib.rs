@@ -33,4 +33,4 @@ pub use groups::{Group, Groups, Share};
 pub use overview::overview_html;
 pub use report::{Event, Point, Problem, Role};
 pub use survival::Survival;
-pub use text::size;
+pub use text::{size, utc};

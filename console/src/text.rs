@@ -34,7 +34,7 @@ pub(crate) fn duration(ms: u64) -> String {
 }
 
 /// Writes a time in ms since 1970 as a date. A producer may send any number, and one that is no date is shown as it is.
-pub(crate) fn utc(ms: impl Into<i128>) -> String {
+pub fn utc(ms: impl Into<i128>) -> String {
     let ms = ms.into();
     match OffsetDateTime::from_unix_timestamp_nanos(ms * 1_000_000) {
         Ok(at) if ms >= 0 => format!("{} {:02}:{:02}:{:02}", at.date(), at.hour(), at.minute(), at.second()),

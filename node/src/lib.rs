@@ -9,6 +9,7 @@
 //! | `read_through` | cache keys that show keys of the key-value store |
 //! | `sources` | SQL databases whose transactions take effect here |
 //! | `backup` | the formats of backups, serving them and restoring them |
+//! | `encryption` | keys and files in the age format |
 //! | `admin` | the admin API, the health checks and the metrics |
 //!
 //! This is not a stable API. To embed a store or a protocol, use its own crate.
@@ -24,6 +25,8 @@ mod cli;
 #[cfg(feature = "all-stores")]
 mod commit;
 mod config;
+#[cfg(feature = "all-stores")]
+mod encryption;
 mod progress;
 #[cfg(feature = "all-stores")]
 mod read_through;

@@ -87,8 +87,15 @@ pub mod backup {
         let mut one_group = Vec::new();
         let mut two_groups = Vec::new();
         let mut snapshot = Vec::new();
-        let header =
-            native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1, data_groups: 0 };
+        let header = native::Header {
+            file_bytes: 0,
+            cluster: ClusterId(1),
+            index: 1,
+            revision: 6,
+            groups: 1,
+            data_groups: 0,
+            taken_ms: 0,
+        };
         native::write(&header, [rows], &mut one_group)?;
         native::write(&native::Header { groups: 2, ..header }, [rows; 2], &mut two_groups)?;
         etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut snapshot)?;

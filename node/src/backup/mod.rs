@@ -1,7 +1,8 @@
 //! Backups, in two kinds of file: Triune's own ([`native`]), which holds every store, and etcd's snapshot ([`etcd`]).
 //!
 //! Those two modules convert between files and rows. [`serve`] streams a file from a running member, and [`restore`]
-//! makes a data directory from one. `docs/internals/formats-backup.md` describes the bytes.
+//! makes a data directory from one. [`bucket`] keeps a file in a bucket, and [`tiered`] checks the queue's objects
+//! that a file refers to. `docs/internals/formats-backup.md` describes the bytes.
 //!
 //! A *group* is one replicated log with its rows. Every member has the *global* groups, and group 0 has the key-value
 //! store and the users. A *data group* has only partitions of the queue, and is stored on some members.
@@ -10,6 +11,7 @@
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
 
 pub(crate) mod bbolt;
+pub(crate) mod bucket;
 mod checksum;
 pub(crate) mod etcd;
 pub(crate) mod native;
@@ -17,7 +19,9 @@ pub(crate) mod restore;
 pub(crate) mod serve;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tiered;
 
+use std::fmt;
 use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
@@ -80,7 +84,7 @@ impl Verified {
         let mut start = Vec::new();
         file.rewind()?;
         file.take(native::HEADER_BYTES as u64).read_to_end(&mut start)?;
-        let header = if bbolt::has_magic(&start) { None } else { Some(native::Header::decode(&start)?) };
+        let header = Self::recognize(&start)?;
 
         // A cut download would fail the checksum too, but the lengths tell the operator what happened.
         let expected = match header {
@@ -96,6 +100,11 @@ impl Verified {
         let mut verifier = Verifier::default();
         io::copy(&mut io::BufReader::with_capacity(READ_BYTES, file), &mut verifier)?;
         Ok(Self { header, checksum: verifier.finish()? })
+    }
+
+    /// Fails unless a backup can begin with these bytes. Returns its header, or `None` for an etcd snapshot.
+    pub(crate) fn recognize(start: &[u8]) -> Result<Option<native::Header>, Error> {
+        if bbolt::has_magic(start) { Ok(None) } else { native::Header::decode(start).map(Some) }
     }
 
     /// Returns how many global groups the file holds.
@@ -120,6 +129,16 @@ impl Verified {
             Some(header) => native::import(header, file, group, store),
             None => etcd::import(file, store),
         }
+    }
+}
+
+impl fmt::Display for Verified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.header {
+            Some(header) => write!(f, "{header}")?,
+            None => f.write_str("an etcd snapshot, without cache or queue")?,
+        }
+        write!(f, "\nsha256 {}", self.checksum)
     }
 }
 

@@ -20,7 +20,7 @@ use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
-use super::{Error, Importer, READ_BYTES, ReadSeek, TRAILER_BYTES, kv_metadata};
+use super::{Error, Importer, READ_BYTES, ReadSeek, Row, TRAILER_BYTES, kv_metadata};
 use crate::stores;
 
 /// The first [`HEADER_BYTES`] of a backup. They describe it without reading its rows.
@@ -39,12 +39,19 @@ pub(crate) struct Header {
     pub(crate) groups: u32,
     /// The number of data groups, at most [`DATA_GROUPS_MAX`].
     pub(crate) data_groups: u32,
+    /// The cluster's time of day when the views had been taken, in ms since 1970.
+    pub(crate) taken_ms: u64,
 }
 
 impl Header {
     /// Measures the backup of these global groups, and of data groups whose snapshots have `data_bytes`. It visits
     /// every row, but does not read the queue's records.
-    pub(crate) fn of(views: &[&dyn StateView], data_bytes: &[u64], cluster: ClusterId) -> Result<Self, Error> {
+    pub(crate) fn of(
+        views: &[&dyn StateView],
+        data_bytes: &[u64],
+        cluster: ClusterId,
+        taken_ms: u64,
+    ) -> Result<Self, Error> {
         let metadata = kv_metadata(*views.first().expect("a backup has group 0"))?;
         let tables = stores::list().state_tables();
         let global_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
@@ -56,6 +63,7 @@ impl Header {
             revision: metadata.revision,
             groups: views.len() as u32,
             data_groups: data_bytes.len() as u32,
+            taken_ms,
         })
     }
 
@@ -81,6 +89,7 @@ impl Header {
             revision: fields.get_i64_le(),
             groups: fields.get_u32_le(),
             data_groups: fields.get_u32_le(),
+            taken_ms: fields.get_u64_le(),
         };
         if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
             return Err(Error::Damaged("its number of groups is impossible"));
@@ -98,6 +107,7 @@ impl Header {
             &self.revision.to_le_bytes(),
             &self.groups.to_le_bytes(),
             &self.data_groups.to_le_bytes(),
+            &self.taken_ms.to_le_bytes(),
         ];
         fields.concat()
     }
@@ -107,10 +117,11 @@ impl fmt::Display for Header {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a backup of cluster {} at log index {}, revision {}", self.cluster, self.index, self.revision)?;
         match (self.groups, self.data_groups) {
-            (1, 0) => Ok(()),
-            (groups, 0) => write!(f, ", with {groups} groups"),
-            (groups, data_groups) => write!(f, ", with {groups} global and {data_groups} data groups"),
+            (1, 0) => {}
+            (groups, 0) => write!(f, ", with {groups} groups")?,
+            (groups, data_groups) => write!(f, ", with {groups} global and {data_groups} data groups")?,
         }
+        write!(f, ", taken at {} UTC", triune_console::utc(self.taken_ms))
     }
 }
 
@@ -145,22 +156,32 @@ pub(super) fn import(
     group: GroupId,
     store: &dyn OrderedStore,
 ) -> Result<(), Error> {
+    let mut importer = Importer::new(store);
+    read_rows(header, file, group, &mut |row| importer.push(row))?;
+    importer.commit()
+}
+
+/// Passes each row of one group to `visit`.
+pub(super) fn read_rows(
+    header: &Header,
+    file: &mut dyn ReadSeek,
+    group: GroupId,
+    visit: &mut dyn FnMut(Row) -> Result<(), Error>,
+) -> Result<(), Error> {
     let place = locate(header, file, group)?;
     file.seek(SeekFrom::Start(place.start))?;
     let mut pieces = BufReader::with_capacity(READ_BYTES, file.take(place.end.saturating_sub(place.start)));
 
     let mut reader = snapshot::Reader::new(stores::list().state_tables());
     let mut rows = StoreBatch::default();
-    let mut importer = Importer::new(store);
     while let len @ 1.. = pieces.fill_buf()?.len() {
         reader.push(pieces.buffer(), &mut rows)?;
         pieces.consume(len);
         for row in rows.ops.drain(..) {
-            importer.push(row)?;
+            visit(row)?;
         }
     }
-    reader.finish()?;
-    importer.commit()
+    Ok(reader.finish()?)
 }
 
 /// Returns the offsets of a group's snapshot in the file.
@@ -180,8 +201,8 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
     Ok(snapshot)
 }
 
-pub(crate) const HEADER_BYTES: usize = 48;
+pub(crate) const HEADER_BYTES: usize = 56;
 pub(crate) const MAGIC: &[u8] = b"TRIUNEB";
 /// The character after [`MAGIC`]. A file with a lower digit is refused.
-const VERSION: u8 = b'4';
+const VERSION: u8 = b'5';
 const LENGTH_BYTES: usize = 8;

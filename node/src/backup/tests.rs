@@ -31,7 +31,7 @@ fn files() -> [Vec<u8>; 2] {
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];
     let [mut ours, mut theirs] = files.each_mut().map(|file| ChecksumWriter::new(file));
-    native::write(&native::Header::of(&[view], &[], ClusterId(9)).unwrap(), [view as _], &mut ours).unwrap();
+    native::write(&native::Header::of(&[view], &[], ClusterId(9), 0).unwrap(), [view as _], &mut ours).unwrap();
     etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut theirs).unwrap();
     ours.finish().and(theirs.finish()).unwrap();
     files
@@ -95,7 +95,7 @@ fn etcd_gets_a_row_for_each_deleted_key() {
 #[test]
 fn a_backup_of_an_earlier_format_is_refused_with_advice() {
     let [mut file, _] = files();
-    for version in *b"123" {
+    for version in *b"1234" {
         file[native::MAGIC.len()] = version;
         let error = Verified::check(&mut Cursor::new(&file)).unwrap_err().to_string();
         assert!(error.contains("earlier build") && error.contains("export the data"), "{error}");

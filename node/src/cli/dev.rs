@@ -7,8 +7,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 
+#[cfg(feature = "all-stores")]
+use super::dev_copy;
 use super::settings::DevSettings;
 use crate::config::{ConfigError, Dev, Layers, Resolved};
+use crate::run::dev::Fill;
 use crate::run::{self, dev_dirs};
 use crate::shell::shell_quote;
 
@@ -17,31 +20,66 @@ pub(super) struct Options {
     /// Delete the data of earlier `triune dev` runs first
     #[arg(long)]
     fresh: bool,
-    /// Number of members, 1 to 5
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
-    members: u16,
+    /// Number of members, 1 to 5 [default: 3; with --from: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
+    members: Option<u16>,
     /// Use TLS on all ports, with throwaway certificates in the directory tls under --data-dir
     #[arg(long)]
     tls: bool,
     /// Print the addresses and all other settings of each member; for logs, use --log-level info
     #[arg(long)]
     show_settings: bool,
+    #[cfg(feature = "all-stores")]
+    #[command(flatten)]
+    copy: dev_copy::Options,
     #[command(flatten)]
     settings: DevSettings,
 }
 
-pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Options) -> Result<ExitCode, ConfigError> {
-    let layers = settings.layers()?;
-    let dev = Dev::resolve(&layers, fresh, members, tls)?;
+pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
+    let Options { fresh, members, tls, show_settings, .. } = options;
+    let layers = options.settings.layers()?;
+    #[cfg(feature = "all-stores")]
+    if let Some(from) = &options.copy.from {
+        let mut layers = layers;
+        dev_copy::adjust(&mut layers);
+        let members = members.unwrap_or(1);
+        let fresh = true;
+        // Reading the backup can take long, so the settings and the ports are checked before.
+        let dev = Dev::resolve(&layers, fresh, members, tls)?;
+        if !check_ports(&dev, &layers, tls) {
+            return Ok(ExitCode::FAILURE);
+        }
+        let contents = match dev_copy::open(from, &options.copy, &dev) {
+            Ok(contents) => contents,
+            Err(error) => return Ok(run::start::fail(&error)),
+        };
+        layers.set_flag("node.groups", contents.groups.to_string());
+        let mut dev = Dev::resolve(&layers, fresh, members, tls)?;
+        for member in &mut dev.members {
+            member.is_read_only = true;
+        }
+        return Ok(start(dev, Some(contents.fill), show_settings));
+    }
+
+    let dev = Dev::resolve(&layers, fresh, members.unwrap_or(3), tls)?;
+    Ok(if check_ports(&dev, &layers, tls) { start(dev, None, show_settings) } else { ExitCode::FAILURE })
+}
+
+/// Returns whether all ports are free. If not, prints a command that would work.
+fn check_ports(dev: &Dev, layers: &Layers, tls: bool) -> bool {
+    let Some(port) = port_in_use(dev) else { return true };
+    let command = working_command(layers.clone(), dev.members.len() as u16, tls);
+    let advice = command.map(|command| format!(", or run:\n\n  {command}\n"));
+    eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
+    false
+}
+
+fn start(dev: Dev, fill: Option<Fill>, show_settings: bool) -> ExitCode {
     if show_settings {
         for member in &dev.members {
             print_settings(member);
         }
-    }
-    if let Some(port) = port_in_use(&dev) {
-        let advice = working_command(layers, members, tls).map(|command| format!(", or run:\n\n  {command}\n"));
-        eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
-        return Ok(ExitCode::FAILURE);
     }
     #[cfg(feature = "cache")]
     if let Some(first) = dev.members.first()
@@ -55,7 +93,7 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
     if cfg!(debug_assertions) {
         eprintln!("This build is for trying Triune, not for measuring it. For that, use `cargo run --release -- dev`.");
     }
-    Ok(run::dev::run(dev))
+    run::dev::run(dev, fill)
 }
 
 fn print_settings(resolved: &Resolved) {
@@ -95,9 +133,10 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
         let mut dirs = (2..u16::MAX).map(|n| format!("{}-{n}", dev.root.trim_end_matches('/')));
         set_option(&mut args, "--data-dir", dirs.find(|dir| !Path::new(dir).exists())?);
     }
-    // The URL of a source may have a password.
+    // The URL of a source may have a password. That of a bucket has none.
+    let is_bucket = |arg: &str| arg.matches("://").count() == 1 && arg.contains("s3://");
     for arg in &mut args {
-        if let Some(at) = arg.find("://") {
+        if let Some(at) = arg.find("://").filter(|_| !is_bucket(arg)) {
             arg.replace_range(at.., "://...");
         }
     }

@@ -23,6 +23,8 @@ mod cluster_name;
 mod credentials;
 mod dev;
 #[cfg(feature = "all-stores")]
+mod dev_copy;
+#[cfg(feature = "all-stores")]
 mod group;
 #[cfg(feature = "mq")]
 mod listing;
@@ -76,7 +78,7 @@ pub fn main() -> ExitCode {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
         #[cfg(feature = "all-stores")]
-        Action::Backup(options) => client::run(backup::save::run(options)),
+        Action::Backup(options) => backup::save::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
         #[cfg(feature = "all-stores")]
         Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
         #[cfg(feature = "all-stores")]
@@ -205,7 +207,7 @@ enum Action {
     /// List consumer groups, show their lag or reset their offsets
     #[cfg(feature = "mq")]
     ConsumerGroup(queue::consumer_group::Options),
-    /// Save all three stores to a file while the cluster keeps serving (except the cache's memory databases)
+    /// Save all three stores to a file, a pipe or a bucket while the cluster keeps serving (except the cache's memory databases)
     #[cfg(feature = "all-stores")]
     Backup(backup::save::Options),
     /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot

@@ -25,7 +25,7 @@ use super::sources::{self, SourceHistory, SourceUrls};
 use super::throwaway::Throwaway;
 use crate::stores;
 
-/// All settings of one member. Each public field is a section of the configuration file.
+/// All settings of one member. Most public fields are a section of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Resolved {
     pub(crate) node: Node,
@@ -45,6 +45,8 @@ pub(crate) struct Resolved {
     pub(crate) tls: Tls,
     pub(crate) auth: Auth,
     pub(crate) limits: LimitValues,
+    /// Whether the member belongs to a frozen copy. It is no setting: only `triune dev --from` sets it.
+    pub(crate) is_read_only: bool,
     /// All ports, also those that `--listeners` leaves closed.
     ports: BTreeMap<Listener, Port>,
     settings: Vec<Setting>,
@@ -157,6 +159,7 @@ impl Resolved {
             tls: texts.section()?,
             auth: texts.section()?,
             limits,
+            is_read_only: false,
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
@@ -223,7 +226,7 @@ impl Dev {
             let origin = layers.find(key.path).map_or(Origin::Default, |written| written.origin.clone());
             return Err(ConfigError::NotInDev { key: key.path, origin });
         }
-        let root = layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text);
+        let root = Self::root_in(layers);
         let peer = |index| Ok(format!("m{}={}", index + 1, default_addr(layers, Listener::Peer, index)?));
         let cluster = (0..count).map(peer).collect::<Result<Vec<_>, ConfigError>>()?.join(",");
         let members = (0..count).map(|index| {
@@ -248,6 +251,11 @@ impl Dev {
             Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
+    }
+
+    /// Returns the [`Self::root`] that these layers select.
+    pub(crate) fn root_in(layers: &Layers) -> &str {
+        layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text)
     }
 
     /// Returns the folder that stands in for the queue's object storage (`mq.bucket`) by default.

@@ -58,6 +58,7 @@ pub(crate) async fn assemble(
     let listeners = settings::listeners(config, connections_max).map_err(End::Refused)?;
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
+    host.is_read_only = config.is_read_only;
     #[cfg(feature = "all-stores")]
     if let Some(backup) = host.restored_from()? {
         crate::backup::restore::check_groups(&backup, config.node.groups)?;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -41,8 +42,11 @@ enum Report {
     Refused(String, anyhow::Error),
 }
 
-/// Runs the cluster until all members have stopped, and returns the exit code.
-pub(crate) fn run(dev: Dev) -> ExitCode {
+/// Restores data into the empty directory of one member. It is called once for each member.
+pub(crate) type Fill = Box<dyn FnMut(&Path) -> anyhow::Result<()>>;
+
+/// Runs the cluster until all members have stopped, and returns the exit code. With `fill`, `dev` must be fresh.
+pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
     let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
     if let Err(error) = logs::init(first) {
         return fail(&error);
@@ -61,6 +65,13 @@ pub(crate) fn run(dev: Dev) -> ExitCode {
         Ok(()) => {}
         Err(End::Stopped) => return ExitCode::SUCCESS,
         Err(end) => return fail(&anyhow::anyhow!("{end}")),
+    }
+    if let Some(mut fill) = fill {
+        for dir in dev.members.iter().map(|member| &member.node.data_dir) {
+            if let Err(error) = fill(dir) {
+                return fail(&error.context(format!("cannot restore into {}", dir.display())));
+            }
+        }
     }
     if first.tls.cert.is_some()
         && let Err(error) = Throwaway::under(&dev.root).create()

@@ -8,7 +8,8 @@ use crate::config::{Dev, Listener, Resolved, Throwaway};
 use crate::shell::shell_quote;
 use crate::stderr;
 
-/// Prints a command to try for each store and one for a transaction, with the addresses of `member`.
+/// Prints a command to try for each store and one for a transaction, with the addresses of `member`. Those
+/// for a frozen copy only read.
 pub(super) fn print(dev: &Dev, member: &Resolved) {
     // `Throwaway` is the directory with the certificates that `triune dev` generates.
     let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
@@ -16,15 +17,23 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
     let advertised = |listener| member.port(listener).map(|port| &port.advertise);
     let etcdctl = advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {scheme}{addr}{etcdctl}"));
     let redis_cli = advertised(Listener::Redis).map(|addr| format!("redis-cli -p {}{redis_cli}", addr.port()));
-    let kcat = advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr}{kcat} -t hello"));
-    let lines = [
-        etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
-        redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
-        kcat.map(|kcat| format!("echo world | {kcat} -P && {kcat} -C -e -q\n")),
-        etcdctl
-            .filter(|_| cfg!(feature = "all-stores"))
-            .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
-    ];
+    let kcat = advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr}{kcat}"));
+    let lines = if member.is_read_only {
+        vec![
+            etcdctl.map(|etcdctl| format!("{etcdctl} get '' --prefix --keys-only --limit 10\n")),
+            redis_cli.map(|redis_cli| format!("{redis_cli} info keyspace\n")),
+            kcat.map(|kcat| format!("{kcat} -L\n")),
+        ]
+    } else {
+        vec![
+            etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
+            redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
+            kcat.map(|kcat| format!("echo world | {kcat} -t hello -P && {kcat} -t hello -C -e -q\n")),
+            etcdctl
+                .filter(|_| cfg!(feature = "all-stores"))
+                .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+        ]
+    };
     // The console reads all three stores, so it is only built with all of them.
     if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
@@ -32,7 +41,11 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
     // The commands come last on a terminal.
     stderr::flush();
     let mut stdout = std::io::stdout().lock();
-    let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
+    let heading = match (stdout.is_terminal(), member.is_read_only) {
+        (false, _) => "",
+        (true, false) => "Triune is ready. Try these in another terminal:\n",
+        (true, true) => "The read-only copy is ready. Try these in another terminal:\n",
+    };
     let text: String = lines.into_iter().flatten().collect();
     // The members keep serving if stdout is closed.
     let _unread = write!(stdout, "{heading}{text}").and_then(|()| stdout.flush());

@@ -11,6 +11,7 @@
 
 mod admin_api;
 mod backup;
+mod backup_pipes;
 mod bad_bytes;
 mod bad_start;
 mod care;
@@ -21,6 +22,7 @@ mod console;
 mod disasters;
 mod disks;
 mod election_logs;
+mod frozen_copy;
 mod groups;
 #[path = "../harness/mod.rs"]
 mod harness;

@@ -268,6 +268,22 @@ impl Manifest {
     }
 }
 
+/// Lists the objects that have records of one group, each with its key and the length that it must at least have. It
+/// reads only the [`OBJECTS_TABLE`] of the group's `rows`.
+///
+/// # Errors
+/// If the store fails, or a row is malformed.
+pub fn objects_in_use(rows: &dyn StoreView) -> Result<Vec<(String, u64)>, StoreError> {
+    let mut in_use = Vec::new();
+    rows::load(rows, OBJECTS, |key, object: Object| {
+        if object.extents > 0 {
+            in_use.push((str::from_utf8(key).or(Err(Malformed))?.to_owned(), object.bytes));
+        }
+        Ok(())
+    })?;
+    Ok(in_use)
+}
+
 impl Extents {
     pub(in crate::queue) fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -311,5 +327,7 @@ impl Extent {
     }
 }
 
+/// The table that lists a group's objects.
+pub const OBJECTS_TABLE: Table = OBJECTS;
 /// The key of the claim's row in [`TOTALS`].
 const CLAIM_KEY: &[u8] = b"c";

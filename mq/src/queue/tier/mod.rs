@@ -38,6 +38,7 @@ pub use self::check::{Audit, CheckQuery, Checks, ReadBack, Verified};
 pub use self::claim::{Claim, Registration, Renewal};
 use self::manifest::Extent;
 pub(super) use self::manifest::{Extents, Manifest};
+pub use self::manifest::{OBJECTS_TABLE, objects_in_use};
 pub use self::upload::{Upload, Uploaded};
 use super::Queue;
 use super::rows;

@@ -126,6 +126,7 @@ impl Backup {
     ) -> Result<(), Status> {
         let format = self.format;
         let began = Instant::now();
+        let origin = Origin { cluster, taken_ms: self.logins.bridge().clock.now().day_ms() };
         let lengths = parts.measure().await?;
         let (sender, chunks) = mpsc::channel(2);
         let (fetched, pieces) = mpsc::channel(2);
@@ -136,7 +137,7 @@ impl Backup {
         let encoding = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let views = Vec::from_iter(groups.iter().map(|rows| &**rows));
-            let result = encode(format, &views, data, cluster, sender);
+            let result = encode(format, &views, data, origin, sender);
             if let Err(error) = &result {
                 tracing::info!(%error, "backup stopped");
             }
@@ -241,12 +242,18 @@ struct DataGroups {
     pieces: mpsc::Receiver<Bytes>,
 }
 
+/// Where and when the views were taken.
+struct Origin {
+    cluster: ClusterId,
+    taken_ms: u64,
+}
+
 /// Encodes the file into `sender`, and returns its length. It blocks its thread.
 fn encode(
     format: Format,
     groups: &[&dyn StateView],
     mut data: DataGroups,
-    cluster: ClusterId,
+    origin: Origin,
     sender: mpsc::Sender<SnapshotResponse>,
 ) -> Result<u64, backup::Error> {
     let send = |remaining_bytes, write: &mut dyn FnMut(&mut dyn Write) -> Result<(), backup::Error>| {
@@ -263,7 +270,7 @@ fn encode(
             send(meta.file_bytes(), &mut |out| etcd::write(meta, rows, out))
         }
         Format::Triune => {
-            let header = native::Header::of(groups, &data.lengths, cluster)?;
+            let header = native::Header::of(groups, &data.lengths, origin.cluster, origin.taken_ms)?;
             send(header.file_bytes - TRAILER_BYTES as u64, &mut |out| {
                 native::write(&header, groups.iter().map(|rows| *rows as _), out)?;
                 let expected: u64 =

@@ -1,31 +1,46 @@
-//! `triune backup`: downloads a backup. The file gets its name only when it is complete, verified and synced.
+//! `triune backup`: downloads a backup into a file, a pipe or a bucket.
+//!
+//! A file or an object gets its name only when it is complete, verified and durable. A pipe gets the bytes as they
+//! arrive. Its reader recognizes a failed backup by the checksum at the end.
+//!
+//! The main thread writes, which can block for long. The connection to the member runs on another.
 
-use std::io::Write as _;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Write};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Request, Streaming};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
+use super::location::{Location, connect};
+use crate::backup::bucket::Upload;
 use crate::backup::native::{Header, MAGIC};
 use crate::backup::serve::BACKUP_HEADER;
-use crate::backup::{Error, Verifier};
+use crate::backup::{Error, Verified, Verifier};
 use crate::cli::client::{Target, refused};
 use crate::cli::output::print_line;
 use crate::cli::part_file::PartFile;
+use crate::encryption::{self, Recipients};
 use crate::progress::{self, Unit};
 use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The file to write. An older backup is replaced when the new backup is complete
-    file: PathBuf,
+    /// A file, - for standard output, or s3://BUCKET/KEY. An older backup is replaced when the new backup is complete
+    destination: PathBuf,
+    /// Encrypt the backup for this public age key; repeat the option for several
+    #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    recipient: Vec<String>,
     /// Without a quorum or under the CORRUPT alarm, save what a member has; it may lack recent writes
     #[arg(long)]
     allow_stale: bool,
@@ -33,48 +48,123 @@ pub(crate) struct Options {
     target: Target,
 }
 
-pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
-    let mut stop = on_signals()?;
-    // A signal drops the download, and with it the temporary file.
-    let result = tokio::select! {
-        result = save(&options) => result,
-        _ = stop.wait_for(|stop| *stop) => Err(anyhow::anyhow!("interrupted")),
-    };
-    result.map(|()| ExitCode::SUCCESS).with_context(|| format!("cannot save {}", options.file.display()))
+pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
+    let location = Location::of_output(&options.destination)?;
+    // The error does not repeat the value, which may be a secret key by mistake.
+    let recipients = Recipients::parse(&options.recipient.join(","));
+    let recipients = recipients.map_err(|expected| anyhow!("--recipient: expected {expected}"))?;
+    // A script whose variable is blank must not get a backup without encryption.
+    ensure!(recipients.is_empty() == options.recipient.is_empty(), "--recipient is blank");
+
+    let backup = save(options, &location, &recipients).with_context(|| format!("cannot save to {location}"))?;
+    let report = format!("{location} is {backup}");
+    match location {
+        Location::Stream(_) => eprintln!("{report}"),
+        _ => print_line(&report),
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-async fn save(options: &Options) -> anyhow::Result<()> {
-    let mut part = PartFile::create(&options.file, "a backup", &[MAGIC])?;
-    let (mut download, first) = match Download::from_any(options, "linearizable").await {
-        Err(error) if options.allow_stale => {
-            eprintln!("warning: this backup may lack recent writes: {error}");
-            Download::from_any(options, "allow-stale").await?
-        }
-        result => result?,
-    };
-    let header = match Header::decode(&first) {
-        Ok(header) => header,
-        Err(Error::Unrecognized) => {
-            bail!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
-        }
-        Err(_) => bail!("{} sends another format of backup; use the binary that it runs", download.endpoint),
-    };
+fn save(options: &Options, location: &Location, recipients: &Recipients) -> anyhow::Result<Verified> {
+    // A stream leaves nothing to clean up. With a handler, a signal could not end a write to a stalled pipe.
+    let handles_signals = !matches!(location, Location::Stream(_));
+    let mut session = Session::new(handles_signals)?;
+    let mut output = Output::create(location)?;
+    let (download, first) = session.wait(Download::start(options))?;
 
-    let mut verifier = Verifier::default();
-    let bar = progress::bar("saving", Unit::Bytes, Some(header.file_bytes));
-    let mut next = Some(first);
-    while let Some(chunk) = next {
-        part.file.write_all(&chunk)?;
-        verifier.write_all(&chunk)?;
-        bar.inc(chunk.len() as u64);
-        next = download.next().await?;
+    let copy = |out: &mut dyn Write| session.copy(download, first, out);
+    let backup =
+        if recipients.is_empty() { copy(output.writer()) } else { recipients.encrypt_into(output.writer(), copy) }?;
+    output.finish()?;
+    Ok(backup)
+}
+
+/// Where the bytes go. Dropping it before [`Self::finish`] removes what can be removed.
+enum Output<'a> {
+    Stream(File),
+    File(PartFile, &'a Path),
+    Bucket(Upload),
+}
+
+impl<'a> Output<'a> {
+    fn create(location: &'a Location) -> anyhow::Result<Self> {
+        Ok(match location {
+            Location::Stream(_) => {
+                ensure!(!io::stdout().is_terminal(), "it is a terminal; redirect it, or name a file");
+                // `Stdout` itself would look for line ends.
+                Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into())
+            }
+            Location::Path(path) => Self::File(PartFile::create(path, "a backup", &[MAGIC, encryption::MAGIC])?, path),
+            Location::Bucket { folder, name } => {
+                ensure!(!name.is_empty(), "add the backup's name to the URL");
+                Self::Bucket(Upload::begin(connect(folder)?, name)?)
+            }
+        })
     }
 
-    let checksum = verifier.finish()?;
-    part.rename(&options.file)?;
-    drop(bar);
-    print_line(&format!("{} is {header}\nsha256 {checksum}", options.file.display()));
-    Ok(())
+    fn writer(&mut self) -> &mut dyn Write {
+        match self {
+            Self::Stream(file) | Self::File(PartFile { file, .. }, _) => file,
+            Self::Bucket(upload) => upload,
+        }
+    }
+
+    fn finish(self) -> io::Result<()> {
+        match self {
+            // The shell has redirected the stream. A network file system may report a failed write only now.
+            Self::Stream(file) if file.metadata()?.is_file() => file.sync_all(),
+            Self::Stream(_) => Ok(()),
+            Self::File(part, path) => part.rename(path),
+            Self::Bucket(upload) => upload.finish(),
+        }
+    }
+}
+
+/// Runs the calls to the member, until a signal ends them.
+struct Session {
+    runtime: Runtime,
+    stop: watch::Receiver<bool>,
+}
+
+impl Session {
+    fn new(handles_signals: bool) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let stop = if handles_signals { runtime.block_on(async { on_signals() })? } else { watch::channel(false).1 };
+        Ok(Self { runtime, stop })
+    }
+
+    fn wait<T>(&mut self, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                Ok(_) = self.stop.wait_for(|stop| *stop) => Err(anyhow!("interrupted")),
+                result = call => result,
+            }
+        })
+    }
+
+    /// Writes the `first` chunk and all others to `out`, and verifies them.
+    fn copy(&mut self, mut download: Download<'_>, first: Bytes, out: &mut dyn Write) -> anyhow::Result<Verified> {
+        let endpoint = download.endpoint;
+        let header = match Header::decode(&first) {
+            Ok(header) => header,
+            Err(Error::Unrecognized) => {
+                bail!("{endpoint} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`")
+            }
+            Err(_) => bail!("{endpoint} sends another format of backup; use the binary that it runs"),
+        };
+
+        let mut verifier = Verifier::default();
+        let bar = progress::bar("saving", Unit::Bytes, Some(header.file_bytes));
+        let mut next = Some(first);
+        while let Some(chunk) = next {
+            out.write_all(&chunk)?;
+            verifier.write_all(&chunk)?;
+            bar.inc(chunk.len() as u64);
+            next = self.wait(download.next())?;
+        }
+        Ok(Verified { header: Some(header), checksum: verifier.finish()? })
+    }
 }
 
 /// The stream of one member's answer to etcd's call `Maintenance.Snapshot`.
@@ -85,6 +175,17 @@ struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
+    /// Asks for a current backup, and then for a stale one if the options allow that. Returns its first chunk too.
+    async fn start(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
+        match Self::from_any(options, "linearizable").await {
+            Err(error) if options.allow_stale => {
+                eprintln!("warning: this backup may lack recent writes: {error}");
+                Self::from_any(options, "allow-stale").await
+            }
+            result => result,
+        }
+    }
+
     /// Tries the endpoints in order, until one sends its first chunk, which has the header. Returns that chunk too.
     async fn from_any(options: &'a Options, consistency: &str) -> anyhow::Result<(Self, Bytes)> {
         let mut errors = Vec::new();

@@ -13,6 +13,7 @@ use super::client::{Client, batch, produce};
 use super::share::Consumer;
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
+use crate::frozen_copy::FrozenCopy;
 use crate::harness::{Cluster, Server, output, triune, until};
 
 const SERVER: Server = Server::Triune { disk: "real" };
@@ -93,6 +94,8 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     triune(&[&"backup", &file, &"--endpoints", &old.endpoints()[0]]).unwrap();
     assert!(file.metadata().unwrap().len() < value(0).len() as u64);
     old.kill_all();
+    a_restore_checks_the_objects(&file, &bucket);
+    a_frozen_copy_only_reads_the_bucket(&file, &bucket);
 
     let (of_old, mut new) = (objects(&bucket), Cluster::restore(&file, 1, &flags(&bucket)));
     connect(&new, 0).create("t");
@@ -102,6 +105,32 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     assert_eq!(read(&mut connect(&new, 0), "tiered", 5), Vec::from_iter((0..5).map(value)));
     delete_topic(&new);
     assert_eq!(objects(&bucket), of_old);
+}
+
+fn a_restore_checks_the_objects(file: &Path, bucket: &Path) {
+    let dir = file.with_file_name("restored");
+    let check = || triune(&[&"restore", &file, &"--check", &"--mq-bucket", &bucket]);
+    assert!(check().unwrap().contains("the bucket has the"));
+    let unchecked = Command::new(env!("CARGO_BIN_EXE_triune")).args(["restore", "--check"]).arg(file).output().unwrap();
+    assert!(unchecked.status.success() && String::from_utf8_lossy(&unchecked.stderr).contains("pass --mq-bucket"));
+
+    let object = objects(bucket).remove(0);
+    let key = object.strip_prefix(bucket).unwrap().display();
+    let intact = fs::read(&object).unwrap();
+    fs::write(&object, &intact[..10]).unwrap();
+    assert!(check().unwrap_err().contains(&format!("{key} has only 10 of")));
+    fs::remove_file(&object).unwrap();
+    let error = triune(&[&"restore", &file, &"--data-dir", &dir, &"--mq-bucket", &bucket]).unwrap_err();
+    assert!(error.contains(&format!("{key} is missing")) && !dir.exists(), "{error}");
+    fs::write(&object, intact).unwrap();
+}
+
+fn a_frozen_copy_only_reads_the_bucket(file: &Path, bucket: &Path) {
+    let before = files(bucket);
+    let copy = FrozenCopy::start(file, &file.with_file_name("dev"), &flags(bucket));
+    assert_eq!(read(&mut copy.kafka(), "tiered", 3), Vec::from_iter((0..3).map(value)));
+    assert!(!copy.log().contains("warning"), "{}", copy.log());
+    assert_eq!(files(bucket), before);
 }
 
 #[test]

@@ -1,0 +1,77 @@
+//! Where a backup is written to or read from, as the command line names it.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{anyhow, ensure};
+use triune_storage::bucket::{self, BucketUrl, ObjectStore};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::cli) enum Location {
+    /// `-`, with the name of the standard stream that it stands for.
+    Stream(&'static str),
+    Path(PathBuf),
+    /// `s3://BUCKET/KEY`, divided at its last slash. The `name` is empty if the URL names only a bucket or a prefix.
+    Bucket {
+        folder: BucketUrl,
+        name: String,
+    },
+}
+
+impl Location {
+    /// Parses an argument in which `-` means standard input.
+    pub(in crate::cli) fn of_input(argument: &Path) -> anyhow::Result<Self> {
+        Self::parse(argument, "standard input")
+    }
+
+    /// Parses an argument in which `-` means standard output.
+    pub(super) fn of_output(argument: &Path) -> anyhow::Result<Self> {
+        Self::parse(argument, "standard output")
+    }
+
+    fn parse(argument: &Path, stream: &'static str) -> anyhow::Result<Self> {
+        let text = argument.to_str().unwrap_or_default();
+        if text == "-" {
+            return Ok(Self::Stream(stream));
+        }
+        let Some(rest) = text.strip_prefix("s3://") else { return Ok(Self::Path(argument.into())) };
+        ensure!(cfg!(feature = "s3"), "cannot use a bucket, because this binary was built without the feature s3");
+
+        // The error does not repeat the URL, which may have a password by mistake.
+        let invalid = |_| anyhow!("expected s3://BUCKET/KEY, with only letters, digits and . _ - between the slashes");
+        text.parse::<BucketUrl>().map_err(invalid)?;
+        let (folder, name) = rest.rsplit_once('/').unwrap_or((rest, ""));
+        Ok(Self::Bucket { folder: format!("s3://{folder}").parse().map_err(invalid)?, name: name.into() })
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stream(name) => f.write_str(name),
+            Self::Path(path) => path.display().fmt(f),
+            Self::Bucket { folder, name } => write!(f, "{folder}/{name}"),
+        }
+    }
+}
+
+/// Connects to the `folder` of a [`Location::Bucket`].
+pub(super) fn connect(folder: &BucketUrl) -> anyhow::Result<Box<dyn ObjectStore>> {
+    bucket::open(folder, "the URL").map_err(anyhow::Error::msg)
+}
+
+#[cfg(all(test, feature = "s3"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_divided_at_its_last_slash() {
+        let parse = |text: &str| Location::of_input(Path::new(text));
+        for (text, folder, name) in
+            [("s3://b/p/k", "s3://b/p", "k"), ("s3://b/p/", "s3://b/p", ""), ("s3://b", "s3://b", "")]
+        {
+            assert_eq!(parse(text).unwrap(), Location::Bucket { folder: folder.parse().unwrap(), name: name.into() });
+        }
+        assert!(["s3://", "s3://b/..", "s3://me:secret@b/k"].iter().all(|text| parse(text).is_err()));
+    }
+}

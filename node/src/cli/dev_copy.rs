@@ -1,0 +1,89 @@
+//! `triune dev --from`: a *frozen copy* of a backup, to look at.
+//!
+//! The copy is a restored cluster whose members are [read-only](triune_member::host::Host::is_read_only). It lives in
+//! the folder `copy` under the data directory of `triune dev`, and each run replaces the last one.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use triune_member::format::restore::Rewind;
+
+use super::backup::input::Backup;
+use super::backup::location::Location;
+use crate::backup::restore;
+use crate::config::{Dev, Layers, Resolved};
+use crate::encryption::Identities;
+use crate::run::dev::Fill;
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(super) struct Options {
+    /// Run a frozen copy of this backup, in which nothing can be written and nothing expires: a file, - for standard
+    /// input, or s3://BUCKET/KEY
+    #[arg(long, value_name = "BACKUP")]
+    pub(super) from: Option<PathBuf>,
+    /// The file with the secret age key of an encrypted backup
+    #[arg(long, value_name = "FILE", requires = "from")]
+    identity: Option<PathBuf>,
+}
+
+/// What the members of a copy start with.
+pub(super) struct Contents {
+    /// The number of global groups.
+    pub(super) groups: u32,
+    pub(super) fill: Fill,
+}
+
+/// Moves the data directory aside from that of a normal run, and turns off what would change the copy.
+pub(super) fn adjust(layers: &mut Layers) {
+    let root = format!("{}/copy", Dev::root_in(layers).trim_end_matches('/'));
+    layers.set_flag("node.data_dir", root);
+    for (key, text) in OVERRIDES {
+        if layers.find(key).is_some_and(|written| written.text != text) {
+            eprintln!("warning: --from ignores the setting {key}");
+        }
+        layers.set_flag(key, text.into());
+    }
+}
+
+/// Reads and verifies the backup `from`, for the members of `dev`.
+pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Contents> {
+    let location = Location::of_input(from)?;
+    let identities = options.identity.as_deref().map(Identities::read).transpose()?;
+    let backup = Backup::open(&location, identities.as_ref(), Path::new(&dev.root))?;
+    let mut backup = backup.with_context(|| format!("there is no backup at {location}"))?;
+    let verified = backup.verified;
+    eprintln!("{location} is {verified}");
+
+    // Without this setting, `triune dev` has an empty folder as its bucket.
+    let has_bucket = |member: &&Resolved| member.is_set("mq.bucket");
+    let bucket = dev.members.first().filter(has_bucket).and_then(|member| member.mq.bucket.as_ref());
+    // An old backup may have lost objects, and all its other data is still worth a look.
+    match backup.check_tiered(bucket) {
+        Ok(check) if check.has_objects() && !check.has_bucket() => {
+            eprintln!("warning: {check}; pass --mq-bucket to read them");
+        }
+        Ok(_) => {}
+        Err(error) => eprintln!("warning: {error:#}"),
+    }
+
+    let fill = move |dir: &Path| {
+        let rewind = Rewind { is_exact: true, is_promotion: false };
+        let share = None;
+        backup.read("restoring", |file| restore::run(file, verified, rewind, share, dir)).map(drop)
+    };
+    Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
+}
+
+/// The settings that a copy has, whatever the configuration says.
+const OVERRIDES: [(&str, &str); 5] = [
+    // A source would write to its database, and take transactions from the original cluster.
+    ("source.urls", ""),
+    // Writes to a memory database bypass the log, and so the member's refusal. A backup has none of their keys.
+    ("cache.memory_databases", "none"),
+    ("cache.bind", ""),
+    // These would only be refused again and again.
+    ("mq.auto_create_topics", "false"),
+    ("etcd.auto_compaction_retention", "0"),
+];

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use triune_member::Topology;
 use triune_member::system::MemberRecord;
 
+use crate::archive::Archive;
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
 use crate::survival::Survival;
@@ -35,6 +36,8 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Which further losses the cluster survives. `None` until `seen_from` knows its voters.
     pub survival: Option<Survival>,
+    /// How far the archive is. `None` if the cluster has none.
+    pub archive: Option<Archive>,
     /// What needs attention now. Empty if all is well.
     pub problems: Vec<Problem>,
     /// What has happened, newest first. A member remembers its last hundred until it stops.
@@ -105,18 +108,21 @@ impl Cluster {
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
             survival,
+            archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
             problems: merge_problems(reported.chain(silent).chain(slow)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
             members,
         }
     }
 
-    /// Returns a few sentences that name the cluster and its leader, and say which losses it survives.
+    /// Returns a few sentences that name the cluster and its leader, and say which losses it survives and how far its
+    /// archive is.
     pub fn summary(&self) -> String {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
         let name = if self.name.is_empty() { &self.id } else { &self.name };
         let survival = self.survival.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
-        format!("Cluster {name} {leader}, as seen from {}.{survival}", self.seen_from)
+        let archive = self.archive.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
+        format!("Cluster {name} {leader}, as seen from {}.{survival}{archive}", self.seen_from)
     }
 }
 

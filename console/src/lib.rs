@@ -14,6 +14,7 @@
 //! Add a [`Console`] to a member that has all three stores, and serve its [routes](Console::routes) on an HTTP port. It is not
 //! a time series database: for more than five minutes, scrape the metrics.
 
+mod archive;
 mod cluster;
 mod console;
 mod groups;
@@ -27,6 +28,7 @@ mod status_poll;
 mod survival;
 mod text;
 
+pub use archive::{Archive, StandbyMember};
 pub use cluster::{Cluster, Member};
 pub use console::Console;
 pub use groups::{Group, Groups, Share};

@@ -11,6 +11,7 @@ use triune_member::limits::{Level, Usage};
 use triune_member::memory;
 use triune_txn::source;
 
+use crate::archive::Archive;
 use crate::groups::{Group, Groups};
 use crate::report::Problem;
 use crate::text::{count, duration, size};
@@ -178,6 +179,21 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     problems
 }
 
+pub(crate) fn of_archive(name: &str, archive: &Archive) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if archive.age_ms > ARCHIVE_AGE_MS_MAX {
+        let cause = archive.error.as_deref().unwrap_or("a base is not complete, or the leader has no --archive");
+        problems.push(problem(name, "The archive is behind", &format!("A restore would lack recent writes: {cause}.")));
+    }
+    for member in archive.standbys.iter().filter(|member| member.lag_ms.is_some_and(|ms| ms > STANDBY_LAG_MS_MAX)) {
+        let text = format!("{} of standby {} is more than a minute behind", member.name, member.standby);
+        let advice = "A promotion would take longer. Check its log. If it is gone for good, delete its object under \
+                      standbys/ in the archive.";
+        problems.push(problem(name, &text, advice));
+    }
+    problems
+}
+
 pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} is unreachable"), "Check its process and the network, or replace the member.")
 }
@@ -195,6 +211,9 @@ fn problem(name: &str, text: &str, advice: &str) -> Problem {
     Problem { text: text.into(), advice: advice.into(), members: vec![name.into()] }
 }
 
+/// An election or a restart delays the archive by less.
+const ARCHIVE_AGE_MS_MAX: u64 = 15_000;
+const STANDBY_LAG_MS_MAX: u64 = 60_000;
 /// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// A disk hangs if a log write has waited this long.

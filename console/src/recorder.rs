@@ -24,6 +24,7 @@ use triune_member::{Bridge, Topology};
 use triune_mq::store::{MqStore, Query, QueueReply};
 use triune_txn::source::{self, Sources};
 
+use crate::archive::Archive;
 use crate::groups::Groups;
 use crate::problems;
 use crate::report::{Event, HISTORY_MS, INTERVAL_MS, LOG, Point, Problem, Report, Role, Series};
@@ -131,6 +132,7 @@ impl Recorder {
                 .into_iter()
                 .map(|(_, bytes)| bytes)
                 .reduce(u64::saturating_add),
+            archive: self.archive(),
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
             problems: self.problems(status.as_deref(), groups.as_ref()),
             events: self.events.lock().clone(),
@@ -178,6 +180,7 @@ impl Recorder {
         self.bridge.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
         problems.extend(self.bridge.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
+        problems.extend(self.archive().iter().flat_map(|archive| problems::of_archive(&self.name, archive)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
 
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
@@ -189,6 +192,10 @@ impl Recorder {
             problems.extend(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
         }
         problems
+    }
+
+    fn archive(&self) -> Option<Archive> {
+        self.disk.archive().as_ref().map(Archive::new)
     }
 
     fn is_leader(&self) -> bool {

@@ -7,6 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::archive::Archive;
+
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -20,6 +22,8 @@ pub(crate) struct Report {
     /// `None` until the member has measured its data directory.
     pub(crate) disk_used_bytes: Option<u64>,
     pub(crate) disk_free_bytes: u64,
+    /// `None` if the member has no archive.
+    pub(crate) archive: Option<Archive>,
     pub(crate) problems: Vec<Problem>,
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,

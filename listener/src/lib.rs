@@ -29,7 +29,7 @@ pub use client::{Client, User};
 pub use connections::{ConnectionLimit, Connections, Place};
 pub use dialer::{Dialer, handshake_failed};
 pub use host_port::HostPort;
-pub use listeners::{Listeners, Settings};
+pub use listeners::{Listeners, Settings, bind_without_member};
 pub use protocol::Protocol;
 
 #[cfg(doctest)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use tokio::net::TcpListener;
+use triune_member::Watchdog;
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_transport::tcp::Security;
@@ -112,11 +113,36 @@ impl Listeners {
     /// # Errors
     /// If the address is in use, or is not one of this machine's.
     pub async fn bind(&self, addr: SocketAddr, protocol: Protocol, limit: ConnectionLimit) -> anyhow::Result<Acceptor> {
-        let Protocol { name, .. } = protocol;
-        let socket = TcpListener::bind(addr).await.with_context(|| {
-            format!("{name} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{name}-addr")
-        })?;
-        let pulse = self.logins.bridge().watchdog().watch(format!("the {name} port"));
-        Ok(Acceptor::new(socket, limit, self.certificates.for_port(protocol), pulse))
+        bind(addr, protocol, limit, &self.certificates, self.logins.bridge().watchdog()).await
     }
+}
+
+/// Binds a port of a process in which no member runs yet, such as a standby. The caller reloads the certificates.
+///
+/// # Errors
+/// As [`Listeners::bind`].
+pub async fn bind_without_member(
+    addr: SocketAddr,
+    protocol: Protocol,
+    connections_max: usize,
+    certificates: &Certificates,
+) -> anyhow::Result<Acceptor> {
+    let limit = Connections::new(connections_max).limit(connections_max, protocol.rejection);
+    bind(addr, protocol, limit, certificates, &Watchdog::default()).await
+}
+
+async fn bind(
+    addr: SocketAddr,
+    protocol: Protocol,
+    limit: ConnectionLimit,
+    certificates: &Certificates,
+    watchdog: &Watchdog,
+) -> anyhow::Result<Acceptor> {
+    let Protocol { name, .. } = protocol;
+    let socket = TcpListener::bind(addr).await.with_context(|| {
+        format!(
+            "{name} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{name}-addr"
+        )
+    })?;
+    Ok(Acceptor::new(socket, limit, certificates.for_port(protocol), watchdog.watch(format!("the {name} port"))))
 }

@@ -6,6 +6,7 @@
 //! on only some members. A group's *rows* are its state on disk, and a *flush* writes the changed ones. A member votes
 //! under its *disk* ID, a `NodeId`. A large entry is *paused* between the slices in which it is applied.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use triune_consensus::{LeaseNeed, Role};
@@ -73,6 +74,12 @@ pub enum Request {
     /// Brings the next flush forward, because somebody waits until what is applied is in the state files. It gets no
     /// answer.
     Flush,
+    /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::cut::ArchiveMode), writes are
+    /// taken until the monotonic clock shows `writable_until`.
+    Archived { indexes: BTreeMap<GroupId, u64>, writable_until: Nanos },
+    /// Another cluster takes over. Each group that this member leads logs that, and refuses all clients from then on.
+    /// Repeat it, because leaders change.
+    Fence,
     /// Begins a shutdown: the member transfers its leaderships and refuses new calls.
     Drain,
 }
@@ -127,6 +134,9 @@ pub enum Call {
     RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
     SetPace(Pace),
+    /// Takes a [cut](crate::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it, one
+    /// at a time. It fails while a group has no leader, and can be repeated.
+    Cut { unless_at: BTreeMap<GroupId, u64> },
     /// Sends a command without effect through a group's log.
     Probe { group: u32 },
     /// Raises the cluster version to the newest that any member understands. Refused with [`Refusal::Invalid`] while a

@@ -86,6 +86,12 @@ pub enum Fatal {
     /// Start a newer binary on the same data.
     #[error("the cluster has version {cluster}, but this binary understands only up to {mine}; upgrade this member")]
     TooOld { mine: ClusterVersion, cluster: ClusterVersion },
+    /// A standby was promoted. The data is intact, but the cluster must not serve beside its successor.
+    #[error(
+        "a standby has taken over from this cluster. To go back, empty the data directory and start with --standby. To \
+        use this data in spite of that, run `triune recover --force-new-cluster`"
+    )]
+    Fenced,
     /// Another disk took this member's place.
     #[error("this member's disk was replaced; its directory cannot be reused")]
     Replaced,

@@ -15,12 +15,15 @@
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
+//! | keep its logs in a bucket, and restore any second | [`archive`] |
 //! | simulate it | the module `testing`, behind the feature of that name |
 //!
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
 mod accounts;
 pub mod api;
+pub mod archive;
+pub mod cut;
 mod error;
 pub mod format;
 mod formation;

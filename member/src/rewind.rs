@@ -70,13 +70,15 @@ impl Jump {
 
 /// Whether the time of day is wrong, because it precedes the group's last entry or the floor's epoch.
 pub(crate) fn is_behind(last: Option<Time>, now: Time) -> bool {
-    now.day_ms() < last.map_or(0, Time::day_ms).max(EPOCH_MS)
+    now.day_ms().saturating_add(SKEW_MS) < last.map_or(0, Time::day_ms).max(EPOCH_MS)
 }
 
 // These values decide the results of entries, so they are part of the log's format.
 const PER_MS: u64 = 10_000;
 /// The floor is 0 at the start of 2023. It stays below 2^53, and so exact in floating-point numbers, until 2051.
 const EPOCH_MS: u64 = 1_672_531_200_000;
+/// The clocks of two healthy members can differ by this much.
+const SKEW_MS: u64 = 60_000;
 /// The time that counts as lost in addition if the clock is behind: one hour.
 const GUESS_MS: u64 = 3_600_000;
 /// No jump goes beyond this. The stores accept twice as much, so that a wrong clock cannot use up their numbers.

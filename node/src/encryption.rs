@@ -34,7 +34,6 @@ impl Recipients {
     }
 
     /// Encrypts bytes in memory. It fails if there is no recipient.
-    #[cfg_attr(not(all(test, feature = "age")), expect(dead_code, reason = "for the objects of the archive"))]
     pub(crate) fn encrypt(&self, plain: &[u8]) -> Result<Vec<u8>, String> {
         let mut encrypted = Vec::new();
         self.encrypt_into(&mut encrypted, |out| out.write_all(plain)).map_err(|error| error.to_string())?;
@@ -60,7 +59,6 @@ impl Identities {
     }
 
     /// Decrypts and authenticates bytes in memory.
-    #[cfg_attr(not(all(test, feature = "age")), expect(dead_code, reason = "for the objects of the archive"))]
     pub(crate) fn decrypt(&self, bytes: &[u8]) -> Result<Vec<u8>, String> {
         let mut plain = Vec::new();
         self.open(Cursor::new(bytes))?.read_to_end(&mut plain).or(Err(DAMAGED))?;

@@ -40,7 +40,7 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
         "consensus" => (&["transport", "storage", "sim"], &["transport", "storage", "sim"]),
         "txn" => (&["transport", "storage", "member"], &["transport", "storage", "sim"]),
         // The tests of snapshots need a state file with chunks, and the queue has the only one.
-        "member" => (&["transport", "storage", "consensus"], &["sim", "mq"]),
+        "member" => (&["transport", "storage", "consensus"], &["storage", "sim", "mq"]),
         "listener" => (&["transport", "member"], &[]),
         "kv" | "cache" | "mq" => {
             (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])

@@ -100,6 +100,7 @@ fn any_seed_keeps_every_promise() {
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
         summary.counters.require(&world::OF_MOVES).unwrap();
+        summary.counters.require(&world::OF_ARCHIVE).unwrap();
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
@@ -131,6 +132,19 @@ fn any_seed_keeps_every_promise() {
 fn a_seed_fails_without_the_stamp_against_late_kafka_requests() {
     let failure = (1..200).find_map(|seed| world::run(seed, 6_000, Workload::Unstamped).err()).expect("a failure");
     assert!(failure.starts_with("Kafka transaction"), "{failure}");
+}
+
+/// Proves that a cut needs its hold, and that the check of the instant can fail.
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_the_archive_cuts_by_log_time() {
+    let fails = |seed| Some((seed, world::run(seed, 6_000, Workload::CutByLogTime).err()?));
+    let (seed, failure) = (1..400).find_map(fails).expect("a failure");
+    println!("seed {seed}: {}", failure.lines().next().unwrap());
+    assert!(
+        failure.starts_with("the cut is no instant") && world::run(seed, 6_000, Workload::Normal).is_ok(),
+        "{failure}"
+    );
 }
 
 #[cfg(feature = "mutants")]

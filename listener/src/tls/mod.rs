@@ -72,8 +72,8 @@ impl Certificates {
             || self.peers.as_deref().is_some_and(Reloading::is_stale)
     }
 
-    /// Reloads changed files until the future is dropped.
-    pub(crate) async fn watch(self: Arc<Self>) {
+    /// Reloads changed files until the future is dropped. Without TLS, it returns at once.
+    pub async fn watch(self: Arc<Self>) {
         while self.clients.is_some() || self.peers.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let this = Arc::clone(&self);

@@ -219,6 +219,8 @@ pub(crate) enum ControlOp {
     OpenSession(OpenSession),
     ConfigSettled(ConfigSettled),
     Probe(Probe),
+    /// Another cluster takes over. The group applies no further operation of a client.
+    Fence,
 }
 
 impl ControlOp {
@@ -229,6 +231,7 @@ impl ControlOp {
             Self::OpenSession(op) => body.put_field(OPEN_SESSION, op),
             Self::ConfigSettled(op) => body.put_field(CONFIG_SETTLED, op),
             Self::Probe(op) => body.put_field(PROBE, op),
+            Self::Fence => body.put_field(FENCE, &()),
         }
         body
     }
@@ -240,6 +243,7 @@ impl ControlOp {
             OPEN_SESSION => Self::OpenSession(Message::decode_length_delimited(head)?),
             CONFIG_SETTLED => Self::ConfigSettled(Message::decode_length_delimited(head)?),
             PROBE => Self::Probe(Message::decode_length_delimited(head)?),
+            FENCE => Self::Fence,
             _ => return Ok(None),
         }))
     }
@@ -281,6 +285,7 @@ pub(crate) const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;
 const CONFIG_SETTLED: u32 = 26;
 const SET_LIMITS: u32 = 27;
+const FENCE: u32 = 29;
 const PROBE: u32 = 30;
 
 #[cfg(test)]

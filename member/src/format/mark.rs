@@ -69,6 +69,8 @@ pub(crate) struct Mark {
     pub(crate) day_offset_ms: Option<i64>,
     /// Set from a restore or a forced recovery until the next command, which tells the stores.
     pub(crate) rewind: Option<PendingRewind>,
+    /// Whether another cluster has taken over, so that this group refuses all clients.
+    pub(crate) is_fenced: bool,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
 }
@@ -94,6 +96,7 @@ impl Mark {
             stamp_ms: self.stamp_ms,
             day_offset_ms: self.day_offset_ms,
             rewind: self.rewind,
+            is_fenced: self.is_fenced,
             chain: self.chain,
             quorums: self.config.quorums.encode(),
             settled_index: self.settled_index.0,
@@ -152,6 +155,7 @@ impl TryFrom<MarkRow> for Mark {
             stamp_ms: row.stamp_ms,
             day_offset_ms: row.day_offset_ms,
             rewind: row.rewind,
+            is_fenced: row.is_fenced,
             chain: row.chain,
         })
     }
@@ -176,6 +180,8 @@ struct MarkRow {
     config_index: u64,
     #[prost(fixed64, tag = "8")]
     stamp_ms: u64,
+    #[prost(bool, tag = "20")]
+    is_fenced: bool,
     #[prost(fixed64, tag = "9")]
     chain: u64,
     #[prost(bytes = "bytes", tag = "10")]
@@ -225,6 +231,7 @@ mod tests {
             stamp_ms: 77,
             day_offset_ms: Some(-8),
             rewind: Some(PendingRewind { is_promotion: true, ..PendingRewind::default() }),
+            is_fenced: true,
             chain: 5,
         };
         assert_eq!(read(mark.row().2), Ok(Some(mark)));

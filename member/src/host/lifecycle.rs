@@ -23,6 +23,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
 use triune_transport::{Binding, ClusterId, Network, NodeId, Services, Transport};
 
+use super::archiver::{self, Archiver};
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable};
@@ -73,6 +74,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         }),
         ..DriverConfig::default()
     });
+    let archiver = Archiver::add(&mut host);
     let transport = match bind(&mut host, network, &driver).await {
         Ok(transport) => transport,
         Err(error) => {
@@ -81,8 +83,17 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         }
     };
     let signals = Signals { fatal: watch::Sender::new(None), drained: watch::Sender::new(false) };
-    let mut lifecycle =
-        Lifecycle { host, stop, alone: false, transport, tasks: JoinSet::new(), signals, driver: None, store: None };
+    let mut lifecycle = Lifecycle {
+        host,
+        stop,
+        alone: false,
+        transport,
+        tasks: JoinSet::new(),
+        signals,
+        archiver,
+        driver: None,
+        store: None,
+    };
     match lifecycle.start(driver, ready).await {
         Ok(()) => lifecycle.run().await,
         Err(end) => {
@@ -129,6 +140,8 @@ struct Lifecycle {
     transport: Arc<dyn Transport>,
     tasks: JoinSet<()>,
     signals: Signals,
+    /// Set until the member runs, if it has an archive.
+    archiver: Option<Archiver>,
     driver: Option<DriverHandle<Request>>,
     store: Option<StoreThread>,
 }
@@ -136,6 +149,7 @@ struct Lifecycle {
 impl Lifecycle {
     /// Forms or joins the cluster if that is still needed, opens the data directory, and starts the member.
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
+        self.check_archive().await?;
         let Host { settings, stores, disk, identity, bridge, services, .. } = &mut self.host;
         data_dir::record_stores(&**disk, identity, stores)?;
         let (responder, mut announcements) = Responder::new(identity, Arc::clone(bridge));
@@ -176,6 +190,19 @@ impl Lifecycle {
             service.load(Arc::clone(disk)).await;
         }
         self.serve(driver, &responder, formed, stored)
+    }
+
+    /// Refuses to serve beside a standby that has taken over, and to found a cluster with an archive that cannot work.
+    async fn check_archive(&mut self) -> Result<(), End> {
+        let Host { identity, disk, settings, .. } = &self.host;
+        let cluster = ClusterId(identity.cluster);
+        let is_new = settings.is_founder() && self.host.restored_from()?.is_none();
+        archiver::check_not_fenced(&**disk, cluster)?;
+        match &self.archiver {
+            Some(archiver) if identity.formed => archiver.check_not_succeeded(cluster).await,
+            Some(archiver) if is_new => archiver.probe().await,
+            _ => Ok(()),
+        }
     }
 
     /// Recovers the state machine and starts its driver and store thread.
@@ -219,6 +246,7 @@ impl Lifecycle {
             peers: Arc::clone(&peers),
             signals: self.signals.clone(),
         };
+        let log = stored.wal.reader();
         // The driver shares the runtime with the sockets. On its own thread, every message would cost a wake-up.
         let here = tokio::runtime::Handle::current();
         let driver = driver.start_on(&here, member, stored.wal.into(), Arc::clone(&self.transport), outputs);
@@ -235,6 +263,9 @@ impl Lifecycle {
         let bridge = Arc::clone(bridge);
         let groups = settings.groups;
         self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });
+        if let Some(archiver) = self.archiver.take() {
+            self.tasks.spawn(archiver.run(ClusterId(identity.cluster), log, self.signals.fatal.clone()));
+        }
         for task in self.host.tasks.get_mut().drain(..) {
             self.tasks.spawn(task);
         }

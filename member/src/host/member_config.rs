@@ -5,7 +5,7 @@ use triune_storage::Identity;
 use triune_transport::{ClusterId, Nanos, NodeId};
 
 use super::data_dir::{self, Logs};
-use super::settings::Settings;
+use super::settings::{ArchiveSettings, Settings};
 use super::setup::Host;
 use super::state_files::StateFiles;
 use crate::handle::clock::wall_ms;
@@ -79,6 +79,7 @@ pub(super) fn member_config(
         deferred_flush_bytes: deferred_flush_bytes.min((log_bytes_max / 8) as usize).max(flush_bytes),
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         replace_after: Nanos::from_secs(consensus.replace_after_s.into()),
+        archive: host.archive.as_ref().map(ArchiveSettings::mode).unwrap_or_default(),
         shared: settings.limits.clone(),
         ..usual
     };

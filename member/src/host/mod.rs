@@ -12,10 +12,12 @@
 //! | `free_space`, `used_space`, `memory` | measuring the disk and the memory |
 //! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
+//! | `archiver`, [`standby`] | writing the archive, and following it in another region |
 //! | `random` | random numbers from the system |
 //! | `local` | a whole cluster in one process, for tests |
 //! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
 
+mod archiver;
 mod bootstrap;
 mod data_dir;
 mod defrag;
@@ -41,6 +43,7 @@ mod settings;
 mod setup;
 mod snapshot_receiver;
 mod snapshot_sender;
+pub mod standby;
 mod state_files;
 mod store_thread;
 mod used_space;
@@ -49,10 +52,10 @@ pub use self::data_dir::{lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
 pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};
-pub use self::metrics::{Metrics, Timer, Totals};
+pub use self::metrics::{ArchiveStatus, Metrics, Timer, Totals};
 pub use self::names::member_name;
 pub use self::relay::Relay;
 pub use self::running::Running;
-pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
+pub use self::settings::{ArchiveSettings, ConsensusSettings, Settings, StorageSettings};
 pub use self::setup::{Departure, Host, HostedService};
 pub use self::state_files::StateFiles;

@@ -39,6 +39,7 @@ use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::forced_context;
 use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
+use crate::system::founding::set_parent;
 use crate::system::{MemberRecord, System};
 
 /// The options of `triune recover`.
@@ -235,6 +236,10 @@ fn force_log(
         wal.sync()?;
     }
     wal.close()?;
+    // Only the choice among the archives at one URL depends on this, so a full disk must not fail the recovery.
+    if let Err(error) = set_parent(&**files.get(FIRST_GROUP), ClusterId(identity.cluster)) {
+        tracing::warn!(%error, "cannot record the old cluster's ID");
+    }
     Ok(found)
 }
 

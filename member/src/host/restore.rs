@@ -52,28 +52,14 @@ pub fn restore(
     fill: impl FnOnce(&mut StateFiles) -> anyhow::Result<String>,
 ) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
-    // An empty file `restored` is left by an attempt that did not finish. Its rows are not data, and may be removed.
-    let interrupted = read_marker(&*disk)?.is_some_and(|text| text.is_empty());
-    let is_data = |name: &String| {
-        [layout::IDENTITY, layout::WAL].contains(&name.as_str())
-            || name.starts_with(RETIRED)
-            || (!interrupted && [layout::GROUPS, layout::MQ, MARKER].contains(&name.as_str()))
-    };
     ensure!(
-        !disk.list("")?.iter().any(is_data),
+        !has_data(&*disk)?,
         "the directory already holds data; move its contents away, or choose another --data-dir"
     );
-    remove_rows(&*disk)?;
-
     let attempt = || -> anyhow::Result<()> {
-        let marker = disk.open(MARKER, OpenMode::Create)?;
-        disk.sync_dir("")?;
+        begin(&*disk)?;
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?)?;
-        disk.sync_dir(layout::GROUPS)?;
-        disk.sync_dir("")?;
-        let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
-        marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
-        Ok(marker.sync()?)
+        Ok(complete(&*disk, &text, share)?)
     };
     let result = attempt();
     if result.is_err() {
@@ -83,13 +69,52 @@ pub fn restore(
     result
 }
 
+/// Whether the directory holds anything that a restore must not overwrite.
+pub(super) fn has_data(disk: &dyn Disk) -> Result<bool, DiskError> {
+    // An empty file `restored` is left by an attempt that did not finish. Its rows are not data, and may be removed.
+    let interrupted = read_marker(disk)?.is_some_and(|text| text.is_empty());
+    let is_data = |name: &String| {
+        [layout::IDENTITY, layout::WAL].contains(&name.as_str())
+            || name.starts_with(RETIRED)
+            || (!interrupted && [layout::GROUPS, layout::MQ, MARKER].contains(&name.as_str()))
+    };
+    Ok(disk.list("")?.iter().any(is_data))
+}
+
+/// Removes the rows of an earlier attempt, and keeps the directory from starting until [`complete`].
+pub(super) fn begin(disk: &dyn Disk) -> Result<(), DiskError> {
+    remove_rows(disk)?;
+    disk.open(MARKER, OpenMode::Create)?;
+    disk.sync_dir("")
+}
+
+/// Makes the detached rows durable, and lets the directory form a cluster with those that have the same `text`.
+pub(super) fn complete(disk: &dyn Disk, text: &str, share: Option<Share>) -> Result<(), DiskError> {
+    disk.sync_dir(layout::GROUPS)?;
+    disk.sync_dir("")?;
+    let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
+    let marker = disk.open(MARKER, OpenMode::Create)?;
+    marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
+    marker.sync()
+}
+
+/// Removes the position of a standby, which makes its rows void.
+pub(super) fn forget_standby(disk: &dyn Disk) -> Result<(), DiskError> {
+    match disk.remove(STANDBY_FILE) {
+        Err(DiskError::NotFound { .. }) => Ok(()),
+        result => result.and_then(|()| disk.sync_dir("")),
+    }
+}
+
 /// Names the backup, if the directory was restored and has not run yet.
 pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
     let Some(text) = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))? else { return Ok(None) };
     let mut lines = text.split_inclusive('\n');
     let Some(first) = lines.next() else {
         return Err(End::refused(
-            "the restore of this data directory did not finish; run `triune restore` again".into(),
+            "the restore of this data directory did not finish; run `triune restore` again. If it belongs to a \
+             standby, start with --standby and run `triune promote`"
+                .into(),
         ));
     };
     let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
@@ -114,7 +139,7 @@ pub(super) fn check_share(disk: &dyn Disk, settings: &Settings) -> Result<(), En
 /// Fails if the directory was restored and has not run yet. Call it before asking an existing cluster for a place.
 pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
     let message = "this data directory was restored from a backup, so it can only form a new cluster. Stop the old \
-                   cluster and use --initial-cluster, or empty the directory to join the running cluster";
+                   cluster and use --initial-cluster, or empty the directory and start without --standby to join the running cluster";
     if pending(disk)?.is_some() { Err(End::refused(message.into())) } else { Ok(()) }
 }
 
@@ -161,10 +186,12 @@ fn read_marker(disk: &dyn Disk) -> Result<Option<String>, DiskError> {
 
 /// Removes the imported data. The marker stays, so that the directory cannot start as an empty cluster.
 fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
+    forget_standby(disk)?;
     disk.remove_dir_all(layout::GROUPS)?;
     disk.remove_dir_all(layout::MQ)
 }
 
+pub(super) const STANDBY_FILE: &str = "standby";
 const MARKER: &str = "restored";
 const FORMAT_LABEL: &str = "format ";
 /// What [`layout::retire`] calls the directories it makes.

@@ -18,7 +18,7 @@ use triune_transport::{NodeId, Service, ServiceId};
 use super::end::End;
 use super::metrics::Metrics;
 use super::port::MemberPort;
-use super::settings::Settings;
+use super::settings::{ArchiveSettings, Settings};
 use super::{data_dir, restore};
 use crate::handle::{Bridge, Handle, PlainHandle};
 use crate::list::StoreList;
@@ -49,6 +49,8 @@ pub struct Host {
     ///
     /// A store that acts outside the log, as on a bucket, must not start that work.
     pub is_read_only: bool,
+    /// The archive of the logs. Default: none.
+    pub archive: Option<ArchiveSettings>,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
     /// The data directory. It stays locked while this exists.
@@ -91,6 +93,7 @@ impl Host {
             quota_bytes,
             free_bytes_min,
             is_read_only: false,
+            archive: None,
             client_urls: Vec::new(),
             client_addrs: ClientAddrs::default(),
             settings,

@@ -77,6 +77,15 @@ impl StateFiles {
         Ok(self.get(group))
     }
 
+    /// Returns the rows of any group. Those of a data group are opened or created first.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn rows(&mut self, group: GroupId) -> Result<Arc<dyn OrderedStore>, StateError> {
+        let file = if self.has(group) { self.get(group) } else { self.add(group)? };
+        Ok(Arc::clone(file) as _)
+    }
+
     /// Deletes the rows and the chunks of a data group, and closes its file.
     pub(super) fn remove(&mut self, group: GroupId) -> Result<(), StateError> {
         self.add(group)?;

@@ -12,6 +12,7 @@ use triune_consensus::{Config, Recovered};
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
+use crate::cut::ArchiveMode;
 use crate::limits::{self, LimitValues};
 use crate::list::StoreList;
 use crate::protocols::Protocols;
@@ -101,6 +102,8 @@ pub struct MemberLimits {
     pub member_stable_for: Nanos,
     /// A voter that has not answered for this long is replaced. Default 5 minutes; 0 means never.
     pub replace_after: Nanos,
+    /// Whether the log is kept for an archive, and whether writes depend on it. Default: neither.
+    pub archive: ArchiveMode,
     /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
     pub shared: LimitValues,
     /// See [`Host::is_read_only`](crate::host::Host::is_read_only). It must be equal on all members. Default false.
@@ -122,6 +125,7 @@ impl Default for MemberLimits {
             log_keep: Nanos::from_secs(300),
             member_stable_for: Nanos::ZERO,
             replace_after: Nanos::from_secs(300),
+            archive: ArchiveMode::Off,
             shared: LimitValues::default(),
             is_read_only: false,
         }

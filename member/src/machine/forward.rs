@@ -19,6 +19,7 @@ use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use crate::api::{Condition, DiskLevel};
+use crate::cut::CutPoint;
 use crate::format::command::{Command, ControlOp, Envelope};
 use crate::ids::CommandId;
 use crate::list::StoreList;
@@ -62,6 +63,8 @@ pub(crate) enum Forward {
     MemberGossip(MemberGossip),
     /// A store's command, for the leader to propose under its own session. It gets no answer, and may be lost.
     Offer(Command),
+    /// A step of a cut, between the leader of group 0 and the other leaders.
+    Cut(CutFrame),
 }
 
 impl Forward {
@@ -112,6 +115,38 @@ pub(crate) struct LeaderGossip {
     /// The ID of the sender's replica.
     #[prost(fixed64, tag = "7")]
     pub(crate) replica: u64,
+}
+
+/// One step of a cut. See `order/cut.rs`.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct CutFrame {
+    /// A random number that names the attempt.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) id: u64,
+    #[prost(enumeration = "CutStep", tag = "2")]
+    pub(crate) step: i32,
+    /// In `Hold`, how long the receiver holds at most.
+    #[prost(uint64, tag = "3")]
+    pub(crate) hold_ns: u64,
+    /// In `Held` and `Confirmed`, the groups that the sender leads.
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) points: Vec<CutPoint>,
+}
+
+impl CutFrame {
+    pub(crate) const fn new(id: u64, step: CutStep) -> Self {
+        Self { id, step: step as i32, hold_ns: 0, points: Vec::new() }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(crate) enum CutStep {
+    /// The attempt is over. An unknown step reads as this one.
+    Abandon = 0,
+    Hold = 1,
+    Held = 2,
+    Confirm = 3,
+    Confirmed = 4,
 }
 
 /// Whether a member can take groups and leaderships.
@@ -227,6 +262,10 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             header(&mut buf, OFFER, group);
             put_command(&mut buf, command);
         }
+        Forward::Cut(frame) => {
+            header(&mut buf, CUT, group);
+            put_bytes(&mut buf, &frame.encode_to_vec().into());
+        }
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
@@ -281,6 +320,7 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
         LEADER_GOSSIP => Forward::LeaderGossip(LeaderGossip::decode(take_bytes(&mut frame)?).ok()?),
         MEMBER_GOSSIP => Forward::MemberGossip(MemberGossip::decode(take_bytes(&mut frame)?).ok()?),
         OFFER => Forward::Offer(take_command(&mut frame, stores)?),
+        CUT => Forward::Cut(CutFrame::decode(take_bytes(&mut frame)?).ok()?),
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
@@ -367,6 +407,7 @@ const LEADER_GOSSIP: u16 = 18;
 const MEMBER_GOSSIP: u16 = 19;
 const OFFER: u16 = 20;
 const HEALTH: u16 = 24;
+const CUT: u16 = 25;
 
 #[cfg(test)]
 mod tests {
@@ -411,6 +452,7 @@ mod tests {
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),
             Forward::MemberGossip(MemberGossip { spare_bytes: 7, is_stopping: true }),
+            Forward::Cut(CutFrame { points: vec![CutPoint::default()], ..CutFrame::new(7, CutStep::Held) }),
             Forward::Offer(command.clone()),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),

@@ -55,6 +55,7 @@ use edge::{Edge, EdgeConfig};
 use forward::Forward;
 use order::{Clocks, Factory, Order};
 use queues::{Effects, Queues, ToClock, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+pub(crate) use state::Replay;
 use state::{Local, State};
 
 /// Everything that a member decides. The host does the I/O.
@@ -165,6 +166,7 @@ impl Member {
             leased_groups: stores.leased_groups(),
             free_bytes_min: limits.free_bytes_min,
             log_keep: limits.log_keep,
+            archive: limits.archive,
             groups,
             protocols,
             config: first.replica,
@@ -288,7 +290,7 @@ impl Member {
         self.edge.stop(turn);
         self.state.stop(turn);
         for message in std::mem::take(&mut turn.queues.order) {
-            if let ToOrder::Status(id, _) | ToOrder::GroupList(id) = message {
+            if let ToOrder::Status(id, _) | ToOrder::GroupList(id) | ToOrder::Cut(id, _) = message {
                 turn.reply(id, self.state.first().header(), Err(Refusal::Stopped));
             }
         }
@@ -551,6 +553,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
                 turn.push_lane(group, ToLane::Offered(command));
             }
         }
+        Forward::Cut(frame) => turn.queues.order.push_back(ToOrder::CutFrame(from, frame)),
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
         Forward::Memory { is_short } => turn.queues.order.push_back(ToOrder::PeerMemory { peer: from, is_short }),
@@ -606,6 +609,11 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
         Request::Resign(_) => turn.queues.edge.push_back(ToEdge::Resign),
+        Request::Archived { indexes, writable_until } => {
+            turn.queues.order.push_back(ToOrder::Archived(indexes));
+            turn.queues.edge.push_back(ToEdge::WritableUntil(writable_until));
+        }
+        Request::Fence => turn.queues.state.push_back(ToState::Fence),
         Request::Drain => turn.queues.edge.push_back(ToEdge::Drain),
     }
 }

@@ -32,7 +32,7 @@ use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
 use super::data_log::Owner;
-use super::forward::{self, Forward, HealthReport, LeaderGossip, MemberGossip, Rejection};
+use super::forward::{self, CutFrame, Forward, HealthReport, LeaderGossip, MemberGossip, Rejection};
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
@@ -157,6 +157,11 @@ pub(super) enum ToOrder {
     },
     /// Whether this peer is shutting down.
     PeerStopping(NodeId, bool),
+    /// Take a cut for this call, unless the logs end at these indexes.
+    Cut(RequestId, BTreeMap<GroupId, u64>),
+    CutFrame(NodeId, CutFrame),
+    /// The archive has each group's log up to this index.
+    Archived(BTreeMap<GroupId, u64>),
     /// The member is shutting down, so hand over all leaderships.
     Drain,
     /// List the replicas for this call, and pass the list on to the state machine.
@@ -227,6 +232,8 @@ pub(super) enum ToReplica {
     Snapshot(SnapshotEvent),
     /// As the leader, change this group's configuration only after applying group 0 up to this index.
     TableIndexMin(Index),
+    /// Answers [`ToGroup::ReportStateAt`].
+    StateAtCut(Box<StateAtCut>),
     /// As the leader, get a lease.
     Lease(LeaseNeed),
     /// Transfer the leadership to any voter. Group 0 does that through `ToEdge::Resign`.
@@ -237,6 +244,18 @@ pub(super) enum ToReplica {
         epoch: u64,
         to: Option<NodeId>,
     },
+}
+
+/// What a cut records of a group's state after one entry.
+#[derive(Debug)]
+pub(super) struct StateAtCut {
+    pub(super) index: Index,
+    pub(super) digest: u64,
+    pub(super) is_fenced: bool,
+    pub(super) version: ClusterVersion,
+    /// In group 0, the placement table and the cluster that this one was restored from.
+    pub(super) table: Arc<Placement>,
+    pub(super) parent: u64,
 }
 
 /// A message for the state machine.
@@ -265,6 +284,8 @@ pub(super) enum ToState {
     Deleted(GroupId),
     /// What the leader of a data group has published.
     LeaderGossip(GroupId, Bytes),
+    /// Log the fence in each group that this member leads.
+    Fence,
     Defragment(RequestId),
     GroupList(RequestId, Vec<GroupStatus>),
     Status(RequestId, Box<Status>),
@@ -287,6 +308,8 @@ pub(super) enum ToGroup {
         reads: Vec<Read>,
     },
     Input(Input),
+    /// Answer with `ToReplica::StateAtCut` when exactly this index is applied. It replaces an earlier request.
+    ReportStateAt(Index),
     /// The command with this sequence number is applied, but its store answers it later. Nobody waits for that any
     /// more.
     Abandon(u64),
@@ -351,6 +374,8 @@ pub(super) enum ToEdge {
     Report(GroupId, GossipUpdate),
     /// The group has finished the move to other voters that has this version in the placement table. Tell group 0.
     Placed(GroupId, u64),
+    /// Until this time, the archive is recent enough for writes.
+    WritableUntil(Nanos),
     /// Whether this member's disk hangs while the others go on.
     Stalled(bool),
     Link {

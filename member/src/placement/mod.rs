@@ -97,7 +97,7 @@ pub struct Row {
     founders: Vec<u64>,
     /// The `version` of the last forced recovery, or 0.
     #[prost(uint64, tag = "7")]
-    recovered_at: u64,
+    pub(crate) recovered_at: u64,
 }
 
 impl Row {

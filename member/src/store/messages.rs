@@ -239,6 +239,7 @@ pub enum Reply {
         index: u64,
     },
     Digest(u64),
+    Cut(Box<crate::cut::CutOutcome>),
     MoveLeader,
     Health,
     Defragment,

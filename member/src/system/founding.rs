@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use triune_storage::{OrderedStore, StoreBatch};
-use triune_transport::{GroupId, NodeId};
+use triune_transport::{ClusterId, GroupId, NodeId};
 
 use super::placement::placement_row;
-use super::tables::System;
+use super::tables::{PARENT_KEY, System};
 use crate::error::StateError;
+use crate::format::mark::MARK_TABLE;
 use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};
 
 /// One founder's part of a backup.
@@ -56,6 +57,15 @@ impl fmt::Display for Share {
 /// If the store fails.
 pub fn reserve(first: &dyn OrderedStore, data_groups: impl Iterator<Item = GroupId>) -> Result<(), StateError> {
     Ok(first.commit(StoreBatch { ops: data_groups.map(|group| placement_row(group, &Row::default())).collect() })?)
+}
+
+/// Records in the detached rows of group 0 which cluster they are from, so that the archive can show its successor.
+///
+/// # Errors
+/// If the store fails.
+pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), StateError> {
+    let row = (MARK_TABLE, PARENT_KEY.into(), Some(parent.0.to_be_bytes().to_vec().into()));
+    Ok(first.commit(StoreBatch { ops: vec![row] })?)
 }
 
 /// Writes and returns the placement table of a cluster with `groups` global groups, whose `founders` are in the order of

@@ -36,7 +36,7 @@ pub enum Op {
 }
 
 impl Operation for Op {
-    /// 26, 27 and 30 belong to the operations on the group itself.
+    /// 26, 27, 29 and 30 belong to the operations on the group itself.
     const NUMBERS: RangeInclusive<u32> = 17..=31;
 
     fn encode(self, body: &mut Body) {

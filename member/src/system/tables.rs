@@ -52,6 +52,7 @@ struct GroupsRow {
 /// | `groups` | `GroupsRow`; absent until the cluster has formed |
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
+/// | `parent` | the ID of the cluster that this one was restored from, u64 be; absent if there is none |
 /// | `pace` | [`Pace`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
@@ -76,6 +77,8 @@ pub struct System {
     pub(crate) protocols: String,
     /// The cluster's name. It is empty until an operator sets it.
     pub(super) name: String,
+    /// The cluster that this one was restored from, or 0.
+    pub(crate) parent: u64,
     /// The placement table. It is the same `Arc` for as long as the table does not change.
     pub(crate) placement: Arc<Placement>,
     /// The last entry that has recovered a data group. It is not stored, and matters only while that entry is applied.
@@ -119,6 +122,8 @@ impl System {
             Arc::make_mut(&mut self.placement).pace = Pace::decode(value).map_err(|_| corrupt())?;
         } else if key == ORDINAL_KEY {
             self.ordinal_max = u32::from_be_bytes(value.try_into().map_err(|_| corrupt())?);
+        } else if key == PARENT_KEY {
+            self.parent = u64::from_be_bytes(value.try_into().map_err(|_| corrupt())?);
         } else if key == NAME_KEY {
             str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.name);
         } else if key == GROUPS_KEY {
@@ -355,6 +360,7 @@ pub(crate) const GONE_MAX: usize = 256;
 /// The number of replaced disks remembered per member.
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
+pub(super) const PARENT_KEY: &[u8] = b"parent";
 const NAME_KEY: &[u8] = b"name";
 pub(super) const PACE_KEY: &[u8] = b"pace";
 pub(super) const PLACEMENT_PREFIX: &[u8] = b"place/";

@@ -167,6 +167,9 @@ struct Totals {
     /// The producer ids below this one are from before the last rewind. Their transactional producers are fenced.
     #[prost(int64, tag = "7")]
     fenced_below: i64,
+    /// Where a new topic begins. A rewind may have lost a topic of the same name, whose consumers still run.
+    #[prost(int64, tag = "8")]
+    offset_min: i64,
     /// `None` while the queue knows of no other group.
     #[prost(message, optional, tag = "20")]
     layout: Option<GroupLayout>,
@@ -372,6 +375,7 @@ impl Queue {
             topic.partitions as u64,
             crc32c::crc32c(&rows::encode(&topic.replication)).into(),
         ]);
+        self.skip_to_offset_min(&topic.name);
         self.announce(&topic.name);
         Ok(created)
     }

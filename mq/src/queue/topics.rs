@@ -288,7 +288,7 @@ impl Topics {
         let number = totals.next_topic;
         let remembered_from = totals.undeleted_from;
         let TopicDescription { name, partitions, settings, replication, placement, .. } = new;
-        let blank = Topic::default();
+        let blank = Topic { offset_min: totals.offset_min, ..Topic::default() };
         self.put(Topic { number, name, seed, partitions, remembered_from, settings, replication, placement, ..blank })
     }
 

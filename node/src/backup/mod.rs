@@ -10,6 +10,7 @@
 //! 1. Both kinds end with a *trailer*, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
 
+pub(crate) mod archive;
 pub(crate) mod bbolt;
 pub(crate) mod bucket;
 mod checksum;

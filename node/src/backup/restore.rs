@@ -12,12 +12,12 @@ use anyhow::Context as _;
 use triune_member::StoredState;
 use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore::{self, Rewind};
-use triune_member::host::{self, End};
+use triune_member::host::{self, End, StateFiles};
 use triune_member::store::StateError;
 use triune_member::system::founding::{self, Share};
 use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
-use triune_transport::GroupId;
+use triune_transport::{ClusterId, GroupId};
 
 use super::{ReadSeek, Verified, kv_metadata};
 use crate::stores;
@@ -33,33 +33,69 @@ pub(crate) fn run(
     dir: &Path,
 ) -> anyhow::Result<i64> {
     let stores = stores::list();
-    let groups = backup.groups();
+    let origin = Origin {
+        name: format!("sha256 {}", backup.checksum),
+        cluster: backup.header.map(|header| header.cluster),
+        groups: backup.groups(),
+        data_groups: backup.data_groups().collect(),
+    };
     let mut revision = 0;
-    let data_groups = backup.data_groups().count();
     // `restore` prepares the directory, and passes the store of each group in `files`. The closure fills them, and
     // returns a line that describes the backup.
-    host::restore::restore(dir, &stores, groups, share.filter(|_| data_groups > 0), |files| {
+    host::restore::restore(dir, &stores, origin.groups, share.filter(|_| !origin.data_groups.is_empty()), |files| {
         for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
             files.add(group)?;
         }
         for (group, rows) in files.by_group() {
             backup.import(file, group, &**rows)?;
-            detach(group, &**rows, rewind)?;
-            if group == FIRST_GROUP {
-                revision = kv_metadata(&*rows.view()?)?.revision;
-                // Group 0 must list all data groups of the backup, also those that this founder does not import.
-                founding::reserve(&**rows, backup.data_groups())?;
-            }
-            // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
+        }
+        revision = detach_all(files, &origin, rewind)?;
+        // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
+        for (group, rows) in files.by_group() {
             StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
         }
-
-        // The directory keeps this line until its first start, where `check_groups` reads it.
-        let data = if data_groups > 0 { format!("{DATA_LABEL}{data_groups}") } else { String::new() };
-        // Founders that differ in this would compute different results, so their lines must keep them apart.
-        let exact = if rewind.is_exact { " exact" } else { "" };
-        Ok(format!("sha256 {} revision {revision}{exact}{data}{GROUPS_LABEL}{groups}", backup.checksum))
+        Ok(origin.describe(revision, rewind))
     })?;
+    Ok(revision)
+}
+
+/// Where restored rows are from.
+pub(crate) struct Origin {
+    /// Names the backup, or the cut of an archive.
+    pub(crate) name: String,
+    /// `None` for an etcd snapshot.
+    pub(crate) cluster: Option<ClusterId>,
+    /// The number of global groups.
+    pub(crate) groups: u32,
+    /// All data groups, also those that this founder does not get.
+    pub(crate) data_groups: Vec<GroupId>,
+}
+
+impl Origin {
+    /// Returns the line that the directory keeps until its first start, where [`check_groups`] reads it. Only founders
+    /// with equal lines form a cluster, so it has all that their results depend on.
+    pub(crate) fn describe(&self, revision: i64, rewind: Rewind) -> String {
+        let Self { name, groups, data_groups, .. } = self;
+        let exact = if rewind.is_exact { " exact" } else { "" };
+        let promoted = if rewind.is_promotion { " promoted" } else { "" };
+        let data = if data_groups.is_empty() { String::new() } else { format!("{DATA_LABEL}{}", data_groups.len()) };
+        format!("{name} revision {revision}{exact}{promoted}{data}{GROUPS_LABEL}{groups}")
+    }
+}
+
+/// Detaches the rows of all groups in `files`, and returns their revision.
+pub(crate) fn detach_all(files: &StateFiles, origin: &Origin, rewind: Rewind) -> Result<i64, StateError> {
+    let mut revision = 0;
+    for (group, rows) in files.by_group() {
+        detach(group, &**rows, rewind)?;
+        if group == FIRST_GROUP {
+            revision = kv_metadata(&*rows.view()?)?.revision;
+            founding::reserve(&**rows, origin.data_groups.iter().copied())?;
+            if let Some(parent) = origin.cluster {
+                founding::set_parent(&**rows, parent)?;
+            }
+        }
+    }
     Ok(revision)
 }
 
@@ -74,7 +110,7 @@ pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, rewind: Rewind) ->
     Ok(rows.commit(batch)?)
 }
 
-/// Fails if the restored data does not fit the `configured` number of groups. `backup` is the line that [`run`] wrote.
+/// Fails if the restored data does not fit the `configured` number of groups. `backup` is from [`Origin::describe`].
 ///
 /// Partitions never change their group, so a backup of several groups needs as many again.
 pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
@@ -82,7 +118,8 @@ pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     let Some(groups) = groups else { return Ok(()) };
     // With one global group and no data group, the queue has not spread over groups yet, so any number fits.
     let is_spread = groups > 1 || backup.contains(DATA_LABEL);
-    if is_spread && groups != configured.min(GLOBAL_GROUPS_MAX) {
+    // A backup leaves out the groups that hold no data, and an archive has all.
+    if is_spread && groups != configured && groups != configured.min(GLOBAL_GROUPS_MAX) {
         return Err(End::refused(format!(
             "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
         )));

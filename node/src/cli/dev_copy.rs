@@ -1,17 +1,21 @@
-//! `triune dev --from`: a *frozen copy* of a backup, to look at.
+//! `triune dev --from`: a *frozen copy* of a backup or of one time in an archive, to look at.
 //!
 //! The copy is a restored cluster whose members are [read-only](triune_member::host::Host::is_read_only). It lives in
 //! the folder `copy` under the data directory of `triune dev`, and each run replaces the last one.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Args;
+use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
+use triune_member::host::StateFiles;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;
+use crate::backup::archive::Source;
 use crate::backup::restore;
+use crate::backup::tiered::TieredCheck;
 use crate::config::{Dev, Layers, Resolved};
 use crate::encryption::Identities;
 use crate::run::dev::Fill;
@@ -20,10 +24,13 @@ use crate::run::dev::Fill;
 #[group(skip)]
 pub(super) struct Options {
     /// Run a frozen copy of this backup, in which nothing can be written and nothing expires: a file, - for standard
-    /// input, or s3://BUCKET/KEY
+    /// input, s3://BUCKET/KEY, or the URL of an archive
     #[arg(long, value_name = "BACKUP")]
     pub(super) from: Option<PathBuf>,
-    /// The file with the secret age key of an encrypted backup
+    /// In an archive, the last cut up to this time in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
+    #[arg(long, value_name = "TIME", requires = "from")]
+    at: Option<DayTime>,
+    /// The file with the secret age key of an encrypted backup or archive
     #[arg(long, value_name = "FILE", requires = "from")]
     identity: Option<PathBuf>,
 }
@@ -51,33 +58,61 @@ pub(super) fn adjust(layers: &mut Layers) {
 pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Contents> {
     let location = Location::of_input(from)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
-    let backup = Backup::open(&location, identities.as_ref(), Path::new(&dev.root))?;
-    let mut backup = backup.with_context(|| format!("there is no backup at {location}"))?;
-    let verified = backup.verified;
-    eprintln!("{location} is {verified}");
-
     // Without this setting, `triune dev` has an empty folder as its bucket.
     let has_bucket = |member: &&Resolved| member.is_set("mq.bucket");
     let bucket = dev.members.first().filter(has_bucket).and_then(|member| member.mq.bucket.as_ref());
-    // An old backup may have lost objects, and all its other data is still worth a look.
-    match backup.check_tiered(bucket) {
+    let backup = Backup::open(&location, identities.as_ref(), Path::new(&dev.root))?;
+    let Some(mut backup) = backup else { return open_archive(&location, options, TieredCheck::new(bucket)?) };
+    ensure!(options.at.is_none(), "--at needs an archive, and {location} is a backup");
+    let verified = backup.verified;
+    eprintln!("{location} is {verified}");
+    warn_of_tiered(backup.check_tiered(bucket).as_ref());
+
+    let fill = move |dir: &Path| {
+        let share = None;
+        backup.read("restoring", |file| restore::run(file, verified, EXACT, share, dir)).map(drop)
+    };
+    Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
+}
+
+fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck) -> anyhow::Result<Contents> {
+    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
+    let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
+    let target = source.target(options.at)?;
+    eprintln!("copying {} as of {}", source.archive.folder(), DayTime(target.key.day_ms));
+    let groups = target.global_groups();
+    let fill = move |dir: &Path| {
+        let share = None;
+        let check = |files: &StateFiles| {
+            let checked = files.by_group().try_for_each(|(_, rows)| tiered.check_rows(&*rows.view()?));
+            warn_of_tiered(checked.as_ref().map(|()| &tiered));
+            Ok(())
+        };
+        source.restore(&target, (EXACT, share), dir, check).map(drop)
+    };
+    Ok(Contents { groups, fill: Box::new(fill) })
+}
+
+/// An old backup may have lost objects, and all its other data is still worth a look.
+fn warn_of_tiered(check: Result<&TieredCheck, &anyhow::Error>) {
+    match check {
         Ok(check) if check.has_objects() && !check.has_bucket() => {
             eprintln!("warning: {check}; pass --mq-bucket to read them");
         }
         Ok(_) => {}
         Err(error) => eprintln!("warning: {error:#}"),
     }
-
-    let fill = move |dir: &Path| {
-        let rewind = Rewind { is_exact: true, is_promotion: false };
-        let share = None;
-        backup.read("restoring", |file| restore::run(file, verified, rewind, share, dir)).map(drop)
-    };
-    Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
 }
 
+/// A copy shows the revisions and offsets that the original had.
+const EXACT: Rewind = Rewind { is_exact: true, is_promotion: false };
+
 /// The settings that a copy has, whatever the configuration says.
-const OVERRIDES: [(&str, &str); 5] = [
+const OVERRIDES: [(&str, &str); 8] = [
+    // A copy must not appear as the successor of its original.
+    ("archive.url", ""),
+    ("archive.lag_max", "0"),
+    ("archive.recipients", ""),
     // A source would write to its database, and take transactions from the original cluster.
     ("source.urls", ""),
     // Writes to a memory database bypass the log, and so the member's refusal. A backup has none of their keys.

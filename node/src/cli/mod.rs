@@ -7,12 +7,15 @@
 //! | `member`, `user`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
 //! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
 //! | `import`, `export` | the Redis port |
+//! | `archive`, `promote` | the bucket of the archive |
 //! | `restore`, `recover` | the data directory of a stopped member |
 //!
 //! The doc comments of the options and of their fields are the texts of `--help`.
 
 #[cfg(feature = "all-stores")]
 mod admin;
+#[cfg(feature = "all-stores")]
+mod archive;
 #[cfg(feature = "all-stores")]
 mod backup;
 #[cfg(feature = "kv")]
@@ -81,6 +84,10 @@ pub fn main() -> ExitCode {
         Action::Backup(options) => backup::save::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
         #[cfg(feature = "all-stores")]
         Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
+        #[cfg(feature = "all-stores")]
+        Action::Archive(action) => archive::run(action).unwrap_or_else(|error| run::start::fail(&error)),
+        #[cfg(feature = "all-stores")]
+        Action::Promote(options) => archive::promote::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
         #[cfg(feature = "all-stores")]
         Action::Import(action) => client::run(migrate::import(action)),
         #[cfg(feature = "all-stores")]
@@ -210,9 +217,16 @@ enum Action {
     /// Save all three stores to a file, a pipe or a bucket while the cluster keeps serving (except the cache's memory databases)
     #[cfg(feature = "all-stores")]
     Backup(backup::save::Options),
-    /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot
+    /// Fill the data directory of a new cluster's member from a backup, an etcd snapshot or an archive
     #[cfg(feature = "all-stores")]
     Restore(backup::restore::Options),
+    /// List or verify the archive of a cluster
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Archive(archive::Action),
+    /// Stop the cluster that writes an archive, and let its standby take over
+    #[cfg(feature = "all-stores")]
+    Promote(archive::promote::Options),
     /// Copy the keys of Redis or Valkey into the cache
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

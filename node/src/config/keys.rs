@@ -29,6 +29,8 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         &[super::sources::KEY],
         #[cfg(feature = "all-stores")]
         super::sources::SourceHistory::KEYS,
+        #[cfg(feature = "all-stores")]
+        &[super::archive::ArchiveSection::KEYS, super::archive::StandbySection::KEYS].concat(),
         &port(Listener::Admin),
         StorageSettings::KEYS,
         ConsensusSettings::KEYS,
@@ -83,6 +85,7 @@ fn part_of(path: &str) -> Part {
         Some("redis" | "cache") => ("Cache", cfg!(feature = "cache")),
         Some("kafka" | "mq") => ("Queue", cfg!(feature = "mq")),
         Some("txn" | "source") => ("One commit", cfg!(feature = "all-stores")),
+        Some("archive" | "standby") => ("Archive and standby", cfg!(feature = "all-stores")),
         Some("storage" | "consensus") => ("Storage and replication", true),
         Some("tls" | "auth") => ("Security", true),
         _ => ("Member", true),

@@ -6,6 +6,8 @@
 //! A setting is one row of a [`triune_member::settings!`] in the crate that uses it. The binary's own are in
 //! `sections.rs`, and [`keys`] lists them all.
 
+#[cfg(feature = "all-stores")]
+mod archive;
 mod error;
 pub(crate) mod keys;
 mod layers;
@@ -22,6 +24,8 @@ mod throwaway;
 pub(crate) mod variables;
 mod warnings;
 
+#[cfg(feature = "all-stores")]
+pub(crate) use archive::ArchiveUrl;
 pub(crate) use error::ConfigError;
 pub(crate) use layers::Layers;
 pub(crate) use listener::{Api, Listener, Port};

@@ -13,6 +13,8 @@ use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::limits::LimitValues;
 use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, number};
 
+#[cfg(feature = "all-stores")]
+use super::archive::{ArchiveSection, StandbySection};
 use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
 use super::layers::Layers;
@@ -40,6 +42,10 @@ pub(crate) struct Resolved {
     pub(crate) sources: SourceUrls,
     #[cfg(feature = "all-stores")]
     pub(crate) source_history: SourceHistory,
+    #[cfg(feature = "all-stores")]
+    pub(crate) archive: ArchiveSection,
+    #[cfg(feature = "all-stores")]
+    pub(crate) standby: StandbySection,
     pub(crate) storage: StorageSettings,
     pub(crate) consensus: ConsensusSettings,
     pub(crate) tls: Tls,
@@ -98,9 +104,10 @@ impl Resolved {
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[cfg(feature = "kv")]
     pub(crate) fn shared_settings(&self) -> Vec<String> {
-        // `triune dev` gives its members a default `mq.bucket`. A member that joins them with `triune start` has no
-        // such default, so the value is passed on although nobody has set it.
-        let is_set = |it: &Setting| it.origin != Origin::Default || (it.key == "mq.bucket" && !it.value.is_empty());
+        // `triune dev` gives its members default folders. A member that joins them with `triune start` has no such
+        // defaults, so the values are passed on although nobody has set them.
+        let is_dev_folder = |it: &Setting| Dev::FOLDERS.iter().any(|(key, _)| *key == it.key) && !it.value.is_empty();
+        let is_set = |it: &Setting| it.origin != Origin::Default || is_dev_folder(it);
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
         let is_exposed = |listener: &Listener| {
             // The admin port has no advertised address, so it never counts as exposed.
@@ -154,6 +161,10 @@ impl Resolved {
             sources: texts.sources()?,
             #[cfg(feature = "all-stores")]
             source_history: texts.section()?,
+            #[cfg(feature = "all-stores")]
+            archive: texts.section()?,
+            #[cfg(feature = "all-stores")]
+            standby: texts.section()?,
             storage: texts.section()?,
             consensus: texts.section()?,
             tls: texts.section()?,
@@ -167,6 +178,8 @@ impl Resolved {
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
+        #[cfg(feature = "all-stores")]
+        resolved.check_archive().map_err(|invalid| texts.refuse(invalid))?;
         let own = &resolved.peer_port().advertise;
         // With `--initial-cluster`, the member may form a cluster instead of joining one, so it can list only itself.
         if !resolved.is_set("node.initial_cluster") && resolved.node.join == [own.clone()] {
@@ -175,6 +188,23 @@ impl Resolved {
         check_members(&resolved.node, own)?;
         resolved.check_listeners()?;
         Ok(resolved)
+    }
+
+    /// Checks the archive and the standby against the other sections.
+    #[cfg(feature = "all-stores")]
+    fn check_archive(&self) -> Result<(), Invalid> {
+        let has_both_buckets = self.is_set("archive.url") && self.archive.url.is_some() && self.mq.bucket.is_some();
+        if has_both_buckets && u128::from(self.mq.bucket_delete_delay_ms) < self.archive.keep.as_millis() {
+            let expected = "at least archive.keep, because a restore needs the tiered objects of its time";
+            return Err(Invalid { path: "mq.bucket_delete_delay_ms", expected });
+        }
+        if self.standby.url.is_some() && !self.node.initial_cluster.iter().any(|it| it.name == self.node.name) {
+            return Err(Invalid {
+                path: "standby.url",
+                expected: "none, because this member is not in node.initial_cluster",
+            });
+        }
+        Ok(())
     }
 
     fn has_tls(&self, listener: Listener) -> bool {
@@ -212,6 +242,8 @@ impl Resolved {
 impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
     pub(crate) const MEMBERS_MAX: u16 = 5;
+    /// The settings for which a folder under the root stands in for object storage by default, and the folders' names.
+    pub(crate) const FOLDERS: [(&str, &str); 2] = [("mq.bucket", "bucket"), ("archive.url", "archive")];
 
     /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.
     /// With `tls`, they use throwaway certificates, which the caller must create.
@@ -239,15 +271,17 @@ impl Dev {
                     layers.set_flag(key, Throwaway::under(root).path(file));
                 }
             }
-            let defaults = vec![
+            let mut defaults = vec![
                 ("node.name", name),
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
                 ("cache.memory_databases", "8-15".to_owned()),
-                ("mq.bucket", Self::bucket_under(root).display().to_string()),
+                ("archive.keep", "1h".to_owned()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
+            defaults
+                .extend(Self::FOLDERS.map(|(key, name)| (key, Self::folder_under(root, name).display().to_string())));
             Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
@@ -258,9 +292,9 @@ impl Dev {
         layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text)
     }
 
-    /// Returns the folder that stands in for the queue's object storage (`mq.bucket`) by default.
-    pub(crate) fn bucket_under(root: &str) -> PathBuf {
-        std::path::absolute(Path::new(root).join("bucket")).unwrap_or_default()
+    /// Returns the path of one of the [`Self::FOLDERS`].
+    pub(crate) fn folder_under(root: &str, name: &str) -> PathBuf {
+        std::path::absolute(Path::new(root).join(name)).unwrap_or_default()
     }
 }
 
@@ -297,7 +331,16 @@ impl Texts<'_> {
             ("node.initial_cluster", format!("{name}={}", self.text("peer.advertise"))),
             ("node.log_level", "info".to_owned()),
             ("tls.peer_ca", self.text("tls.ca")),
+            ("archive.keep", "7d".to_owned()),
         ]);
+        // A restore needs the tiered objects of its time.
+        #[cfg(feature = "all-stores")]
+        if !self.text("archive.url").is_empty()
+            && let Ok(keep) = sources::duration(&self.text("archive.keep"))
+        {
+            let usual_ms = triune_mq::config::Settings::default().bucket_delete_delay_ms;
+            self.defaults.push(("mq.bucket_delete_delay_ms", keep.as_millis().max(usual_ms.into()).to_string()));
+        }
         if !self.text("tls.peer_ca").is_empty() {
             self.defaults.extend([("tls.peer_cert", self.text("tls.cert")), ("tls.peer_key", self.text("tls.key"))]);
         }

@@ -243,7 +243,7 @@ fn peers(text: &str) -> Parsed<Vec<HostPort>> {
 }
 
 /// An empty value means no file.
-fn file(text: &str) -> Parsed<Option<PathBuf>> {
+pub(super) fn file(text: &str) -> Parsed<Option<PathBuf>> {
     Ok((!text.is_empty()).then(|| text.into()))
 }
 

@@ -93,7 +93,7 @@ fn is_url(text: &str) -> bool {
     ["postgres://", "postgresql://", "mariadb://", "mysql://"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-fn duration(text: &str) -> Parsed<Duration> {
+pub(super) fn duration(text: &str) -> Parsed<Duration> {
     const EXPECTED: &str = "a duration such as 0, 90s, 30m, 12h or 7d, up to 3650d";
     const DAY_S: u64 = 86_400;
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));

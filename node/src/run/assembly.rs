@@ -83,6 +83,10 @@ pub(crate) async fn assemble(
 /// Adds the stores that this binary was built with, and opens their ports. A member has them all, whichever ports it
 /// opens.
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
+    #[cfg(feature = "all-stores")]
+    {
+        host.archive = settings::archive(config)?;
+    }
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
     let exporter = Exporter::new(host, listeners, certificates);
@@ -163,6 +167,6 @@ async fn add_cache(
     Ok(cache)
 }
 
-const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);
+pub(super) const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);
 /// The most connections on the admin port. A metrics scraper or a command needs one, and a browser up to six.
-const ADMIN_CONNECTIONS_MAX: usize = 64;
+pub(super) const ADMIN_CONNECTIONS_MAX: usize = 64;

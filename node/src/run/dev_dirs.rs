@@ -17,7 +17,7 @@ use triune_storage::layout::{DEV_MARKER, GROUPS, IDENTITY, LOCK};
 
 use crate::config::{Dev, Origin, Resolved, Setting};
 
-/// Creates and marks the members' directories and the default bucket. With `--fresh`, empties them first.
+/// Creates and marks the members' directories, and the default bucket and archive. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
     // Only a member's own data directory has this folder. The root of `dev` has one directory for each member.
     if Path::new(&dev.root).join(GROUPS).is_dir() {
@@ -32,12 +32,15 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         dirs.extend(unused.map(|n| first.node.data_dir.with_file_name(format!("m{n}"))).filter(|dir| is_marked(dir)));
     }
     let members = marker_text(dev);
-    let is_default = |it: &Setting| it.key == "mq.bucket" && it.origin == Origin::Default;
-    // The *bucket* is the folder that stands in for the queue's object storage. One that the operator has chosen is
-    // left alone.
-    let bucket = dev.members.iter().flat_map(Resolved::settings).any(is_default).then(|| Dev::bucket_under(&dev.root));
+    // A bucket or an archive that the operator has chosen is left alone.
+    let is_default = |key| {
+        let mut settings = dev.members.iter().flat_map(Resolved::settings);
+        settings.any(|it: &Setting| it.key == key && it.origin == Origin::Default)
+    };
+    let folders = Dev::FOLDERS.into_iter().filter(|(key, _)| is_default(*key));
+    let folders = Vec::from_iter(folders.map(|(_, name)| Dev::folder_under(&dev.root, name)));
     let check_all = || {
-        for dir in dirs.iter().chain(&bucket) {
+        for dir in dirs.iter().chain(&folders) {
             check(dir, &members, dev.fresh).map_err(End::Refused)?;
         }
         Ok::<_, End>(())
@@ -50,7 +53,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         locks.push(lock(dir, stop).await?);
     }
     check_all()?;
-    for dir in locks.iter().map(triune_storage::FileDisk::root).chain(bucket.as_deref()) {
+    for dir in locks.iter().map(triune_storage::FileDisk::root).chain(folders.iter().map(|folder| folder.as_path())) {
         let claimed = fs::create_dir_all(dir).and_then(|()| claim(dir, &members, dev.fresh));
         claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::Refused)?;
     }

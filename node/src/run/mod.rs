@@ -8,6 +8,8 @@ mod logs;
 mod open_files;
 mod phases;
 mod settings;
+#[cfg(feature = "all-stores")]
+mod standby;
 pub(crate) mod start;
 
 #[cfg(feature = "testing")]

@@ -31,6 +31,17 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
     }
 }
 
+/// Connects to the archive's bucket, without a request. Returns `None` if the member has no archive.
+#[cfg(feature = "all-stores")]
+pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Option<host::ArchiveSettings>> {
+    let Some(url) = &archive.url else { return Ok(None) };
+    let store = triune_storage::bucket::open(url, "--archive").map_err(anyhow::Error::msg);
+    let recipients = archive.recipients.clone();
+    let encrypt = (!recipients.is_empty()).then(|| Arc::new(move |plain: &[u8]| recipients.encrypt(plain)) as _);
+    let store = store.context("cannot use --archive")?.into();
+    Ok(Some(host::ArchiveSettings { store, keep: archive.keep, lag_max: archive.lag_max, encrypt }))
+}
+
 /// Reads the certificates and the secrets.
 pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Result<triune_listener::Settings> {
     let peers = config.tls.peers().map(|tls| (tls, config.peer_port().advertise.clone()));

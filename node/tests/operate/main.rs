@@ -10,6 +10,7 @@
 )]
 
 mod admin_api;
+mod archive;
 mod backup;
 mod backup_pipes;
 mod bad_bytes;

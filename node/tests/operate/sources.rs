@@ -306,3 +306,40 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
     run(&skipping, 0, "source resume shop --skip").unwrap();
     assert_eq!(connect(&skipping, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *2 $1 a $1 c");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_promoted_standby_applies_what_the_archive_lacks_once() {
+    let (postgres, source) = database();
+    let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let mut new = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let (archive, unmounted) = (old.dir().join("archive"), old.dir().join("unmounted"));
+    std::fs::create_dir(&archive).unwrap();
+    old.flag(format!("--archive={}", archive.display()).leak());
+    new.flag(format!("--standby={}", archive.display()).leak());
+    old.flag(source);
+    new.flag(source);
+    old.start_founders();
+    push(&postgres, "a");
+    assert_eq!(connect(&old, 0).call(WAIT), "+OK");
+    let applied_ms = triune_member::clock::wall_ms();
+    until("a later cut is archived", || {
+        connect(&old, 0).call("INCR ticks");
+        let status: serde_json::Value = serde_json::from_str(&run(&old, 0, "status --json").ok()?).ok()?;
+        status["archive"]["last_cut_ms"].as_u64().filter(|ms| *ms > applied_ms + 10)
+    });
+
+    // Only the old cluster and the database learn of this transaction.
+    std::fs::rename(&archive, &unmounted).unwrap();
+    push(&postgres, "lost");
+    assert_eq!(connect(&old, 0).call(WAIT), "+OK");
+    postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
+    old.kill(0);
+    std::fs::rename(&unmounted, &archive).unwrap();
+    push(&postgres, "b");
+
+    new.launch(0);
+    until("the standby is promoted", || triune(&[&"promote", &archive]).ok());
+    new.await_ready(0);
+    assert_eq!(connect(&new, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $4 lost $1 b");
+}

@@ -10,6 +10,7 @@ use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, 
 use triune_kv::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
+use triune_member::cut::ArchiveMode;
 use triune_member::format::mark::applied_mark;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
@@ -109,6 +110,7 @@ pub struct Node {
     pub zone: Option<usize>,
     /// When it takes a voter for dead. 0 means never.
     pub replace_after: Nanos,
+    pub archive: ArchiveMode,
     /// When it answered an operation on keys last.
     pub answered_at: Option<Nanos>,
 }
@@ -158,6 +160,7 @@ impl Node {
             inputs: (None, 0),
             zone: None,
             replace_after: Nanos::ZERO,
+            archive: ArchiveMode::Off,
             answered_at: None,
         }
     }
@@ -223,6 +226,7 @@ impl Node {
             deferred_flush_every: Nanos(3 * flush_every.0),
             deferred_flush_bytes: 16 << 10,
             replace_after: self.replace_after,
+            archive: self.archive,
             ..MemberLimits::default()
         };
         let mut list = StoreLimits::default();

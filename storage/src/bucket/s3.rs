@@ -74,7 +74,9 @@ impl S3 {
 
 impl ObjectStore for S3 {
     fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
-        self.request(key, PUT_TIMEOUT, async |path| self.store.put(path, object.into()).await.map(drop))
+        // The archive puts a small object each second, and waits for it.
+        let timeout = if object.len() <= SMALL_PUT_BYTES { GET_TIMEOUT } else { PUT_TIMEOUT };
+        self.request(key, timeout, async |path| self.store.put(path, object.into()).await.map(drop))
     }
 
     fn publish(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
@@ -208,6 +210,8 @@ const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
 /// The time limit of an upload. It is enough for a full object of 64 MiB at 2 Mbit/s.
 const PUT_TIMEOUT: Duration = Duration::from_secs(300);
 const GET_TIMEOUT: Duration = Duration::from_secs(30);
+/// A smaller upload has the time limit of a read.
+const SMALL_PUT_BYTES: usize = 1 << 20;
 /// A larger read has the time limit of an upload.
 const LARGE_GET_BYTES: u64 = 6 << 20;
 

@@ -59,6 +59,10 @@ pub struct Cursor {
     /// The operator has resumed the source without the calls that the cluster lacks. It is cleared with `is_resumed`.
     #[prost(bool, tag = "12")]
     pub skips_history: bool,
+    /// The cursor was restored from a cluster that may still run, and has not started since. A promotion does not take
+    /// the database over then.
+    #[prost(bool, tag = "13")]
+    pub is_foreign: bool,
 }
 
 impl Cursor {

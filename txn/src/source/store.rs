@@ -230,9 +230,11 @@ impl Source {
         if let Some(mark) = adopts {
             // Without a batch since the last adoption, the cluster still lacks what it lacked then.
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
+            // A skip has given up only the calls that were lost before it.
+            let was_rewound_since_skip = cursor.rewind.is_none() && (cursor.is_foreign || cursor.is_promoted);
             if cursor.skips_history {
                 cursor.rewind = None;
-            } else if !is_adopted_again {
+            } else if !is_adopted_again || was_rewound_since_skip {
                 // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
                 cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.mark());
             }
@@ -246,6 +248,7 @@ impl Source {
         cursor.owner = owner;
         cursor.is_resumed = false;
         cursor.skips_history = false;
+        cursor.is_foreign = false;
         cursor.was_started = true;
     }
 
@@ -454,9 +457,10 @@ impl Engine for SourceStore {
         let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
         for (name, Source { cursor, .. }) in &mut self.sources {
             // A stop waits for an operator here as it did in the old cluster.
-            cursor.is_promoted = is_promotion && cursor.stopped.is_none();
+            cursor.is_promoted = is_promotion && cursor.stopped.is_none() && !cursor.is_foreign;
             // The operator has resumed the old cluster's source, which does not allow a copy to take the outbox over.
             if !is_promotion {
+                cursor.is_foreign = true;
                 cursor.is_resumed = false;
                 cursor.skips_history = false;
             }

@@ -18,6 +18,7 @@ use super::window::{Pending, Waiter};
 use super::{AdminWait, Edge, EdgeConfig};
 use crate::accounts::Principal;
 use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
+use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
@@ -59,6 +60,9 @@ impl Edge {
         self.check_multiplexed_share(&call)?;
         match self.to_store_call(now, call)? {
             Call::Write { group, ops } => {
+                if ops.as_slice().iter().any(|op| op.get::<system::Op>().is_none()) {
+                    self.check_archive(now)?;
+                }
                 // `admit` consumes the operations, and its errors take precedence over a lack of space.
                 let space = self.check_space(group, &ops);
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
@@ -96,6 +100,7 @@ impl Edge {
                 let status = Status { is_announced: self.review_readiness(now), ..self.status() };
                 turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(status)));
             }
+            Call::Cut { unless_at } => turn.queues.order.push_back(ToOrder::Cut(caller.id, unless_at)),
             Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
             Call::Placement => {
                 turn.reply(caller.id, self.state.header, Ok(Reply::Placement(self.placement_status(now).into())));
@@ -259,6 +264,17 @@ impl Edge {
         if grows && lacks_memory { Err(Refusal::NoMemory) } else { Ok(()) }
     }
 
+    /// Fails while the archive is further behind than the operator allows. A standby may have taken over, so clients
+    /// can neither write nor renew a lease.
+    fn check_archive(&self, now: Nanos) -> Result<(), Refusal> {
+        if self.config.limits.archive == ArchiveMode::Required && now >= self.writable_until {
+            return Err(Refusal::Exhausted(
+                "the archive is more than --archive-lag-max behind; check its bucket".into(),
+            ));
+        }
+        Ok(())
+    }
+
     /// Whether the group refuses the writes that need `Space::Spare`. Such writes stop early, to leave room on the
     /// disks for the others.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
@@ -377,6 +393,7 @@ impl Edge {
     /// Starts a question to the group's leader.
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
         self.check_can_ask()?;
+        self.check_archive(now)?;
         let LeaderRequest { question, wait_max } = request;
         self.config.stores.require(question.store)?;
         check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;

@@ -90,6 +90,8 @@ pub(super) struct Edge {
     room: Room,
     /// Whether this member's disk hangs while the others go on.
     is_stalled: bool,
+    /// With `ArchiveMode::Required`, the time from which writes are refused.
+    writable_until: Nanos,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
     /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
@@ -145,6 +147,7 @@ impl Edge {
             state: Progress::default(),
             room: Room::default(),
             is_stalled: false,
+            writable_until: Nanos::ZERO,
             links: BTreeMap::new(),
             down_since: BTreeMap::new(),
             followers: BTreeMap::new(),
@@ -205,6 +208,7 @@ impl Edge {
                     self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
                 }
             }
+            ToEdge::WritableUntil(time) => self.writable_until = self.writable_until.max(time),
             ToEdge::Stalled(is_stalled) => {
                 self.is_stalled = is_stalled;
                 if is_stalled {

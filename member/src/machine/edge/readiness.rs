@@ -8,11 +8,14 @@
 //! 3. if it is a founder, the first announcement of each other founder. This wait is bounded, because a founder that
 //!    is dead or cut off from the leader must not keep the others from serving.
 //!
+//! If writes need a recent archive, it also waits a moment until it knows the archive's age. It would refuse them before.
+//!
 //! The answer never returns to "no": a founder that starts late does not take the others out of service.
 
 use triune_transport::Nanos;
 
 use super::Edge;
+use crate::cut::ArchiveMode;
 use crate::system::MemberRecord;
 
 impl Edge {
@@ -20,7 +23,11 @@ impl Edge {
     pub(super) fn review_readiness(&mut self, now: Nanos) -> bool {
         if !self.was_ready && self.duties.is_announced {
             let running_for = now.since(self.started_at.unwrap_or(now));
-            self.was_ready = !self.state.members.iter().any(|record| self.awaits_founder(record, running_for));
+            let awaits_archive = self.config.limits.archive == ArchiveMode::Required
+                && self.writable_until == Nanos::ZERO
+                && running_for < ARCHIVE_WAIT_MAX;
+            self.was_ready =
+                !awaits_archive && !self.state.members.iter().any(|record| self.awaits_founder(record, running_for));
         }
         self.was_ready
     }
@@ -36,6 +43,8 @@ impl Edge {
     }
 }
 
+/// After this time a member serves reads, even if the bucket is down.
+const ARCHIVE_WAIT_MAX: Nanos = Nanos::from_secs(10);
 /// The wait for a founder without a link. All founders ran at the formation, but one may still be opening its files.
 const UNCONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(5);
 /// The wait for a founder that is connected to this member, and perhaps not to the leader.

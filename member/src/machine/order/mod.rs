@@ -19,9 +19,11 @@
 //! | `ouster` | replaces a leader whose links are too bad for a handover |
 //! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
 //! | `clock`, `timekeeping` | the cluster's time |
+//! | `cut` | finds the ends of all logs at one instant, for the archive |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
 
 mod clock;
+mod cut;
 mod followers;
 mod handover;
 mod health;
@@ -51,6 +53,7 @@ use crate::placement::Transferred;
 use crate::replica::Replica;
 use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
+use cut::Cuts;
 use followers::Followers;
 use health::HealthMonitor;
 use ouster::LastVote;
@@ -84,6 +87,7 @@ pub(super) struct Order {
     pacing: Pacing,
     /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
+    cuts: Cuts,
     /// How full the disks of all members are.
     space: Space,
     /// How fast all members are.
@@ -156,7 +160,8 @@ impl Order {
             links: BTreeMap::new(),
             heartbeats: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
-            retention: Retention::new(factory.config.keep_bytes, factory.log_keep),
+            retention: Retention::new(factory.config.keep_bytes, factory.log_keep).for_archive(factory.archive),
+            cuts: Cuts::default(),
             space: Space::new(node, factory.free_bytes_min),
             health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
@@ -175,7 +180,11 @@ impl Order {
 
     pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToOrder) {
         match message {
-            ToOrder::Replica(group, message) => self.step_replica(turn, group, message),
+            ToOrder::Replica(group, message) => {
+                if let Some(message) = self.cuts.defer(group, message) {
+                    self.step_replica(turn, group, message);
+                }
+            }
             ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToOrder::CrashHint(peer) => self.on_crash_hint(turn, peer),
@@ -209,6 +218,9 @@ impl Order {
                 self.placement.set_tables(turn.now, index, config, table);
             }
             ToOrder::PeerStopping(peer, is_stopping) => self.placement.set_stopping(peer, is_stopping),
+            ToOrder::Cut(call, unless_at) => self.begin_cut(turn, call, unless_at),
+            ToOrder::CutFrame(from, frame) => self.on_cut_frame(turn, from, frame),
+            ToOrder::Archived(indexes) => self.retention.on_archived(indexes),
             ToOrder::Drain => self.placement.begin_drain(turn.now),
             ToOrder::GroupList(id) => {
                 let groups = self.slots.iter().map(|(group, slot)| slot.status(*group)).collect();
@@ -254,7 +266,8 @@ impl Order {
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
-        let own = [self.placement.review_at, self.space.review_at, self.pacing.next_deadline()];
+        let own =
+            [self.placement.review_at, self.space.review_at, self.pacing.next_deadline(), self.cuts.next_deadline()];
         own.into_iter()
             .chain([replica, self.heartbeats.next_deadline(), Some(self.health.next_deadline())])
             .flatten()
@@ -337,12 +350,13 @@ impl Order {
             }
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
+            ToReplica::StateAtCut(state) => self.on_state_at_cut(turn, group, &state),
             ToReplica::Lease(need) => self.input(turn, group, Input::Lease(need)),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
             ToReplica::Compact { upto, disk_full: false } => {
                 self.retention.on_durable(group, upto);
-                self.input(turn, group, Input::Compact { upto });
+                self.input(turn, group, Input::Compact { upto: self.retention.archived_of(group, upto) });
             }
             // Unlike `Compact`, `Squeeze` also drops the entries that are kept for lagging followers.
             ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
@@ -431,6 +445,7 @@ impl Order {
     }
 
     fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        self.on_cut_timeout(turn);
         let due: Vec<_> =
             self.deadlines.iter().take_while(|(at, _)| *at <= turn.now).map(|(_, group)| *group).collect();
         for group in due {
@@ -500,14 +515,15 @@ impl Order {
                     if let Some(last) = entries.last() {
                         self.health.applies.begin(turn.now, group, last.position.index.0);
                     }
-                    // Only groups that share the log can hold back each other's segments.
-                    if self.slots.len() > 1 {
+                    // A replica bounds its own log, unless other groups share the segments or an archive holds it back.
+                    if self.slots.len() > 1 || self.retention.has_archive() {
                         self.retention
                             .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
                     }
                     turn.push_group(group, ToGroup::Apply(entries));
                 }
                 Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
+                Effect::Read { id, outcome } if Cuts::owns(id) => self.on_cut_read(turn, group, id, outcome.is_ok()),
                 Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
                 Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
                 Effect::Fetch { req, first, last, bytes_max } => {

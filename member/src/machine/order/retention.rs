@@ -9,6 +9,8 @@
 //! A quiet log takes no steps, and would keep deleted data forever. So time is divided into *periods*, and an entry is
 //! also dropped once it has been flushed for a whole period, unless a follower has needed it in that period.
 //!
+//! With an archive, an entry also stays until it is archived. Only its age in steps, or a full disk, overrides that.
+//!
 //! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step and
 //! period it gets the entries to drop. A follower that still needs them gets a snapshot instead.
 
@@ -16,6 +18,8 @@ use std::collections::BTreeMap;
 
 use triune_consensus::{Entry, Index};
 use triune_transport::{GroupId, Nanos};
+
+use crate::cut::ArchiveMode;
 
 #[derive(Debug)]
 pub(super) struct Retention {
@@ -27,6 +31,8 @@ pub(super) struct Retention {
     /// When the current period ends. `None` before the first turn.
     period_end: Option<Nanos>,
     groups: BTreeMap<GroupId, History>,
+    /// The last archived entry of each group, or `None` without an archive. Of a group that is not listed, all are kept.
+    archived: Option<BTreeMap<GroupId, u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +57,28 @@ impl Retention {
             period,
             period_end: None,
             groups: BTreeMap::new(),
+            archived: None,
         }
+    }
+
+    pub(super) fn for_archive(self, mode: ArchiveMode) -> Self {
+        Self { archived: (mode != ArchiveMode::Off).then(BTreeMap::new), ..self }
+    }
+
+    pub(super) const fn has_archive(&self) -> bool {
+        self.archived.is_some()
+    }
+
+    pub(super) fn on_archived(&mut self, indexes: BTreeMap<GroupId, u64>) {
+        if let Some(archived) = &mut self.archived {
+            *archived = indexes;
+        }
+    }
+
+    /// Returns the last entry up to `upto` that the archive does not need.
+    pub(super) fn archived_of(&self, group: GroupId, upto: Index) -> Index {
+        let Some(archived) = &self.archived else { return upto };
+        upto.min(Index(archived.get(&group).copied().unwrap_or(0)))
     }
 
     /// The group has been recovered with its state durable up to `upto`.
@@ -99,7 +126,7 @@ impl Retention {
             expired.push((*group, follower.into_iter().fold(history.durable_before_period, Index::min)));
             history.durable_before_period = history.durable[0];
         }
-        Some(expired)
+        Some(expired.into_iter().map(|(group, upto)| (group, self.archived_of(group, upto))).collect())
     }
 
     /// Counts applied entries. At each step, calls `release` with the index up to which each group's entries are too old.

@@ -21,6 +21,7 @@ mod flusher;
 mod group;
 mod maintenance;
 mod placement;
+mod replay;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,7 @@ pub(super) use group::Local;
 use group::{Group, Urgency};
 use maintenance::Maintenance;
 use placement::Hosting;
+pub(crate) use replay::Replay;
 use roster::Roster;
 
 #[derive(Debug)]
@@ -148,6 +150,7 @@ impl State {
             ToState::LeaderGossip(id, gossip) => {
                 self.run(turn, FIRST_GROUP, |first, _| first.stores.on_gossip(id, &gossip))
             }
+            ToState::Fence => self.run_all(turn, Group::propose_fence),
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),
             ToState::Status(id, status) => self.on_status(turn, id, status),

@@ -36,7 +36,11 @@ fn clean(queue: &mut Queue, now_ms: u64) -> Vec<i64> {
     restart(queue);
     run_cleaner(queue, now_ms);
     (0..2).for_each(|_| restart(queue));
-    assert_eq!(batches(queue).iter().map(|batch| batch.bytes().len() as u64).sum::<u64>(), queue.stats().stored_bytes);
+    // The other partition is empty, or has the marker of a gap.
+    let other = queue.fetch(&fetch(&[(1, 0)], 1)).finish().remove(0);
+    let mut stored = batches(queue);
+    stored.extend(other.iter().flat_map(|fetched| fetched.batches()));
+    assert_eq!(stored.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>(), queue.stats().stored_bytes);
     records(queue).iter().map(|record| record.offset).collect()
 }
 

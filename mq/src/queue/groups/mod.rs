@@ -117,7 +117,7 @@ impl Queue {
     fn become_first(&mut self, layout: GroupLayout, seed: u64) {
         if !self.is_spread() {
             // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
-            let first_id = (1 << 40) + (seed >> 15).cast_signed();
+            let first_id = (1 << 40) + (seed >> 17).cast_signed();
             self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
         }
         self.totals.layout = Some(layout);

@@ -83,9 +83,12 @@ impl Queue {
         (0..self.totals.fenced_below).contains(&producer_id)
     }
 
-    /// Raises `Topic::offset_min` in all topics, or in those with a partition in the group `only_in`. Call it in group 0,
+    /// Raises `Topic::offset_min` in all topics, also future ones, or in those with a partition in the group `only_in`. Call it in group 0,
     /// and then send the topics to the other groups.
     pub(crate) fn raise_offsets_min(&mut self, ahead_of: &dyn Fn(i64) -> i64, only_in: Option<u32>) {
+        if only_in.is_none() {
+            self.totals.offset_min = ahead_of(self.totals.offset_min);
+        }
         let is_selected = |topic: &&Topic| only_in.is_none_or(|group| topic.describe().groups().any(|it| it == group));
         let topics: Vec<_> = self.topics.iter().filter(is_selected).cloned().collect();
         for mut topic in topics {

@@ -1,7 +1,7 @@
 //! What readers and producers of a partition with a gap see.
 
 use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, setup};
-use crate::{DeleteRecords, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
+use crate::{Append, Batch, DeleteRecords, NewTopic, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
 
 /// Returns the base offsets of the batches from `offset` to the end.
 fn read(queue: &mut Queue, mut offset: i64) -> Vec<i64> {
@@ -84,4 +84,17 @@ fn a_producer_may_skip_sequence_numbers_once() {
     let new = queue.init_producer();
     assert!(new > JUMP);
     assert_eq!(send(&mut queue, (new, 0, 100), 0), Err(QueueError::OutOfOrderSequence));
+}
+
+#[test]
+fn a_topic_that_is_created_after_a_rewind_repeats_no_offset_of_a_lost_one() {
+    let (mut queue, _) = setup();
+    let only_in = None;
+    queue.raise_offsets_min(&|offset| offset + JUMP, only_in);
+    restart(&mut queue);
+    queue.create_topic(&NewTopic::new("again", 1), 0).unwrap();
+    let append = Append { topic: "again".into(), partition: 0, batch: Batch::build(&[record(1)], None) };
+    queue.append(&append, 0).unwrap();
+    let id = queue.topics.partition("again", 0).unwrap();
+    assert_eq!(queue.partitions.get(id).end_offset(), JUMP + 2);
 }

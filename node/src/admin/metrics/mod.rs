@@ -28,7 +28,7 @@ use triune_listener::metrics::{Collectors, Page};
 use triune_listener::tls::Certificates;
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmKind, Header, Status};
-use triune_member::host::{Host, Metrics};
+use triune_member::host::{ArchiveStatus, Host, Metrics};
 
 use self::peers::PeerMetrics;
 use crate::stderr;
@@ -86,6 +86,9 @@ impl Exporter {
             self.peers.export(&mut page, &*transport);
         }
         export_disk(&mut page, &self.disk);
+        if let Some(archive) = self.disk.archive() {
+            export_archive(&mut page, &archive);
+        }
         page.counter("triune_login_failures", "Failed logins on all ports", self.logins.failures());
         limits::export(&mut page, &limits::usage(bridge, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
@@ -185,6 +188,18 @@ fn export_driver(page: &mut Page, stats: &DriverStats) {
     page.counter("triune_machine_inputs", "Inputs processed by the member's state machine", stats.inputs);
 }
 
+fn export_archive(page: &mut Page, archive: &ArchiveStatus) {
+    let seconds = |ms: u64| ms as f64 / 1e3;
+    page.gauge("triune_archive_age_seconds", "The time whose writes a restore would lack", seconds(archive.age_ms));
+    // A gauge, because it belongs to the cluster and does not start again with the process.
+    page.gauge("triune_archive_gaps", "Gaps that the cluster's archive has had", archive.gaps);
+    let lags = archive.standbys.iter().filter_map(|record| {
+        let labels = [("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())];
+        Some((labels, ConstGauge::new(seconds(archive.lag_ms_of(record)?))))
+    });
+    page.family("triune_archive_standby_lag_seconds", "Time by which a standby's member is behind the archive", lags);
+}
+
 fn export_disk(page: &mut Page, metrics: &Metrics) {
     let Metrics { wal_sync, store_commit, snapshot, defragmentation, store_bytes, .. } = metrics;
     page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
@@ -203,4 +218,4 @@ fn export_disk(page: &mut Page, metrics: &Metrics) {
     page.histogram("etcd_disk_backend_defrag_duration_seconds", "Time to defragment the store", defragmentation);
 }
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

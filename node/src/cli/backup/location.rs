@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, ensure};
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 
+use crate::config::ArchiveUrl;
+
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Location {
     /// `-`, with the name of the standard stream that it stands for.
@@ -27,6 +29,11 @@ impl Location {
     /// Parses an argument in which `-` means standard output.
     pub(super) fn of_output(argument: &Path) -> anyhow::Result<Self> {
         Self::parse(argument, "standard output")
+    }
+
+    /// Returns the URL of the archive that a folder, or a prefix in a bucket, would be.
+    pub(in crate::cli) fn archive_url(&self) -> anyhow::Result<ArchiveUrl> {
+        self.to_string().parse().map_err(|expected| anyhow!("expected {expected}"))
     }
 
     fn parse(argument: &Path, stream: &'static str) -> anyhow::Result<Self> {

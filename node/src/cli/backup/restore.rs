@@ -1,16 +1,19 @@
-//! `triune restore`: checks a backup, and fills a data directory from it. It needs no running member.
+//! `triune restore`: checks a backup or an archive, and fills a data directory from it. It needs no running member.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use clap::Args;
+use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
+use triune_member::host::StateFiles;
 use triune_member::system::founding::Share;
 use triune_storage::bucket::BucketUrl;
 
 use super::input::Backup;
 use super::location::Location;
+use crate::backup::archive::Source;
 use crate::backup::restore;
 use crate::backup::tiered::TieredCheck;
 use crate::cli::output::print_line;
@@ -18,8 +21,12 @@ use crate::encryption::Identities;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// What `triune backup` or `etcdctl snapshot save` has written: a file, - for standard input, or s3://BUCKET/KEY
+    /// What `triune backup` or `etcdctl snapshot save` has written: a file, - for standard input, or s3://BUCKET/KEY.
+    /// Or the URL that the members had as --archive
     backup: PathBuf,
+    /// In an archive, the last cut up to this time in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
+    #[arg(long, value_name = "TIME")]
+    at: Option<DayTime>,
     /// The empty data directory of one member of the new cluster
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
@@ -35,12 +42,18 @@ pub(crate) struct Options {
     /// The founding members, as for `triune start`. Their names are enough
     #[arg(long, value_name = "NAME=HOST:PORT,...", value_delimiter = ',', requires = "name")]
     initial_cluster: Vec<String>,
-    /// The file with the secret age key of an encrypted backup
+    /// The file with the secret age key of an encrypted backup or archive
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
     /// The bucket of tiered topics, as for `triune start`. Fail unless it has each object that the backup refers to
     #[arg(long, value_name = "URL", value_parser = parse_bucket)]
     mq_bucket: Option<BucketUrl>,
+}
+
+impl Options {
+    const fn rewind(&self) -> Rewind {
+        Rewind { is_exact: self.exact, is_promotion: false }
+    }
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
@@ -51,10 +64,33 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let location = Location::of_input(&options.backup)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
     let spool_dir = options.data_dir.clone().unwrap_or_else(std::env::temp_dir);
-    match Backup::open(&location, identities.as_ref(), &spool_dir)? {
-        Some(backup) => restore_backup(options, &location, backup, share),
-        None => anyhow::bail!("there is no backup at {location}"),
+    // A backup can have the key that is also the folder of an archive.
+    if options.at.is_some() && matches!(location, Location::Bucket { .. }) {
+        return restore_archive(options, &location, share);
     }
+    match Backup::open(&location, identities.as_ref(), &spool_dir)? {
+        Some(_) if options.at.is_some() => bail!("--at needs an archive, and {location} is a backup"),
+        Some(backup) => restore_backup(options, &location, backup, share),
+        None => restore_archive(options, &location, share),
+    }
+}
+
+fn restore_archive(options: &Options, location: &Location, share: Option<Share>) -> anyhow::Result<ExitCode> {
+    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
+    let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
+    let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
+    let target = source.target(options.at)?;
+    let time = DayTime(target.key.day_ms);
+    print_line(&format!("restoring {} as of {time}", source.archive.folder()));
+
+    let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
+    let check_tiered =
+        |files: &StateFiles| files.by_group().try_for_each(|(_, rows)| tiered.check_rows(&*rows.view()?));
+    let revision = source.restore(&target, (options.rewind(), share), dir, check_tiered);
+    let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
+    report_tiered(&tiered);
+    report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());
+    Ok(ExitCode::SUCCESS)
 }
 
 fn restore_backup(
@@ -68,18 +104,22 @@ fn restore_backup(
     report_tiered(&input.check_tiered(options.mq_bucket.as_ref())?);
 
     if let Some(dir) = &options.data_dir {
-        let rewind = Rewind { is_exact: options.exact, is_promotion: false };
-        let restored = input.read("restoring", |file| restore::run(file, backup, rewind, share, dir));
-        let groups = if backup.groups() > 1 { format!(" with --groups {}", backup.groups()) } else { String::new() };
+        let restored = input.read("restoring", |file| restore::run(file, backup, options.rewind(), share, dir));
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
-        let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
-        print_line(&format!(
-            "restored {} at revision {revision}{jump}\nnext: restore the same file for every member in --initial-cluster, then \
-             start them all{groups}",
-            dir.display()
-        ));
+        report_restored(options, dir, revision, "the same file", backup.groups());
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// `same` says how the other founders get the same state.
+fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str, groups: u32) {
+    let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
+    let groups = if groups > 1 { format!(" with --groups {groups}") } else { String::new() };
+    print_line(&format!(
+        "restored {} at revision {revision}{jump}\nnext: restore {same} for every member in --initial-cluster, then start \
+         them all{groups}",
+        dir.display()
+    ));
 }
 
 /// Without `--mq-bucket` the command goes on: the bucket may be lost, or out of this machine's reach.

@@ -69,7 +69,7 @@ fn save(options: &Options, location: &Location, recipients: &Recipients) -> anyh
     // A stream leaves nothing to clean up. With a handler, a signal could not end a write to a stalled pipe.
     let handles_signals = !matches!(location, Location::Stream(_));
     let mut session = Session::new(handles_signals)?;
-    let mut output = Output::create(location)?;
+    let mut output = Output::create(location, recipients)?;
     let (download, first) = session.wait(Download::start(options))?;
 
     let copy = |out: &mut dyn Write| session.copy(download, first, out);
@@ -87,14 +87,18 @@ enum Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    fn create(location: &'a Location) -> anyhow::Result<Self> {
+    fn create(location: &'a Location, recipients: &Recipients) -> anyhow::Result<Self> {
         Ok(match location {
             Location::Stream(_) => {
                 ensure!(!io::stdout().is_terminal(), "it is a terminal; redirect it, or name a file");
                 // `Stdout` itself would look for line ends.
                 Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into())
             }
-            Location::Path(path) => Self::File(PartFile::create(path, "a backup", &[MAGIC, encryption::MAGIC])?, path),
+            Location::Path(path) => {
+                // An encrypted file may be anything, and must not silently become a plain one.
+                let replaceable: &[&[u8]] = if recipients.is_empty() { &[MAGIC] } else { &[MAGIC, encryption::MAGIC] };
+                Self::File(PartFile::create(path, "a backup", replaceable)?, path)
+            }
             Location::Bucket { folder, name } => {
                 ensure!(!name.is_empty(), "add the backup's name to the URL");
                 Self::Bucket(Upload::begin(connect(folder)?, name)?)

@@ -29,6 +29,9 @@ impl World {
                 MachineEffect::Persist(batch) => {
                     self.trace.event(self.now, self.nodes[n].id, "persist", &batch.seq);
                     self.check_erasure(n, &batch)?;
+                    if let Some(archiver) = &mut self.archiver {
+                        archiver.observe_write(self.now, &batch);
+                    }
                     self.nodes[n].writes.push(batch);
                     if self.nodes[n].syncing.is_empty() {
                         let at = self.now.after(Nanos::from_micros(self.rng.range(1, 50)));
@@ -84,6 +87,9 @@ impl World {
         self.counters.add(OF_MOVES[5], matches!(result, Err(Refusal::NotHosted(_))).into());
         match result {
             result if self.moves.waits_for(id) => self.move_answered(n, id, &result),
+            result if self.archiver.as_ref().is_some_and(|archiver| archiver.waits_for(id)) => {
+                self.cut_answered(result)
+            }
             result if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
                 let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));

@@ -99,6 +99,9 @@ impl World {
             }
         }
         self.moves.observe(member);
+        if let Some(archiver) = &mut self.archiver {
+            archiver.observe_applied(self.now, node);
+        }
         let (was, now) = (node.asleep, member.sleeping());
         node.asleep = now;
         if was != now {

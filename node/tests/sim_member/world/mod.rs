@@ -11,7 +11,9 @@
 //! 8. While one member of three or more has a sick disk or sick links, the others serve again within 3 s.
 //! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
 //! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
+//! 11. Each cut of the archive is one instant, and can be restored.
 
+mod archive;
 mod calls;
 mod coordinators;
 mod effects;
@@ -31,12 +33,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
 use triune_member::api::{Request, RequestId, StoreFile};
+use triune_member::cut::ArchiveMode;
 use triune_member::placement::is_data_group;
 use triune_member::testing::FormedMember;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, NetConfig, Ppm, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::archive::Archiver;
+pub use self::archive::OF_ARCHIVE;
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
 use self::rounds::Rounds;
@@ -156,6 +161,8 @@ pub enum Workload {
     Normal,
     /// Kafka's requests carry no stamps. Some seeds must fail.
     Unstamped,
+    /// The archive cuts all logs at one log time. Some seeds must fail.
+    CutByLogTime,
 }
 
 enum Ev {
@@ -179,6 +186,7 @@ enum Ev {
     TierClient,
     Operator(usize),
     Mover,
+    Archive,
     Restart(usize),
     Resume(usize),
     Rejoin(usize),
@@ -220,6 +228,7 @@ struct World {
     operators: Vec<Operator>,
     allowed_tasks: AllowedTasks,
     moves: Moves,
+    archiver: Option<Archiver>,
     zones: Zones,
     /// Pending operator calls, with their operator and member.
     tasks: BTreeMap<RequestId, (usize, usize)>,
@@ -283,6 +292,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
         allowed_tasks,
         moves,
+        archiver: Archiver::new(&rng),
         zones,
         tasks: BTreeMap::new(),
         net: Net::new(NetConfig { crash_hints, ..swarm.net_config(true) }, &rng),
@@ -333,6 +343,10 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     };
     for (n, node) in world.nodes.iter_mut().enumerate() {
         zones.configure(n, node);
+        node.archive = if world.archiver.is_some() { ArchiveMode::BestEffort } else { ArchiveMode::Off };
+    }
+    if let Some(archiver) = &mut world.archiver {
+        archiver.cuts_by_log_time = workload == Workload::CutByLogTime;
     }
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
@@ -372,12 +386,14 @@ impl World {
         self.events.push(Nanos::ZERO, Ev::TierClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.events.push(Nanos::ZERO, Ev::Damage);
+        self.events.push(Nanos::ZERO, Ev::Archive);
         self.plan_chaos();
         while self.steps < steps_max {
             self.turn()?;
         }
         self.liveness()?;
         self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
+        self.judge_archive()?;
         self.judge_queue()?;
         self.scripts.judge(&mut self.counters)?;
         self.judge()
@@ -465,6 +481,7 @@ impl World {
             Ev::PipelineClient => self.ask_pipeline()?,
             Ev::TierClient => self.ask_tier()?,
             Ev::Operator(o) => self.operate(o)?,
+            Ev::Archive => self.run_archiver()?,
             Ev::Mover => self.move_groups()?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,

@@ -108,6 +108,7 @@ impl World {
     fn arrive(&mut self, name: String, addr: String) {
         let id = NodeId(1_000 + self.rng.below(1 << 30));
         let mut node = Node::new(id, name, self.groups, &mut self.rng);
+        node.archive = self.nodes[0].archive;
         (node.blank, node.late, node.added, node.addr) = (true, true, true, addr);
         self.zones.configure(self.nodes.len(), &mut node);
         self.nodes.push(node);

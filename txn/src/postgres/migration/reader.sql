@@ -411,7 +411,7 @@ BEGIN
         clusters = CASE WHEN to_cluster = ANY (clusters) THEN clusters ELSE array_append(clusters, to_cluster) END,
         settled = settled + 1, logged = logged + cardinality(moved), logged_bytes = logged_bytes + bytes,
         delivered = old.delivered
-    WHERE batch = from_batch;
+    WHERE batch = old.batch;
     IF current_setting('synchronous_commit') IN ('off', 'local') THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;

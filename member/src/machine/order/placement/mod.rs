@@ -53,6 +53,7 @@ pub(crate) struct Factory {
     pub(crate) free_bytes_min: u64,
     /// How long flushed entries are kept for lagging followers.
     pub(crate) log_keep: Nanos,
+    pub(crate) archive: crate::cut::ArchiveMode,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
     /// The logs of the global groups that have no running replica yet.

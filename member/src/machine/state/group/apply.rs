@@ -102,6 +102,7 @@ impl Group {
         let is_deferred = std::mem::take(&mut self.flush.is_entry_deferred);
         self.flush.request(if is_deferred { Urgency::Deferred } else { Urgency::Idle });
         self.try_establish();
+        self.report_state_if_at_cut(turn);
     }
 
     fn apply(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {
@@ -123,6 +124,8 @@ impl Group {
         let about = ConfigContext::decode(context)?;
         // This configuration was forced by an operator, to continue the group from one member. Other entries have 0 here.
         if about.forced_from != 0 {
+            // A fence binds the old cluster, not the one that an operator makes of it.
+            self.mark.is_fenced = false;
             // An earlier rewind may still owe its jump.
             let is_exact = about.is_exact && self.mark.rewind.is_none_or(|earlier| earlier.is_exact);
             self.mark.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
@@ -205,6 +208,7 @@ impl Group {
 
     /// Runs the entry's checks and its first operation.
     fn begin(&mut self, entry: &mut RunningEntry, principal: Option<Principal>, ops: Ops) -> Outcome<Reply> {
+        self.check_fence(&ops)?;
         if let Some(principal) = &principal {
             self.stores.authorize_ops(principal, ops.as_slice())?;
         }
@@ -291,6 +295,10 @@ impl Group {
                 self.mark.limits = limits;
                 self.mark.extend_chain(CHAIN_SKIPPED);
             }
+            ControlOp::Fence => {
+                self.mark.is_fenced = true;
+                self.mark.extend_chain(CHAIN_FENCE);
+            }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),
             ControlOp::ConfigSettled(op) => {
                 // This entry is committed, so a quorum has the earlier configuration entry on disk too.
@@ -353,4 +361,5 @@ const CHAIN_SKIPPED: u64 = 1;
 const CHAIN_ALARMED: u64 = 2;
 const CHAIN_CONFIG: u64 = 3;
 const CHAIN_SETTLED: u64 = 1 << 14;
+const CHAIN_FENCE: u64 = 1 << 20;
 const CHAIN_SESSION: u64 = 1 << 16;

@@ -11,6 +11,7 @@
 //! | `rows` | flushes and snapshots |
 //! | `placement` | the group's part in a move to other members |
 //! | `rewind` | the first command after a restore or a forced recovery |
+//! | `cut` | the group's part in a cut, and the fence |
 //! | `time` | log time and the time of day |
 //!
 //! A *session* is the identity of one run of a member, by which duplicates of its commands are discarded. The *rows*
@@ -23,6 +24,7 @@
 //! the *chain*, a running hash of the results that no store's digest covers.
 
 mod apply;
+mod cut;
 mod leader;
 mod placement;
 mod reads;
@@ -108,6 +110,8 @@ pub(crate) struct Group {
     limits_at: Option<Nanos>,
     /// The commands to which the leader's stores add what only they know, from then until they are applied or rejected.
     preparations: BTreeMap<CommandId, Preparation>,
+    /// The index at which a cut wants to know the state.
+    cut_at: Option<Index>,
     pub(super) flush: FlushState,
     /// Set while the stores have freed their state, and wait for that of a snapshot.
     unloaded: Option<Unloaded>,
@@ -137,6 +141,7 @@ impl Group {
             sweep_at: None,
             limits_at: None,
             preparations: BTreeMap::new(),
+            cut_at: None,
             unloaded: None,
             hold: Hold::default(),
             moving: Moving::default(),
@@ -164,6 +169,10 @@ impl Group {
             ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
             ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
             ToGroup::Input(input) => self.on_input(input),
+            ToGroup::ReportStateAt(index) => {
+                self.cut_at = Some(index);
+                self.report_state_if_at_cut(turn);
+            }
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),

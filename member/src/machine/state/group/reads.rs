@@ -19,6 +19,7 @@ use crate::ids::{CommandId, Ticket};
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
 use crate::store::{Failure, LeaderReply};
+use crate::system::SystemStore;
 
 impl Group {
     /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
@@ -137,6 +138,13 @@ impl Group {
             return Ok(());
         }
         match read.kind {
+            // The successor may have changed what this would return. Operators can still list the members.
+            ReadKind::Query(query, _) if self.mark.is_fenced && query.get::<SystemStore>().is_none() => {
+                self.answer(turn, ticket, Err(Refusal::Stopped));
+            }
+            ReadKind::Health if self.mark.is_fenced => self.answer(turn, ticket, Err(Refusal::Stopped)),
+            // A lease must not be renewed here while it runs out in the successor.
+            ReadKind::Question(_) if self.mark.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
                 Ok(None) => {

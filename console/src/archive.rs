@@ -1,0 +1,74 @@
+//! How far the archive and its standbys are, for operators.
+
+use serde::{Deserialize, Serialize};
+use triune_member::host::ArchiveStatus;
+
+use crate::text::{duration, utc};
+
+/// The cluster's archive. Times of day are in ms since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Archive {
+    /// A restore would lack the writes of this many ms.
+    pub age_ms: u64,
+    /// The time of day of the last cut. An idle cluster takes none.
+    pub last_cut_ms: Option<u64>,
+    /// Why the last attempt has failed, unless one has succeeded since.
+    pub error: Option<String>,
+    /// How many gaps the archive has had. `triune archive list` shows those that have not expired.
+    pub gaps: u64,
+    /// The beginning of the last gap, and its end if it has one.
+    pub last_gap: Option<(u64, Option<u64>)>,
+    /// The members of all standbys.
+    pub standbys: Vec<StandbyMember>,
+}
+
+/// One member of a standby.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct StandbyMember {
+    /// The ID of its standby, in hexadecimal.
+    pub standby: String,
+    /// The member's name.
+    pub name: String,
+    /// How far it is behind the last cut. `None` while it imports the bases.
+    pub lag_ms: Option<u64>,
+}
+
+impl Archive {
+    pub(crate) fn new(status: &ArchiveStatus) -> Self {
+        let standbys = status.standbys.iter().map(|record| StandbyMember {
+            standby: format!("{:016x}", record.standby),
+            name: record.member.clone(),
+            lag_ms: status.lag_ms_of(record),
+        });
+        Self {
+            age_ms: status.age_ms,
+            last_cut_ms: status.last_cut.map(|cut| cut.day_ms),
+            error: status.error.clone(),
+            gaps: status.gaps,
+            last_gap: status.last_gap.map(|gap| (gap.from_day_ms, gap.to_day_ms)),
+            standbys: standbys.collect(),
+        }
+    }
+
+    /// Returns one sentence for the age, one for the last gap, and one for each standby.
+    pub fn summary(&self) -> String {
+        let mut text = match self.last_cut_ms {
+            Some(_) => format!("The archive is {} behind.", duration(self.age_ms)),
+            None => "The archive has no cut yet.".into(),
+        };
+        if let Some((from, to)) = self.last_gap {
+            let to = to.map_or("now".into(), |to| format!("{} UTC", utc(to)));
+            text += &format!(" Its last gap, of {}, is from {} UTC to {to}.", self.gaps, utc(from));
+        }
+        for members in self.standbys.chunk_by(|a, b| a.standby == b.standby) {
+            let lags: Option<Vec<_>> = members.iter().map(|member| member.lag_ms).collect();
+            let lag_ms = lags.and_then(|lags| lags.into_iter().max());
+            let state =
+                lag_ms.map_or("imports its bases".into(), |ms| format!("is {} behind the archive", duration(ms)));
+            text += &format!(" Standby {} {state}.", members.first().map_or("", |member| &member.standby));
+        }
+        text
+    }
+}

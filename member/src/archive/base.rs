@@ -1,0 +1,139 @@
+//! Bases: one group's [snapshot](crate::format::snapshot), cut into numbered objects.
+//!
+//! A base is read from a view of the state file while the group goes on, and needs no hold. So it can take hours.
+
+use std::collections::BTreeSet;
+
+use triune_storage::{OrderedStore, StoreBatch, StoreView, Table};
+
+use super::error::ArchiveError;
+use super::manifest::Base;
+use super::objects::{Archive, OBJECT_BYTES};
+use super::parallel::in_order;
+use crate::error::StateError;
+use crate::format::mark::applied_mark;
+use crate::format::snapshot::{ReadError, Reader, Stream};
+
+/// A request for a new base.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct BaseOrder {
+    /// The group's number.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The view must include this entry, which is the group's last in the cut at `after_ms`.
+    #[prost(uint64, tag = "2")]
+    pub index_min: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) after_ms: u64,
+    #[prost(uint32, tag = "4")]
+    pub(super) version: u32,
+}
+
+/// Puts these `tables` of a group's `view` as a base. `job` is a number that no other call has. The work stops when
+/// `is_cancelled` holds.
+///
+/// # Errors
+/// If the view or the bucket fails, or the work is cancelled.
+///
+/// # Panics
+/// If the view is older than the order allows.
+pub fn put_base(
+    archive: &Archive,
+    view: &dyn StoreView,
+    tables: BTreeSet<Table>,
+    (order, job): (BaseOrder, u64),
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<Base, ArchiveError> {
+    let BaseOrder { group, index_min, after_ms, version } = order;
+    let index = applied_mark(view)?.map_or(0, |mark| mark.position.index.0);
+    assert!(index >= index_min, "the entries between the base and the cut may be in no later cut");
+    let folder = format!("{BASES}{after_ms:014}-{group}-{job:016x}");
+
+    let mut stream = Stream::new(tables);
+    let mut offset = 0;
+    let parts = std::iter::from_fn(|| next_part(view, &mut stream, &mut offset).transpose());
+    let put = |(number, part): (u32, Result<Vec<u8>, StateError>)| {
+        let part = part?;
+        archive.put_private(&part_key(&folder, number), &part).map(|()| part.len() as u64)
+    };
+    let mut base = Base { folder: folder.clone(), parts: 0, bytes: 0, index, after_ms, version };
+    in_order(archive.concurrency, (0..).zip(parts), put, |bytes| {
+        base.bytes += bytes?;
+        base.parts += 1;
+        if is_cancelled() { Err(ArchiveError::Interrupted) } else { Ok(()) }
+    })?;
+    Ok(base)
+}
+
+/// Returns `None` at the end of the snapshot.
+fn next_part(view: &dyn StoreView, stream: &mut Stream, offset: &mut u64) -> Result<Option<Vec<u8>>, StateError> {
+    let mut part = Vec::new();
+    while part.len() < OBJECT_BYTES {
+        let piece = stream.read(view, *offset, OBJECT_BYTES - part.len())?;
+        if piece.is_empty() {
+            break;
+        }
+        *offset += piece.len() as u64;
+        part.extend_from_slice(&piece);
+    }
+    Ok((!part.is_empty()).then_some(part))
+}
+
+/// Reads a whole base with rows of these `tables`, and keeps nothing.
+///
+/// # Errors
+/// If the bucket fails, or a part is missing or damaged.
+pub fn check_base(archive: &Archive, base: &Base, tables: BTreeSet<Table>) -> Result<(), ArchiveError> {
+    read_base(archive, base, tables, |_, _| Ok(()))
+}
+
+/// Writes a base into blank rows. `on_part` gets the size of each part, and can end the work with an error.
+pub(super) fn import_base(
+    archive: &Archive,
+    base: &Base,
+    tables: BTreeSet<Table>,
+    rows: &dyn OrderedStore,
+    mut on_part: impl FnMut(u64) -> Result<(), ArchiveError>,
+) -> Result<(), ArchiveError> {
+    read_base(archive, base, tables, |batch, bytes| {
+        rows.commit(batch).map_err(StateError::from)?;
+        on_part(bytes)
+    })
+}
+
+/// Passes the rows that each part completes, and the part's size, to `consume`.
+fn read_base(
+    archive: &Archive,
+    base: &Base,
+    tables: BTreeSet<Table>,
+    mut consume: impl FnMut(StoreBatch, u64) -> Result<(), ArchiveError>,
+) -> Result<(), ArchiveError> {
+    if base.parts == 0 {
+        return Ok(());
+    }
+    let refuse = |error: ReadError| match error {
+        ReadError::Older(older) => StateError::from(older).into(),
+        error => archive.damaged(&base.folder, error),
+    };
+    let mut reader = Reader::new(tables);
+    let get = |number| archive.get(&part_key(&base.folder, number));
+    in_order(archive.concurrency, 0..base.parts, get, |part| {
+        let part = part?;
+        let mut batch = StoreBatch::default();
+        reader.push(&part, &mut batch).map_err(refuse)?;
+        consume(batch, part.len() as u64)
+    })?;
+    reader.finish().map_err(refuse)
+}
+
+/// Returns the time and the group in the name of a base's folder.
+pub(super) fn parse_folder(name: &str) -> Option<(u64, u32)> {
+    let mut parts = name.strip_prefix(BASES).unwrap_or(name).split('-');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+pub(super) fn part_key(folder: &str, number: u32) -> String {
+    format!("{folder}/{number:07}")
+}
+
+pub(super) const BASES: &str = "bases/";

@@ -1,0 +1,190 @@
+//! What a bucket offers, from the keys alone: which clusters have written to it, and which times can be restored.
+
+use std::sync::Arc;
+
+use triune_storage::bucket::ObjectStore;
+use triune_transport::ClusterId;
+
+use super::error::{ArchiveError, DayTime};
+use super::manifest::{CutKey, Manifest};
+use super::objects::Archive;
+
+/// One cluster's history in a bucket. A restored or promoted cluster begins a new one, so none overwrites another.
+#[derive(Clone, Debug)]
+pub struct Timeline {
+    /// Reads the cluster's objects.
+    pub archive: Archive,
+    /// The cluster's last cut.
+    pub newest: CutKey,
+    /// The cluster that this one was restored from, if any. It is unknown if the last manifest is damaged.
+    pub parent: Option<ClusterId>,
+}
+
+impl Timeline {
+    /// Lists the clusters that have a cut in the bucket. The one with the newest cut comes last.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn list(store: &Arc<dyn ObjectStore>) -> Result<Vec<Self>, ArchiveError> {
+        let folders = store.folders("");
+        let folders = folders.map_err(|error| ArchiveError::Bucket { key: "/".into(), cause: error.to_string() })?;
+        let mut timelines = Vec::new();
+        for cluster in folders.iter().filter_map(|folder| Archive::cluster_of(folder)) {
+            let archive = Archive::new(Arc::clone(store), cluster);
+            let Some(newest) = archive.newest_cut(|_| true)? else { continue };
+            let parent = match archive.manifest(newest) {
+                Ok(manifest) => (manifest.parent != 0).then_some(ClusterId(manifest.parent)),
+                Err(error @ ArchiveError::Bucket { .. }) => return Err(error),
+                Err(_) => None,
+            };
+            timelines.push(Self { archive, newest, parent });
+        }
+        timelines.sort_by_key(|timeline| timeline.newest.day_ms);
+        Ok(timelines)
+    }
+
+    /// Chooses the cluster that ran at the time `at`, or else the one that has succeeded all others.
+    ///
+    /// # Errors
+    /// If the bucket fails, and [`ArchiveError::Unavailable`] if there is no such cluster or more than one.
+    pub fn choose(mut timelines: Vec<Self>, at: Option<DayTime>) -> Result<Self, ArchiveError> {
+        let folders = Vec::from_iter(timelines.iter().map(|timeline| format!("/{}", timeline.archive.folder())));
+        if let Some(at) = at.filter(|_| timelines.len() > 1) {
+            let mut running = Vec::new();
+            for timeline in &timelines {
+                if Catalog::read(&timeline.archive)?.cut_at(at).is_ok() {
+                    running.push(timeline.clone());
+                }
+            }
+            timelines = running;
+            if timelines.is_empty() {
+                return Err(ArchiveError::Unavailable(format!("no cluster has {at}; see `triune archive list`")));
+            }
+        }
+        let newest = timelines.pop().ok_or_else(|| {
+            ArchiveError::Unavailable("there is no archive; check the URL, and that the members have --archive".into())
+        })?;
+        if timelines.is_empty() || (at.is_none() && newest.has_succeeded(timelines)?) {
+            return Ok(newest);
+        }
+        Err(ArchiveError::Unavailable(format!(
+            "several clusters have written to this URL; see `triune archive list`, and add one of {} to it",
+            folders.join(", ")
+        )))
+    }
+
+    /// Whether all `others` are ancestors of this cluster, and have stopped. A copy for a test descends from a cluster
+    /// too, but that one still runs.
+    fn has_succeeded(&self, mut others: Vec<Self>) -> Result<bool, ArchiveError> {
+        let mut child = self.clone();
+        while let Some(at) = others.iter().position(|other| Some(other.archive.cluster()) == child.parent) {
+            let parent = others.swap_remove(at);
+            let have_overlapped = child.archive.newest_cut_until(parent.newest.log_ms, |_| true)?.is_some();
+            if have_overlapped && parent.archive.end()?.is_none() {
+                return Ok(false);
+            }
+            child = parent;
+        }
+        Ok(others.is_empty())
+    }
+}
+
+/// The cuts of one cluster that have not expired.
+#[derive(Clone, Debug)]
+pub struct Catalog {
+    cuts: Vec<CutKey>,
+}
+
+/// A time in which every second can be restored. There is a gap between two spans.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The earliest cut that can be restored.
+    pub first: CutKey,
+    /// The latest.
+    pub last: CutKey,
+}
+
+impl Catalog {
+    /// Lists all cuts. A server needs one request for a thousand.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn read(archive: &Archive) -> Result<Self, ArchiveError> {
+        Ok(Self { cuts: archive.cuts_after(archive.start_ms()?.saturating_sub(1))? })
+    }
+
+    /// Returns the cuts in order, also those that cannot be restored.
+    pub fn cuts(&self) -> &[CutKey] {
+        &self.cuts
+    }
+
+    /// Lists the spans in order.
+    pub fn spans(&self) -> Vec<Span> {
+        let mut spans = Vec::<Span>::new();
+        for cut in self.restorable() {
+            match spans.last_mut() {
+                // A late manifest of an earlier leader can claim an older span.
+                Some(span) if cut.since_ms <= span.last.log_ms => span.last = cut,
+                _ => spans.push(Span { first: cut, last: cut }),
+            }
+        }
+        spans
+    }
+
+    /// Returns the newest cut that can be restored, and precedes this log time.
+    pub fn last_before(&self, log_ms: u64) -> Option<CutKey> {
+        self.restorable().rfind(|cut| cut.log_ms < log_ms)
+    }
+
+    /// Reads the manifest of the last cut up to the time `at`, or of the newest that can be restored.
+    ///
+    /// # Errors
+    /// If that time cannot be restored, or its manifest is missing or damaged.
+    pub fn target(&self, archive: &Archive, at: Option<DayTime>) -> Result<Manifest, ArchiveError> {
+        let cut = match at {
+            Some(at) => self.cut_at(at)?,
+            None => self.last_before(u64::MAX).ok_or_else(nothing_yet)?,
+        };
+        // The time belongs to a later cut if that is missing. Only the one after it can tell.
+        if let Some(next) = self.cuts.iter().find(|next| next.log_ms > cut.log_ms)
+            && let Ok(Manifest { previous: Some(previous), .. }) = archive.manifest(*next)
+            && previous.log_ms > cut.log_ms
+            && at.is_none_or(|at| cut.day_ms < at.0)
+        {
+            return Err(ArchiveError::Missing { key: archive.full(&previous.to_string()) });
+        }
+        archive.manifest(cut)
+    }
+
+    fn cut_at(&self, at: DayTime) -> Result<CutKey, ArchiveError> {
+        let spans = self.spans();
+        let (Some(oldest), Some(newest)) = (spans.first(), spans.last()) else { return Err(nothing_yet()) };
+        let is_inside = |span: &&Span| (span.first.day_ms..=span.last.day_ms + CUT_AGE_MS_MAX).contains(&at.0);
+        if let Some(span) = spans.iter().rfind(is_inside) {
+            let cut = self.restorable().rfind(|cut| cut.log_ms <= span.last.log_ms && cut.day_ms <= at.0);
+            return Ok(cut.unwrap_or(span.first));
+        }
+
+        let before = spans.iter().rfind(|span| span.last.day_ms < at.0).map(|span| DayTime(span.last.day_ms));
+        let after = spans.iter().find(|span| span.first.day_ms > at.0).map(|span| DayTime(span.first.day_ms));
+        Err(ArchiveError::Unavailable(match (before, after) {
+            (Some(before), Some(after)) => format!("{at} is in a gap; the nearest times are {before} and {after}"),
+            (None, _) => format!("{at} is too early; the archive begins at {}", DayTime(oldest.first.day_ms)),
+            (_, None) => format!(
+                "{at} is too late; the archive ends at {}. Use that time, or leave out --at",
+                DayTime(newest.last.day_ms)
+            ),
+        }))
+    }
+
+    fn restorable(&self) -> impl DoubleEndedIterator<Item = CutKey> {
+        self.cuts.iter().copied().filter(|cut| cut.is_restorable())
+    }
+}
+
+fn nothing_yet() -> ArchiveError {
+    ArchiveError::Unavailable("nothing can be restored yet, because the first bases are not complete".into())
+}
+
+/// A cut stands for a time this long after it, even if no cut follows.
+const CUT_AGE_MS_MAX: u64 = 2_000;

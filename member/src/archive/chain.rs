@@ -1,0 +1,237 @@
+//! The decisions of the member that writes the manifests: which entries a cut needs, where a gap is, and when a base is due.
+//!
+//! ```text
+//! cut ─ `wanted` ─ the leaders put entries ─ `manifest` ─ put ─ `on_put`
+//!                                               ▲
+//!       `due_base` ─ a leader puts the base ─ `on_base`
+//! ```
+//! A chain lasts for one term of group 0's leader. It must begin with the newest manifest, read in that term, and only
+//! one cut is in progress at a time. So at most one late manifest of an earlier leader can appear beside it.
+
+use std::collections::BTreeMap;
+
+use triune_transport::GroupId;
+
+use super::base::BaseOrder;
+use super::manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
+use crate::cut::{Cut, CutPoint};
+use crate::time::Time;
+
+/// What the operator has chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChainSettings {
+    /// The shortest time between two bases of a group that has no gap.
+    pub base_interval_ms: u64,
+    /// See [`Manifest::lag_ms_max`].
+    pub lag_ms_max: u64,
+}
+
+/// The end of an archive, as its writer knows it.
+#[derive(Clone, Debug)]
+pub struct Chain {
+    settings: ChainSettings,
+    last: Option<Manifest>,
+    /// The last log time at which the logs are known to have ended as in `last`.
+    current_at_ms: u64,
+    /// The complete bases that no manifest names yet.
+    new_bases: BTreeMap<GroupId, Base>,
+    /// An object that later cuts would need is lost.
+    is_broken: bool,
+}
+
+impl Chain {
+    /// Continues after the manifest `last`. `current_at_ms` is the last log time at which an earlier leader has found the
+    /// archive up to date, or 0. Without it, the idle time before a change of leader would look like a gap.
+    pub fn new(settings: ChainSettings, last: Option<Manifest>, current_at_ms: u64) -> Self {
+        let current_at_ms = last.as_ref().map_or(0, |last| last.key.log_ms.max(current_at_ms));
+        Self { settings, last, current_at_ms, new_bases: BTreeMap::new(), is_broken: false }
+    }
+
+    /// Returns the newest manifest.
+    pub const fn last(&self) -> Option<&Manifest> {
+        self.last.as_ref()
+    }
+
+    /// Returns the last log time at which the archive had all entries, or 0.
+    pub const fn current_at_ms(&self) -> u64 {
+        self.current_at_ms
+    }
+
+    /// Returns the last archived entry of each group.
+    pub fn indexes(&self) -> BTreeMap<GroupId, u64> {
+        self.last.iter().flat_map(|last| &last.groups).map(|group| (GroupId(group.group), group.index)).collect()
+    }
+
+    /// Returns the argument of [`Call::Cut`](crate::api::Call::Cut). A new base needs a manifest even in an idle cluster.
+    pub fn unless_at(&self) -> BTreeMap<GroupId, u64> {
+        if self.new_bases.is_empty() && !self.is_broken { self.indexes() } else { BTreeMap::new() }
+    }
+
+    /// Notes that the logs still ended at the last cut at this time.
+    pub fn on_unchanged(&mut self, time: Time) {
+        self.current_at_ms = self.current_at_ms.max(time.log_ms);
+    }
+
+    /// Notes that the bucket has lost an object. The next cut has a gap in all groups, which then get new bases.
+    pub const fn on_object_lost(&mut self) {
+        self.is_broken = true;
+    }
+
+    /// Returns the log time under which a cut is archived. Two leaders' clocks can differ by a message delay.
+    pub fn log_ms_of(&self, cut: &Cut) -> u64 {
+        cut.time.log_ms.max(self.last.as_ref().map_or(0, |last| last.key.log_ms) + 1)
+    }
+
+    /// Lists the entries between the last cut and this one.
+    pub fn wanted(&self, cut: &Cut) -> Vec<EntryRange> {
+        let range = |point: &CutPoint| {
+            let first = self.archived_index(point)? + 1;
+            (first <= point.index).then_some(EntryRange { group: point.group, first, last: point.index, bytes: 0 })
+        };
+        cut.points.values().filter_map(range).collect()
+    }
+
+    /// Makes the manifest of a cut. Each group whose wanted entries are not all in `objects` has a gap.
+    pub fn manifest(&self, cut: &Cut, objects: Vec<EntriesObject>) -> Manifest {
+        let log_ms = self.log_ms_of(cut);
+        let lacking = remaining(self.wanted(cut), &objects);
+        let mut bytes = BTreeMap::<u32, u64>::new();
+        for range in objects.iter().flat_map(|object| &object.ranges) {
+            *bytes.entry(range.group).or_default() += range.bytes;
+        }
+        // An old base of a quiet group also keeps the other groups' entries in the bucket, so it bears a share of them.
+        let weight_min = (bytes.values().sum::<u64>() / cut.points.len().max(1) as u64).max(CUT_WEIGHT_MIN);
+        let group = |point: &CutPoint| {
+            let has_gap = self.archived_index(point).is_none() || lacking.iter().any(|it| it.group == point.group);
+            let weight = bytes.get(&point.group).map_or(weight_min, |own| weight_min.max(*own));
+            self.group_manifest(point, log_ms, (!has_gap).then_some(weight))
+        };
+
+        let last = self.last.as_ref();
+        let mut manifest = Manifest {
+            key: CutKey { log_ms, day_ms: cut.time.day_ms(), since_ms: 0 },
+            previous: last.map(|last| last.key),
+            groups: cut.points.values().map(group).collect(),
+            objects,
+            version: cut.version.0.into(),
+            // A member that has joined a recovered cluster may not know its parent.
+            parent: last.map(|last| last.parent).filter(|parent| *parent != 0).unwrap_or(cut.parent),
+            lag_ms_max: self.settings.lag_ms_max,
+            last_gap: last.and_then(|last| last.last_gap),
+            gaps: last.map_or(0, |last| last.gaps),
+        };
+        self.record_span(&mut manifest);
+        manifest
+    }
+
+    /// Notes that the manifest is in the bucket.
+    pub fn on_put(&mut self, manifest: Manifest) {
+        self.new_bases.retain(|id, base| {
+            manifest.group(*id).is_some_and(|group| group.gap_ms <= base.after_ms && group.index < base.index)
+        });
+        self.is_broken &= manifest.groups.iter().any(|group| group.gap_ms != manifest.key.log_ms);
+        self.current_at_ms = manifest.key.log_ms;
+        self.last = Some(manifest);
+    }
+
+    /// Returns the most urgent base, if one is due.
+    pub fn due_base(&self) -> Option<BaseOrder> {
+        let last = self.last.as_ref()?;
+        let is_due = |group: &&GroupManifest| {
+            let Some(base) = &group.base else { return true };
+            let is_old = last.key.log_ms.saturating_sub(base.after_ms) >= self.settings.base_interval_ms;
+            // A later release may no longer read the formats of the version before.
+            (is_old && group.weight > base.bytes) || base.version < last.version
+        };
+        let candidates = last.groups.iter().filter(|group| !self.new_bases.contains_key(&GroupId(group.group)));
+        let group = candidates.filter(is_due).min_by_key(|group| group.base.as_ref().map(|base| base.after_ms))?;
+        Some(BaseOrder { group: group.group, index_min: group.index, after_ms: last.key.log_ms, version: last.version })
+    }
+
+    /// Notes that a base is complete. The first cut that reaches its index names it.
+    pub fn on_base(&mut self, group: GroupId, base: Base) {
+        self.new_bases.insert(group, base);
+    }
+
+    /// Returns how far a group's log is archived. `None` if it cannot continue there, as when the log has gone back.
+    fn archived_index(&self, point: &CutPoint) -> Option<u64> {
+        match self.last_of(point) {
+            _ if self.is_broken => None,
+            Some(last) => (last.recovered_at == point.recovered_at && last.index <= point.index).then_some(last.index),
+            None => Some(0),
+        }
+    }
+
+    fn last_of(&self, point: &CutPoint) -> Option<&GroupManifest> {
+        self.last.as_ref()?.group(GroupId(point.group))
+    }
+
+    /// `weight` is what this cut adds for the group, or `None` if it has a gap.
+    fn group_manifest(&self, point: &CutPoint, log_ms: u64, weight: Option<u64>) -> GroupManifest {
+        let CutPoint { group, index, digest, is_fenced, recovered_at, .. } = *point;
+        let mut next = GroupManifest { group, index, digest, is_fenced, recovered_at, ..GroupManifest::default() };
+        match (weight, self.last_of(point)) {
+            (None, _) => next.gap_ms = log_ms,
+            (Some(weight), Some(last)) => {
+                next.base.clone_from(&last.base);
+                next.gap_ms = last.gap_ms;
+                next.weight = last.weight + weight;
+            }
+            // This cut has the group's log from its first entry on.
+            (Some(weight), None) => {
+                let version = crate::ClusterVersion::NEWEST.0.into();
+                next.base = Some(Base { after_ms: log_ms - 1, version, ..Base::default() });
+                next.weight = weight;
+            }
+        }
+
+        let is_usable = |base: &&Base| next.gap_ms <= base.after_ms && base.index <= index;
+        if let Some(base) = self.new_bases.get(&GroupId(group)).filter(is_usable) {
+            next.base = Some(base.clone());
+            next.weight = 0;
+        }
+        // An idle group needs none of the cuts so far. It gets no new base, and still lets them be deleted.
+        if let Some(base) = next.base.as_mut().filter(|base| base.index == index) {
+            base.after_ms = log_ms;
+            next.weight = 0;
+        }
+        next
+    }
+
+    /// Sets since when every second can be restored, and records the beginning or the end of a gap.
+    fn record_span(&self, manifest: &mut Manifest) {
+        let CutKey { log_ms, day_ms, .. } = manifest.key;
+        let is_restorable = manifest.groups.iter().all(|group| group.base.is_some());
+        if let Some(previous) = manifest.previous.filter(|previous| previous.is_restorable()) {
+            if is_restorable && log_ms.saturating_sub(self.current_at_ms) <= PAUSE_MS_MAX {
+                manifest.key.since_ms = previous.since_ms;
+                return;
+            }
+            let from_day_ms = previous.day_ms + (self.current_at_ms - previous.log_ms);
+            manifest.last_gap = Some(Gap { from_day_ms, to_day_ms: None });
+            manifest.gaps += 1;
+        }
+        if is_restorable {
+            manifest.key.since_ms = log_ms;
+            if let Some(gap) = &mut manifest.last_gap {
+                gap.to_day_ms.get_or_insert(day_ms);
+            }
+        }
+    }
+}
+
+/// Returns what is left of the `wanted` ranges after `objects`, which have the beginnings of some.
+pub fn remaining(wanted: Vec<EntryRange>, objects: &[EntriesObject]) -> Vec<EntryRange> {
+    let mut wanted = BTreeMap::from_iter(wanted.into_iter().map(|range| (range.group, range)));
+    for found in objects.iter().flat_map(|object| &object.ranges) {
+        if let Some(range) = wanted.get_mut(&found.group).filter(|range| found.first <= range.first) {
+            range.first = range.first.max(found.last + 1);
+        }
+    }
+    wanted.into_values().filter(|range| range.first <= range.last).collect()
+}
+
+/// A restore needs a request for each cut, which takes as long as reading this many bytes.
+const CUT_WEIGHT_MIN: u64 = 256 << 10;
+/// A longer time without a cut counts as a gap. An election does not.
+const PAUSE_MS_MAX: u64 = 10_000;

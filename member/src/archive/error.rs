@@ -1,0 +1,77 @@
+//! Why the archive cannot be written or read, and the times that its messages name.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::error::{Fatal, StateError};
+
+/// Why an operation on the archive has failed. A `key` includes the cluster's folder.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum ArchiveError {
+    /// The bucket has failed. Try again.
+    #[error("a request for {key} has failed: {cause}")]
+    Bucket { key: String, cause: String },
+    /// Put a copy back, or restore an earlier time.
+    #[error("the object {key} is missing")]
+    Missing { key: String },
+    /// Put a good copy back, or restore an earlier time.
+    #[error("the object {key} is damaged: {cause}")]
+    Damaged { key: String, cause: String },
+    /// Supply the right identity.
+    #[error("the object {key} is encrypted, and cannot be read: {cause}")]
+    Encrypted { key: String, cause: String },
+    /// Use the release that has written the archive.
+    #[error("the object {key} has a format that this binary does not know; upgrade it")]
+    UnknownFormat { key: String },
+    /// The entries before this cut do not lead to its state. Restore an earlier time, or one after the next base.
+    #[error("the entries of group {group} do not lead to the state that {key} records")]
+    Diverged { key: String, group: u32 },
+    /// Choose another time or another URL. The text says which.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The local rows cannot be read or written.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// An entry cannot be applied.
+    #[error(transparent)]
+    Replay(#[from] Fatal),
+    /// The caller has ended the work.
+    #[error("interrupted")]
+    Interrupted,
+}
+
+impl ArchiveError {
+    /// Returns the log time of the object that is missing, damaged or wrong. Cuts before it do not need that object.
+    pub fn bad_object_ms(&self) -> Option<u64> {
+        let (Self::Missing { key } | Self::Damaged { key, .. } | Self::Diverged { key, .. }) = self else {
+            return None;
+        };
+        // After the cluster's folder, only the name that begins with the time has a dash.
+        key.split('/').skip(1).find_map(|part| part.split_once('-')?.0.parse().ok())
+    }
+}
+
+/// A time of day in ms since 1970. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DayTime(pub u64);
+
+impl fmt::Display for DayTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// The end of the year 9999, after which the format has no text.
+        const MS_MAX: u64 = 253_402_300_799_999;
+        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.0.min(MS_MAX))).fmt(f)
+    }
+}
+
+impl FromStr for DayTime {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let time = time.ok_or("expected a time in UTC such as 2026-12-29T14:03:07Z, as `date -u +%FT%TZ` prints it")?;
+        Ok(Self(time.as_millis() as u64))
+    }
+}

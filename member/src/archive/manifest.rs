@@ -1,0 +1,254 @@
+//! The manifest of a cut: what each group's state is there, and which objects lead to it.
+//!
+//! The newest manifest is all that a new leader needs to go on. Times are log times, unless their name says `day`.
+
+use std::fmt;
+
+use prost::Message;
+use triune_transport::GroupId;
+
+use super::error::ArchiveError;
+use super::objects::{Archive, timed_key};
+use crate::ids::is_data_group;
+
+/// What the key of a manifest tells. Keys sort by `log_ms`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct CutKey {
+    /// The log time of the cut. It is higher than that of the previous cut.
+    #[prost(uint64, tag = "1")]
+    pub log_ms: u64,
+    /// The time of day of the cut, in ms since 1970.
+    #[prost(uint64, tag = "2")]
+    pub day_ms: u64,
+    /// The log time since which every second can be restored, or 0 if this cut cannot.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+}
+
+impl CutKey {
+    /// Whether every group has a base, and all entries from there to this cut.
+    pub const fn is_restorable(self) -> bool {
+        self.since_ms != 0
+    }
+
+    pub(super) fn parse(key: &str) -> Option<Self> {
+        let mut numbers = key.rsplit('/').next()?.split('-').map(|number| number.parse().ok());
+        let key = Self { log_ms: numbers.next()??, day_ms: numbers.next()??, since_ms: numbers.next()?? };
+        numbers.next().is_none().then_some(key)
+    }
+}
+
+/// The key within the cluster's folder.
+impl fmt::Display for CutKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}", timed_key(CUTS, self.log_ms), self.day_ms, self.since_ms)
+    }
+}
+
+/// The object that completes a cut.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Manifest {
+    /// Names the object.
+    #[prost(message, required, tag = "1")]
+    pub key: CutKey,
+    /// The cut at which `objects` begin. `None` for a cluster's first.
+    #[prost(message, optional, tag = "2")]
+    pub previous: Option<CutKey>,
+    /// All groups of the cluster, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub groups: Vec<GroupManifest>,
+    /// The entries since the previous cut, in the order in which they must be applied.
+    #[prost(message, repeated, tag = "4")]
+    pub objects: Vec<EntriesObject>,
+    /// The cluster version at the cut.
+    #[prost(uint32, tag = "5")]
+    pub version: u32,
+    /// The cluster that this one was restored from, or 0.
+    #[prost(fixed64, tag = "6")]
+    pub parent: u64,
+    /// How long the cluster takes writes after it has lost the bucket, or 0 for no limit.
+    #[prost(uint64, tag = "7")]
+    pub lag_ms_max: u64,
+    /// The last time that could not be restored. While this cut cannot, the gap has no end.
+    #[prost(message, optional, tag = "8")]
+    pub last_gap: Option<Gap>,
+    /// How many gaps the cluster's archive has had.
+    #[prost(uint64, tag = "9")]
+    pub gaps: u64,
+}
+
+/// One group at a cut.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct GroupManifest {
+    /// The group's number.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The last entry of the cut.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The group's digest after that entry.
+    #[prost(fixed64, tag = "3")]
+    pub digest: u64,
+    /// Whether the group takes no more writes.
+    #[prost(bool, tag = "4")]
+    pub is_fenced: bool,
+    /// Where a restore of this cut begins. `None` from a gap until the next base is complete.
+    #[prost(message, optional, tag = "5")]
+    pub base: Option<Base>,
+    /// The last cut that lacks some of the group's entries, or 0.
+    #[prost(uint64, tag = "6")]
+    pub(super) gap_ms: u64,
+    /// See [`CutPoint`](crate::cut::CutPoint).
+    #[prost(uint64, tag = "7")]
+    pub(super) recovered_at: u64,
+    /// What a restore must read after the base, in bytes. It decides when the next base is due.
+    #[prost(uint64, tag = "8")]
+    pub(super) weight: u64,
+}
+
+/// A group's snapshot in the archive. One without parts stands for the blank state before the first entry.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Base {
+    /// The folder with the parts, which are numbered from 0.
+    #[prost(string, tag = "1")]
+    pub(super) folder: String,
+    #[prost(uint32, tag = "2")]
+    pub(super) parts: u32,
+    /// The size of the snapshot.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The last entry that the snapshot includes.
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    /// All later entries are in the cuts after this time.
+    #[prost(uint64, tag = "5")]
+    pub(super) after_ms: u64,
+    /// The cluster version when it was ordered.
+    #[prost(uint32, tag = "6")]
+    pub(super) version: u32,
+}
+
+/// An object with entries.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct EntriesObject {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    /// Its entries, in their order.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: Vec<EntryRange>,
+}
+
+/// Consecutive entries of one group.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct EntryRange {
+    /// The group's number.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The index of the first entry.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+    /// The index of the last entry.
+    #[prost(uint64, tag = "3")]
+    pub last: u64,
+    /// The size of the entries in their object, or 0 if they are not in one yet.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+}
+
+/// A time that cannot be restored, as times of day in ms since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Gap {
+    /// The last time before the gap that can be restored.
+    #[prost(uint64, tag = "1")]
+    pub from_day_ms: u64,
+    /// The first time after it, or `None` while the gap lasts.
+    #[prost(uint64, optional, tag = "2")]
+    pub to_day_ms: Option<u64>,
+}
+
+impl Manifest {
+    /// Returns `None` for a group that the cluster did not have at the cut.
+    pub fn group(&self, id: GroupId) -> Option<&GroupManifest> {
+        self.groups.get(self.groups.binary_search_by_key(&id.0, |group| group.group).ok()?)
+    }
+
+    /// Counts the groups that every member has.
+    pub fn global_groups(&self) -> u32 {
+        (self.groups.len() - self.data_groups().count()) as u32
+    }
+
+    /// Lists the data groups.
+    pub fn data_groups(&self) -> impl Iterator<Item = GroupId> + Clone {
+        self.groups.iter().map(|group| GroupId(group.group)).filter(|group| is_data_group(*group))
+    }
+
+    /// Whether the cluster has taken no write after this cut, and never will.
+    pub fn is_final(&self) -> bool {
+        self.groups.iter().all(|group| group.is_fenced)
+    }
+
+    /// A restore of this cut needs no entries from the cuts up to this time.
+    pub(super) fn horizon_ms(&self) -> u64 {
+        self.groups.iter().map(|group| group.base.as_ref().map_or(0, |base| base.after_ms)).min().unwrap_or(0)
+    }
+}
+
+impl Archive {
+    /// Puts a manifest. From then on, its cut is part of the archive.
+    ///
+    /// # Errors
+    /// If the bucket fails. The object may then exist or not.
+    pub fn put_manifest(&self, manifest: &Manifest) -> Result<(), ArchiveError> {
+        self.put_message(&manifest.key.to_string(), manifest)
+    }
+
+    /// Reads a manifest.
+    ///
+    /// # Errors
+    /// If the bucket fails, or the object is missing or damaged.
+    pub fn manifest(&self, key: CutKey) -> Result<Manifest, ArchiveError> {
+        self.get_message(&key.to_string())
+    }
+
+    /// Lists the cuts after this log time, in order.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn cuts_after(&self, log_ms: u64) -> Result<Vec<CutKey>, ArchiveError> {
+        let after = timed_key(CUTS, log_ms.saturating_add(1));
+        let first_hour = log_ms / super::objects::HOUR_MS;
+        let mut cuts = Vec::new();
+        // One listing of a month would take longer than a request may.
+        for hour in self.folders(CUTS)?.iter().filter(|hour| hour.parse().is_ok_and(|n: u64| n >= first_hour)) {
+            cuts.extend(self.list(&format!("{CUTS}{hour}/"), &after)?.iter().filter_map(|key| CutKey::parse(key)));
+        }
+        Ok(cuts)
+    }
+
+    /// Returns the newest cut that is `wanted`. It lists one hour at a time.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn newest_cut(&self, wanted: impl Fn(CutKey) -> bool) -> Result<Option<CutKey>, ArchiveError> {
+        self.newest_cut_until(u64::MAX, wanted)
+    }
+
+    /// Like [`Self::newest_cut`], among the cuts up to this log time.
+    pub(super) fn newest_cut_until(
+        &self,
+        log_ms: u64,
+        wanted: impl Fn(CutKey) -> bool,
+    ) -> Result<Option<CutKey>, ArchiveError> {
+        let last_hour = log_ms / super::objects::HOUR_MS;
+        for hour in self.folders(CUTS)?.iter().rev().filter(|hour| hour.parse().is_ok_and(|n: u64| n <= last_hour)) {
+            let keys = self.list(&format!("{CUTS}{hour}/"), "")?;
+            let mut cuts = keys.iter().rev().filter_map(|key| CutKey::parse(key));
+            if let Some(cut) = cuts.find(|cut| cut.log_ms <= log_ms && wanted(*cut)) {
+                return Ok(Some(cut));
+            }
+        }
+        Ok(None)
+    }
+}
+
+pub(super) const CUTS: &str = "cuts/";

@@ -1,0 +1,49 @@
+//! The archive: the logs of all groups in a bucket, from which the cluster can be restored as it was at any second.
+//!
+//! Once a second, the leader of group 0 takes a [cut](crate::cut). The leaders put the entries since the last cut, and
+//! a [`Manifest`] then lists them. From time to time a leader also puts a *base*, which is one group's snapshot. A
+//! restore imports the bases that a manifest names, and applies the entries up to its cut.
+//!
+//! ```text
+//! cluster-ID/cuts/HOUR/LOG_MS-DAY_MS-SINCE_MS    a manifest; its key tells what can be restored      manifest.rs
+//!            entries/HOUR/LOG_MS-JOB-N           entries of some groups, about 8 MiB at most         entries.rs
+//!            bases/LOG_MS-GROUP-JOB/N            a part of a snapshot                                base.rs
+//!            start                               the oldest cut that is kept                         prune.rs
+//!            fence, end, promotions/, standbys/  the change to another cluster                       promotion.rs
+//! ```
+//! 1. A manifest is put after everything that it names. Other objects without a manifest are never read.
+//! 2. Entries, bases and manifests are written once, each under a new key. No put is conditional.
+//! 3. Committed entries are the same on all members, so objects of different leaders may overlap.
+//! 4. A *gap*, in which a group's entries were lost, is never bridged. The group starts again from a new base.
+//! 5. Each object has a checksum, and a restore compares each group's digest at each cut.
+//!
+//! Entries are archived instead of rows, because any leader can continue them: replicas end their chunks at different
+//! offsets. This module has no timers and makes no calls to a member. `host/archiver/` runs it.
+//!
+//! Sources: bases at any time with a log (FoundationDB's backups), a timeline for each cluster and a bounded queue
+//! (PostgreSQL, pgBackRest), objects that never change (Litestream).
+
+mod base;
+mod catalog;
+mod chain;
+mod entries;
+mod error;
+mod manifest;
+mod objects;
+mod parallel;
+mod promotion;
+mod prune;
+mod restorer;
+#[cfg(test)]
+mod tests;
+
+pub use base::{BaseOrder, check_base, put_base};
+pub use catalog::{Catalog, Span, Timeline};
+pub use chain::{Chain, ChainSettings, remaining};
+pub use entries::put_entries;
+pub use error::{ArchiveError, DayTime};
+pub use manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
+pub use objects::{Archive, Codec};
+pub use promotion::{End, StandbyRecord};
+pub use prune::prune;
+pub use restorer::{OpenRows, Progress, Restorer};

@@ -1,0 +1,192 @@
+//! One cluster's folder in a bucket, and the envelope of each object in it.
+//!
+//! ```text
+//! │ "TRIUNEA1" │ 1 if encrypted, u8 │ body │ crc32c of the key and all before, u32 little-endian │
+//! ```
+//! The checksum covers the stored body, so a damaged object is told from a wrong identity. It also covers the key, so
+//! an object in another's place is found. Only entries and bases are encrypted. The others have no client's data, and
+//! the members can read them without a secret.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::bucket::{self, ObjectError, ObjectStore};
+use triune_transport::ClusterId;
+
+use super::error::ArchiveError;
+use super::parallel::pause;
+
+/// Encrypts or decrypts the body of an object. The error is a text for the operator.
+pub type Codec = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, String> + Send + Sync>;
+
+/// The archive of one cluster. Each method blocks until the bucket has answered.
+#[derive(Clone)]
+pub struct Archive {
+    /// Encrypts the entries and bases that are put. Default: none.
+    pub encrypt: Option<Codec>,
+    /// Decrypts those that are read. Default: none.
+    pub decrypt: Option<Codec>,
+    /// How many objects are transferred at once, each on a thread and with up to 8 MiB. Default 1, which needs no thread.
+    pub concurrency: usize,
+    /// How often the read of an object is repeated if the bucket fails, with a second between two attempts. Default 0.
+    pub retries: u32,
+    store: Arc<dyn ObjectStore>,
+    cluster: ClusterId,
+}
+
+impl Archive {
+    /// Opens the folder of `cluster`, without a request. It need not exist.
+    pub fn new(store: Arc<dyn ObjectStore>, cluster: ClusterId) -> Self {
+        Self { encrypt: None, decrypt: None, concurrency: 1, retries: 0, store, cluster }
+    }
+
+    /// Returns the cluster that writes this archive.
+    pub const fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns the name of the cluster's folder. Added to the bucket's URL, it selects this archive among others.
+    pub fn folder(&self) -> String {
+        format!("{FOLDER_PREFIX}{}", self.cluster)
+    }
+
+    /// Returns the cluster whose folder has this name.
+    pub fn cluster_of(folder: &str) -> Option<ClusterId> {
+        u64::from_str_radix(folder.strip_prefix(FOLDER_PREFIX)?, 16).ok().map(ClusterId)
+    }
+
+    /// Puts an object that has clients' data.
+    pub(super) fn put_private(&self, key: &str, body: &[u8]) -> Result<(), ArchiveError> {
+        let Some(encrypt) = &self.encrypt else { return self.put(key, PLAIN, body) };
+        let body = encrypt(body).map_err(|cause| ArchiveError::Bucket { key: self.full(key), cause })?;
+        self.put(key, ENCRYPTED, &body)
+    }
+
+    pub(super) fn put_message(&self, key: &str, message: &impl Message) -> Result<(), ArchiveError> {
+        self.put(key, PLAIN, &message.encode_to_vec())
+    }
+
+    /// Returns the checked and decrypted body.
+    pub(super) fn get(&self, key: &str) -> Result<Bytes, ArchiveError> {
+        let object = self.download(&self.full(key)).map_err(|error| self.failed(key, error))?;
+        let damaged = || self.damaged(key, "it is cut short, or its checksum does not match");
+        let (sealed, checksum) = object.split_last_chunk().ok_or_else(damaged)?;
+        if u32::from_le_bytes(*checksum) != checksum_of(key, sealed) {
+            return Err(damaged());
+        }
+
+        let key = self.full(key);
+        match (sealed.strip_prefix(MAGIC).and_then(<[u8]>::split_first), &self.decrypt) {
+            (Some((&PLAIN, body)), _) => Ok(object.slice_ref(body)),
+            (Some((&ENCRYPTED, body)), Some(decrypt)) => {
+                decrypt(body).map(Bytes::from).map_err(|cause| ArchiveError::Encrypted { key, cause })
+            }
+            (Some((&ENCRYPTED, _)), None) => {
+                Err(ArchiveError::Encrypted { key, cause: "no identity was given".into() })
+            }
+            _ => Err(ArchiveError::UnknownFormat { key }),
+        }
+    }
+
+    pub(super) fn get_message<M: Message + Default>(&self, key: &str) -> Result<M, ArchiveError> {
+        M::decode(self.get(key)?).map_err(|error| self.damaged(key, error))
+    }
+
+    /// Returns `None` if the object does not exist.
+    pub(super) fn find_message<M: Message + Default>(&self, key: &str) -> Result<Option<M>, ArchiveError> {
+        match self.get_message(key) {
+            Err(ArchiveError::Missing { .. }) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    pub(super) fn exists(&self, key: &str) -> Result<bool, ArchiveError> {
+        let first_byte = bucket::get_if_present(&*self.store, &self.full(key), 0..1);
+        Ok(first_byte.map_err(|error| self.failed(key, error))?.is_some())
+    }
+
+    /// Deletes an object, which need not exist.
+    pub(super) fn delete(&self, key: &str) -> Result<(), ArchiveError> {
+        match self.store.delete(&self.full(key)) {
+            Ok(()) | Err(ObjectError::Missing) => Ok(()),
+            Err(error) => Err(self.failed(key, error)),
+        }
+    }
+
+    /// As [`ObjectStore::list`], within the cluster's folder.
+    pub(super) fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ArchiveError> {
+        let keys =
+            self.store.list(&self.full(folder), &self.full(after)).map_err(|error| self.failed(folder, error))?;
+        let own = self.full("");
+        Ok(keys.iter().filter_map(|key| key.strip_prefix(&own)).map(str::to_owned).collect())
+    }
+
+    /// As [`ObjectStore::folders`], within the cluster's folder.
+    pub(super) fn folders(&self, folder: &str) -> Result<Vec<String>, ArchiveError> {
+        self.store.folders(&self.full(folder)).map_err(|error| self.failed(folder, error))
+    }
+
+    /// Returns the key in the bucket.
+    pub(super) fn full(&self, key: &str) -> String {
+        format!("{}/{key}", self.folder())
+    }
+
+    pub(super) fn damaged(&self, key: &str, cause: impl fmt::Display) -> ArchiveError {
+        ArchiveError::Damaged { key: self.full(key), cause: cause.to_string() }
+    }
+
+    fn download(&self, full_key: &str) -> Result<Bytes, ObjectError> {
+        for _ in 0..self.retries {
+            match self.store.get(full_key) {
+                Err(ObjectError::Failed(_)) => pause(),
+                result => return result,
+            }
+        }
+        self.store.get(full_key)
+    }
+
+    fn put(&self, key: &str, kind: u8, body: &[u8]) -> Result<(), ArchiveError> {
+        let mut object = Vec::with_capacity(MAGIC.len() + 1 + body.len() + size_of::<u32>());
+        object.extend_from_slice(MAGIC);
+        object.push(kind);
+        object.extend_from_slice(body);
+        object.extend_from_slice(&checksum_of(key, &object).to_le_bytes());
+        self.store.publish(&self.full(key), object.into()).map_err(|error| {
+            // "Not found" means here that a folder was removed meanwhile, not that anything is lost.
+            ArchiveError::Bucket { key: self.full(key), cause: error.to_string() }
+        })
+    }
+
+    fn failed(&self, key: &str, error: ObjectError) -> ArchiveError {
+        let key = self.full(key);
+        match error {
+            ObjectError::Missing => ArchiveError::Missing { key },
+            ObjectError::Failed(cause) => ArchiveError::Bucket { key, cause },
+        }
+    }
+}
+
+impl fmt::Debug for Archive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Archive").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
+}
+
+/// Returns the beginning of a key in the folder `kind`. Such keys sort by their time, and an hour has its own folder.
+pub(super) fn timed_key(kind: &str, log_ms: u64) -> String {
+    format!("{kind}{:07}/{log_ms:014}", log_ms / HOUR_MS)
+}
+
+fn checksum_of(key: &str, sealed: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), sealed)
+}
+
+/// The size at which an object of entries or a part of a base ends. It bounds the memory of a transfer.
+pub(super) const OBJECT_BYTES: usize = if cfg!(test) { 1 << 10 } else { 8 << 20 };
+pub(super) const HOUR_MS: u64 = 3_600_000;
+const FOLDER_PREFIX: &str = "cluster-";
+const MAGIC: &[u8] = b"TRIUNEA1";
+const PLAIN: u8 = 0;
+const ENCRYPTED: u8 = 1;

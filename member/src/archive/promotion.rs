@@ -1,0 +1,139 @@
+//! The objects by which a standby takes over from the *primary*, the cluster that writes the archive.
+//!
+//! ```text
+//! promote:  claim ─ put `fence` ─ [wait for the primary's final cut] ─ list the cuts ─ put `end` with the last one
+//! standby:  list the cuts ─ look for `fence` ─┬─ none: apply them
+//!                                             └─ wait for `end` ─ apply up to it ─ become a cluster
+//! primary:  look for `fence` each second ─ log it, and refuse all clients ─ stop when there is an `end`
+//! ```
+//! 1. A standby applies a cut only if it saw no fence *after* it saw the cut. So `end` is never before that cut.
+//! 2. A promotion puts its *claim*, and goes on only if it then finds no other. So only one puts `end`.
+//! 3. `end` names one standby. Any other stays a standby.
+//!
+//! These need only that a listing or a read shows every put that has returned.
+
+use prost::Message;
+
+use super::error::ArchiveError;
+use super::manifest::CutKey;
+use super::objects::Archive;
+
+/// The last cut that the successor of a cluster has.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct End {
+    /// Later cuts can exist, but are no part of the successor's history.
+    #[prost(message, required, tag = "1")]
+    pub cut: CutKey,
+    /// The [ID](StandbyRecord::standby) of the standby that takes over.
+    #[prost(fixed64, tag = "2")]
+    pub standby: u64,
+}
+
+/// How far one member of a standby has got.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StandbyRecord {
+    /// The standby's ID, which is a hash of its `--initial-cluster`.
+    #[prost(fixed64, tag = "1")]
+    pub standby: u64,
+    /// The member's name.
+    #[prost(string, tag = "2")]
+    pub member: String,
+    /// The last cut that it has applied. `None` while it imports the bases.
+    #[prost(message, optional, tag = "3")]
+    pub cut: Option<CutKey>,
+    /// How many members the standby has. It needs all of them to form a cluster.
+    #[prost(uint32, tag = "4")]
+    pub founders: u32,
+    /// Why the member does not follow the archive.
+    #[prost(string, optional, tag = "5")]
+    pub error: Option<String>,
+    /// The member's time of day when it put this record, in ms since 1970, rounded down to [`Self::RENEWAL_MS`].
+    #[prost(uint64, tag = "6")]
+    pub put_at_ms: u64,
+}
+
+impl StandbyRecord {
+    /// A member that follows the archive puts its record at least this often.
+    pub const RENEWAL_MS: u64 = 10_000;
+
+    /// Says why the standby that has these `records` could not take over at the time of day `now_ms`, if there is a reason.
+    pub fn obstacle(records: &[Self], now_ms: u64) -> Option<String> {
+        if let Some(record) = records.iter().find(|record| records.len() < record.founders as usize) {
+            return Some(format!("only {} of its {} members have started", records.len(), record.founders));
+        }
+        records.iter().find_map(|Self { member, cut, error, put_at_ms, .. }| {
+            let silence_ms = now_ms.saturating_sub(*put_at_ms);
+            match (error, cut) {
+                (Some(error), _) => Some(format!("{member} does not follow the archive: {error}")),
+                (None, None) => Some(format!("{member} still imports the bases")),
+                _ if silence_ms > SILENCE_MS_MAX => Some(format!("{member} is silent for {} s", silence_ms / 1_000)),
+                _ => None,
+            }
+        })
+    }
+}
+
+/// Each of these fails if the bucket does, or if an object is damaged.
+#[expect(clippy::missing_errors_doc, reason = "see above")]
+impl Archive {
+    /// Whether a promotion has begun. That cannot be undone.
+    pub fn is_fenced(&self) -> Result<bool, ArchiveError> {
+        self.exists(FENCE)
+    }
+
+    /// Tells the primary to take no more writes, and the standbys to wait for the end.
+    pub fn put_fence(&self) -> Result<(), ArchiveError> {
+        self.put_message(FENCE, &())
+    }
+
+    /// Returns the end, if a promotion is complete.
+    pub fn end(&self) -> Result<Option<End>, ArchiveError> {
+        self.find_message(END)
+    }
+
+    /// Completes a promotion. The caller holds the claim, and has listed the cuts after it put the fence.
+    pub fn put_end(&self, end: &End) -> Result<(), ArchiveError> {
+        self.put_message(END, end)
+    }
+
+    /// Tries to get the right to put the end, until the time of day `until_ms`. `id` is a random number.
+    ///
+    /// Returns `false` if another promotion has a claim that lasts beyond `now_ms`. Then both may have failed.
+    pub fn claim(&self, id: u64, now_ms: u64, until_ms: u64) -> Result<bool, ArchiveError> {
+        let own = format!("{CLAIMS}{until_ms:014}-{id:016x}");
+        self.put_message(&own, &())?;
+        let is_alone = self.list(CLAIMS, &format!("{CLAIMS}{now_ms:014}"))?.iter().all(|claim| *claim == own);
+        if !is_alone {
+            self.delete(&own)?;
+        }
+        Ok(is_alone)
+    }
+
+    /// Replaces the record of a standby's member.
+    pub fn put_standby(&self, record: &StandbyRecord) -> Result<(), ArchiveError> {
+        self.put_message(&format!("{STANDBYS}{:016x}/{}", record.standby, record.member), record)
+    }
+
+    /// Records that a member of the standby has joined the successor.
+    pub fn put_promoted(&self, member: &str) -> Result<(), ArchiveError> {
+        self.put_message(&format!("{PROMOTED}{member}"), &())
+    }
+
+    /// Whether a member of this name has joined the successor.
+    pub fn is_promoted(&self, member: &str) -> Result<bool, ArchiveError> {
+        self.exists(&format!("{PROMOTED}{member}"))
+    }
+
+    /// Reads the records of all members of all standbys, in the order of their IDs.
+    pub fn standbys(&self) -> Result<Vec<StandbyRecord>, ArchiveError> {
+        self.list(STANDBYS, "")?.iter().filter_map(|key| self.find_message(key).transpose()).collect()
+    }
+}
+
+const FENCE: &str = "fence";
+const END: &str = "end";
+const CLAIMS: &str = "promotions/";
+const STANDBYS: &str = "standbys/";
+const PROMOTED: &str = "promoted/";
+/// Several renewals, and room for clocks that differ.
+const SILENCE_MS_MAX: u64 = 6 * StandbyRecord::RENEWAL_MS;

@@ -1,0 +1,84 @@
+//! Deletes the objects that no restore within the window needs.
+//!
+//! The *anchor* is the last cut before the window that can be restored. It stays, with its bases and the entries since
+//! then, and so does everything later. So an idle cluster keeps its last state, however old that is.
+
+use triune_transport::GroupId;
+
+use super::base::{BASES, parse_folder, part_key};
+use super::entries::ENTRIES;
+use super::error::ArchiveError;
+use super::manifest::{CUTS, CutKey, Manifest};
+use super::objects::{Archive, timed_key};
+use super::parallel::in_order;
+
+/// Deletes what only the times before the log time `window_start_ms` need. It can be repeated after any failure.
+///
+/// # Errors
+/// If the bucket fails, or the anchor's manifest is damaged.
+pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError> {
+    let Some(anchor) = archive.newest_cut_until(window_start_ms, CutKey::is_restorable)? else { return Ok(()) };
+    let anchor = archive.manifest(anchor)?;
+    // Earlier cuts stay for their entries, but may lose their bases. They must no longer be offered.
+    let put_start = || archive.put_message(START, &anchor.key.log_ms);
+    // A full bucket refuses that until the objects are deleted.
+    let is_start_due = archive.start_ms()? < anchor.key.log_ms && put_start().is_err();
+    delete_before(archive, CUTS, (anchor.horizon_ms() + 1).min(anchor.key.log_ms))?;
+    delete_before(archive, ENTRIES, anchor.horizon_ms() + 1)?;
+    for folder in archive.folders(BASES)? {
+        if is_replaced(&folder, &anchor) {
+            delete_all(archive, archive.list(&format!("{BASES}{folder}/"), "")?)?;
+        }
+    }
+    if is_start_due { put_start() } else { Ok(()) }
+}
+
+impl Archive {
+    /// Whether the bucket still has this manifest, and the last part of each of its bases. That is false if somebody has
+    /// emptied the bucket, or a folder has lost its volume.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn still_has(&self, manifest: &Manifest) -> Result<bool, ArchiveError> {
+        let bases = manifest.groups.iter().flat_map(|group| &group.base);
+        let last_parts = bases.filter_map(|base| Some(part_key(&base.folder, base.parts.checked_sub(1)?)));
+        for key in last_parts.chain([manifest.key.to_string()]) {
+            if !self.exists(&key)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the log time of the oldest cut that has not expired, or 0.
+    pub(super) fn start_ms(&self) -> Result<u64, ArchiveError> {
+        Ok(self.find_message(START)?.unwrap_or(0))
+    }
+}
+
+/// Whether a base, complete or not, was ordered before the one that the anchor names for its group.
+fn is_replaced(folder: &str, anchor: &Manifest) -> bool {
+    let Some((ordered_ms, group)) = parse_folder(folder) else { return false };
+    let kept = anchor.group(GroupId(group)).and_then(|group| parse_folder(&group.base.as_ref()?.folder));
+    kept.is_some_and(|(kept_ms, _)| ordered_ms < kept_ms)
+}
+
+/// Deletes the objects in the folder `kind` whose time is less than `log_ms`.
+fn delete_before(archive: &Archive, kind: &str, log_ms: u64) -> Result<(), ArchiveError> {
+    let end = timed_key(kind, log_ms);
+    for hour in archive.folders(kind)? {
+        let folder = format!("{kind}{hour}/");
+        if folder < end {
+            let mut keys = archive.list(&folder, "")?;
+            keys.retain(|key| *key < end);
+            delete_all(archive, keys)?;
+        }
+    }
+    Ok(())
+}
+
+fn delete_all(archive: &Archive, keys: Vec<String>) -> Result<(), ArchiveError> {
+    in_order(archive.concurrency, keys, |key| archive.delete(&key), |deleted| deleted)
+}
+
+const START: &str = "start";

@@ -1,0 +1,74 @@
+//! A *cut*: one position in each group's log, which together were the ends of the logs at one instant.
+//!
+//! The states at these positions are what a power failure of all members could have left. So they have each transaction
+//! across groups whole or in doubt, and of each client's writes a prefix. `machine/order/cut.rs` has the protocol.
+
+use std::collections::BTreeMap;
+
+use triune_transport::GroupId;
+
+use crate::time::Time;
+use crate::version::ClusterVersion;
+
+/// The answer to [`Call::Cut`](crate::api::Call::Cut).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CutOutcome {
+    /// At this time, every log still ended where the caller had last seen it.
+    Unchanged(Time),
+    /// A new cut. All its entries are committed.
+    Taken(Cut),
+}
+
+/// The ends of all logs at one instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cut {
+    /// The instant, on the clocks of group 0's leader.
+    pub time: Time,
+    /// The cluster version at the cut.
+    pub version: ClusterVersion,
+    /// The cluster that this one was restored from, or 0.
+    pub parent: u64,
+    /// One point for each group of the cluster.
+    pub points: BTreeMap<GroupId, CutPoint>,
+}
+
+/// The end of one group's log, as its leader has reported it.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct CutPoint {
+    /// The group's number.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The last entry of the log.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The group's digest after that entry.
+    #[prost(fixed64, tag = "3")]
+    pub digest: u64,
+    /// Whether the group has refused all writes from some entry on, because another cluster takes over.
+    #[prost(bool, tag = "4")]
+    pub is_fenced: bool,
+    /// The disk of the leader, which has applied the log up to `index`.
+    #[prost(fixed64, tag = "5")]
+    pub leader: u64,
+    /// The epoch in which it leads.
+    #[prost(uint64, tag = "6")]
+    pub epoch: u64,
+    /// The ID of its replica in a data group, or 0.
+    #[prost(fixed64, tag = "7")]
+    pub(crate) replica: u64,
+    /// Changes with each forced recovery of a data group, after which an index can name another entry.
+    #[prost(uint64, tag = "8")]
+    pub(crate) recovered_at: u64,
+}
+
+/// What the members owe to an archive of their logs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ArchiveMode {
+    /// There is no archive.
+    #[default]
+    Off,
+    /// Entries are kept until they are archived, as long as the log has room.
+    BestEffort,
+    /// Like `BestEffort`, and writes are refused while the archive is too far behind.
+    Required,
+}

@@ -1,0 +1,330 @@
+//! The work of group 0's leader: a cut each second, the bases that are due, and the deletion of old objects.
+//!
+//! [`Chain`] makes the decisions. Everything here is dropped when the term ends, and the next leader goes on from the
+//! newest manifest.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use triune_transport::{GroupId, NodeId};
+
+use super::super::metrics::Metrics;
+use super::super::random::random_id;
+use super::super::relay::Relay;
+use super::super::settings::ArchiveSettings;
+use super::threads::on_archive;
+use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
+use crate::api::{Call, Refusal, Reply};
+use crate::archive::{
+    Archive, ArchiveError, Chain, ChainSettings, EntriesObject, EntryRange, Manifest, prune, remaining,
+};
+use crate::cut::{Cut, CutOutcome};
+use crate::handle::{Bridge, Topology};
+use crate::ids::is_data_group;
+
+pub(super) struct Coordinator<'a> {
+    pub(super) archive: Archive,
+    pub(super) settings: &'a ArchiveSettings,
+    pub(super) bridge: &'a Bridge,
+    pub(super) relay: &'a Relay,
+    pub(super) uploader: &'a Arc<Uploader>,
+    pub(super) metrics: &'a Metrics,
+}
+
+/// Why a round has archived nothing.
+enum Failure {
+    /// A group is between two leaders, or one has answered too late. The next attempt may succeed at once.
+    NoCut(Refusal),
+    /// The bucket or a member has failed, for this reason.
+    Upload(String),
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Self {
+        Self::Upload(error.to_string())
+    }
+}
+
+impl Coordinator<'_> {
+    /// Coordinates whenever this member leads group 0.
+    pub(super) async fn run(&self) {
+        let mut topology = self.bridge.topology();
+        let term = |topology: &Topology| (topology.leader == Some(topology.node)).then_some(topology.epoch);
+        while let Ok(own) = topology.wait_for(|topology| term(topology).is_some()).await.map(|it| term(&it)) {
+            let has_ended = async { topology.wait_for(|topology| term(topology) != own).await.is_ok() };
+            tokio::select! {
+                () = self.lead() => {}
+                _ = has_ended => {}
+            }
+        }
+    }
+
+    async fn lead(&self) {
+        let chain = Mutex::new(self.read_chain().await);
+        tokio::join!(self.take_cuts(&chain), self.order_bases(&chain), self.prune(&chain), self.follow_standbys());
+    }
+
+    async fn read_chain(&self) -> Chain {
+        let (last, has_skipped) = loop {
+            match on_archive(&self.archive, newest_manifest).await {
+                Ok(found) => break found,
+                Err(error) => self.report_failure(error.to_string()),
+            }
+            sleep(CUT_INTERVAL).await;
+        };
+        let settings = ChainSettings {
+            base_interval_ms: (self.settings.keep / 4).min(BASE_INTERVAL).as_millis() as u64,
+            lag_ms_max: self.settings.lag_max.as_millis() as u64,
+        };
+        let mut chain = Chain::new(settings, last, self.metrics.archive().map_or(0, |status| status.current_at_ms));
+        if has_skipped {
+            chain.on_object_lost();
+        }
+        chain
+    }
+
+    async fn take_cuts(&self, chain: &Mutex<Chain>) {
+        let mut failures = 0;
+        loop {
+            let began = Instant::now();
+            let pause = match self.round(chain).await {
+                Ok(()) => {
+                    failures = 0;
+                    CUT_INTERVAL
+                }
+                Err(Failure::NoCut(refusal)) => {
+                    tracing::debug!(%refusal, "cannot take a cut for the archive");
+                    self.metrics.update_archive(|status| status.error = Some(NO_CUT.into()));
+                    RETRY_INTERVAL
+                }
+                Err(Failure::Upload(cause)) => {
+                    self.report_failure(cause);
+                    // Each attempt may put all the entries that wait.
+                    failures = FAILURES_COUNTED_MAX.min(failures + 1);
+                    CUT_INTERVAL * failures
+                }
+            };
+            sleep_until(began + pause).await;
+        }
+    }
+
+    /// Archives all that the logs have now.
+    async fn round(&self, chain: &Mutex<Chain>) -> Result<(), Failure> {
+        let call = Call::Cut { unless_at: chain.lock().unless_at() };
+        match self.bridge.ask(call).await.map_err(Failure::NoCut)? {
+            Reply::Cut(outcome) => match *outcome {
+                CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
+                CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
+            },
+            reply => unreachable!("a cut was answered with {reply:?}"),
+        }
+        self.publish(&chain.lock());
+
+        // `promote` relies on this order: without a fence now, it had not begun at the time of the cut.
+        if !self.settings.lag_max.is_zero() && !on_archive(&self.archive, Archive::is_fenced).await? {
+            self.metrics.update_archive(|status| status.unfenced_at_ms = status.restorable_at_ms);
+        }
+        Ok(())
+    }
+
+    async fn put_cut(&self, chain: &Mutex<Chain>, cut: &Cut) -> Result<(), Failure> {
+        let log_ms = chain.lock().log_ms_of(cut);
+        let wanted = chain.lock().wanted(cut);
+        let objects = self.upload_entries(cut, log_ms, wanted).await.map_err(Failure::Upload)?;
+        let manifest = chain.lock().manifest(cut, objects);
+        let put = move |archive: &Archive| archive.put_manifest(&manifest).map(|()| manifest);
+        let manifest = on_archive(&self.archive, put).await?;
+
+        let mut chain = chain.lock();
+        // The time in which the whole cluster was down is a gap too, but one that the operator knows of.
+        let was_down = manifest.key.is_restorable() && self.metrics.archive().is_some_and(|it| it.current_at_ms == 0);
+        if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
+            tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
+            self.bridge.note_failure(GAP);
+        }
+        chain.on_put(manifest);
+        Ok(())
+    }
+
+    /// Lets the leaders put the `wanted` entries. The result lacks those that no member has any more.
+    async fn upload_entries(
+        &self,
+        cut: &Cut,
+        log_ms: u64,
+        wanted: Vec<EntryRange>,
+    ) -> Result<Vec<EntriesObject>, String> {
+        let leader_of = |range: &EntryRange| cut.points.get(&GroupId(range.group)).map(|point| NodeId(point.leader));
+        let upload = async |leader| {
+            let entries = wanted.iter().copied().filter(|range| leader_of(range) == Some(leader)).collect();
+            self.run_job(leader, Job { log_ms, entries, ..Job::default() }).await
+        };
+        let leaders = BTreeSet::from_iter(wanted.iter().filter_map(leader_of));
+        let results = futures_util::future::join_all(leaders.into_iter().map(upload)).await;
+        let failure = results.iter().find_map(|result| result.as_ref().err()).cloned();
+        let mut objects = Vec::from_iter(results.into_iter().flatten().flat_map(|result| result.objects));
+
+        // A leader may have failed, or got the entries inside a snapshot. The other replicas still have them.
+        let topology = self.bridge.topology().borrow().clone();
+        for member in topology.members.iter().map(|record| record.node()).filter(|member| self.is_connected(*member)) {
+            let is_there = |range: &EntryRange| {
+                let row = topology.placement.rows.get(&GroupId(range.group));
+                !is_data_group(GroupId(range.group)) || row.is_some_and(|row| row.names(member))
+            };
+            let mut entries = remaining(wanted.clone(), &objects);
+            entries.retain(|range| leader_of(range) != Some(member) && is_there(range));
+            if entries.is_empty() {
+                continue;
+            }
+            // A sick member must not keep the archive from going on after a gap.
+            match self.run_job(member, Job { log_ms, entries, ..Job::default() }).await {
+                Ok(result) => objects.extend(result.objects),
+                Err(cause) => tracing::debug!(%member, cause, "a follower has not put its entries"),
+            }
+        }
+        // Entries that a leader has failed to put are not lost, so they must not become a gap.
+        match failure {
+            Some(cause) if !remaining(wanted, &objects).is_empty() => Err(cause),
+            _ => Ok(objects),
+        }
+    }
+
+    async fn order_bases(&self, chain: &Mutex<Chain>) {
+        loop {
+            let order = chain.lock().due_base();
+            let leader = order.and_then(|order| self.bridge.topology().borrow().leader_of(GroupId(order.group)));
+            let (Some(order), Some(leader)) = (order, leader) else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            match self.run_job(leader, Job { base: Some(order), ..Job::default() }).await {
+                Ok(JobState { base: Some(base), .. }) => {
+                    tracing::info!(group = order.group, bytes = base.bytes, "archived a base");
+                    chain.lock().on_base(GroupId(order.group), base);
+                }
+                result => {
+                    tracing::warn!(group = order.group, cause = result.err(), "cannot archive a base; trying again");
+                    self.bridge.note_failure(BASE_FAILS);
+                    sleep(BASE_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Checks that the bucket keeps what it gets, and deletes the objects that have expired.
+    async fn prune(&self, chain: &Mutex<Chain>) {
+        let keep = self.settings.keep;
+        loop {
+            let earlier = chain.lock().last().cloned();
+            sleep((keep / 4).min(PRUNE_INTERVAL)).await;
+            if let Some(earlier) = earlier
+                && on_archive(&self.archive, move |archive| archive.still_has(&earlier)).await == Ok(false)
+            {
+                tracing::error!("the bucket has lost objects of the archive; beginning again with new bases");
+                chain.lock().on_object_lost();
+                continue;
+            }
+
+            let Some(now) = self.bridge.clock.known() else { continue };
+            let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
+            if let Err(error) = on_archive(&self.archive, move |archive| prune(archive, window_start_ms)).await {
+                tracing::warn!(%error, "cannot delete old objects of the archive; trying again later");
+                self.bridge.note_failure(PRUNE_FAILS);
+            }
+        }
+    }
+
+    async fn follow_standbys(&self) {
+        loop {
+            if let Ok(standbys) = on_archive(&self.archive, Archive::standbys).await {
+                self.metrics.update_archive(|status| status.standbys = standbys);
+            }
+            sleep(STANDBY_INTERVAL).await;
+        }
+    }
+
+    /// Lets a member do a job, and waits for as long as it answers.
+    async fn run_job(&self, member: NodeId, job: Job) -> Result<JobState, String> {
+        let job = Job { id: random_id().map_err(|error| error.to_string())?, ..job };
+        let is_local = member == self.bridge.topology().borrow().node;
+        loop {
+            let state = if is_local {
+                Arc::clone(self.uploader).poll(job.clone()).await
+            } else {
+                let request = PeerRequest { job: Some(job.clone()) }.encode_to_vec().into();
+                let response = timeout(SILENCE_MAX, self.relay.ask_patiently(member, request, 2 * POLL_WAIT)).await;
+                let state = response.ok().and_then(|response| JobState::decode(response).ok());
+                state.ok_or_else(|| format!("the member with disk {member} does not answer, or has no --archive"))?
+            };
+            if let Some(error) = state.error {
+                return Err(error);
+            }
+            if state.has_ended {
+                return Ok(state);
+            }
+        }
+    }
+
+    fn is_connected(&self, member: NodeId) -> bool {
+        let is_own = member == self.bridge.topology().borrow().node;
+        is_own || self.bridge.transport().is_some_and(|transport| transport.is_connected(member))
+    }
+
+    /// Shows the end of the chain to this member, and to those that ask.
+    fn publish(&self, chain: &Chain) {
+        let Some(last) = chain.last() else { return };
+        self.metrics.update_archive(|status| {
+            if status.error.take().is_some_and(|error| error != NO_CUT) {
+                tracing::info!("the archive works again");
+            }
+            status.indexes = chain.indexes().into_iter().map(|(group, index)| (group.0, index)).collect();
+            status.last_cut = Some(last.key);
+            status.current_at_ms = chain.current_at_ms();
+            if last.key.is_restorable() {
+                status.restorable_at_ms = status.current_at_ms;
+            }
+            status.last_gap = last.last_gap;
+            status.gaps = last.gaps;
+        });
+    }
+
+    /// Logs the first of a series of failures.
+    fn report_failure(&self, cause: String) {
+        self.metrics.update_archive(|status| {
+            if status.error.as_ref().is_none_or(|error| error == NO_CUT) {
+                tracing::error!(cause, "cannot write the archive; trying again");
+            }
+            status.error = Some(cause);
+        });
+    }
+}
+
+/// Reads the newest manifest that is intact, and says whether a later one is damaged.
+fn newest_manifest(archive: &Archive) -> Result<(Option<Manifest>, bool), ArchiveError> {
+    let mut before_ms = u64::MAX;
+    while let Some(cut) = archive.newest_cut(|cut| cut.log_ms < before_ms)? {
+        match archive.manifest(cut) {
+            Err(error @ ArchiveError::Damaged { .. }) => tracing::error!(%error, "continuing from an earlier cut"),
+            result => return Ok((Some(result?), before_ms != u64::MAX)),
+        }
+        before_ms = cut.log_ms;
+    }
+    Ok((None, before_ms != u64::MAX))
+}
+
+const CUT_INTERVAL: Duration = Duration::from_secs(1);
+const FAILURES_COUNTED_MAX: u32 = 5;
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const BASE_INTERVAL: Duration = Duration::from_secs(3_600);
+const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
+const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
+
+const NO_CUT: &str = "a group has no leader, or its leader answers too late";
+// The problems that `triune status` shows.
+const GAP: &str = "The archive has got a gap; see `triune archive list`";
+const BASE_FAILS: &str = "A base cannot be put into the archive";
+const PRUNE_FAILS: &str = "Old objects cannot be deleted from the archive";

@@ -1,0 +1,244 @@
+//! Runs the [archive](crate::archive) on a member: the tasks, threads and timers around it.
+//!
+//! | task | on | work |
+//! |---|---|---|
+//! | `coordinator` | the leader of group 0 | takes a cut each second, orders uploads and bases, puts manifests, prunes |
+//! | `uploader` | each member | puts the entries and bases that the coordinator orders |
+//! | `follow_reports` | each member | asks the coordinator how far the archive is, and tells the member's core |
+//! | `watch_fence` | each member | makes the groups refuse clients when a promotion begins, and then stops the member |
+//!
+//! Each request to the bucket runs on a thread of its own. So a bucket that hangs holds up neither the member's runtime
+//! nor its shutdown.
+
+mod coordinator;
+mod threads;
+mod uploader;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use triune_storage::bucket::{self, ObjectStore};
+use triune_storage::{Disk, DiskError, OpenMode, WalReader};
+use triune_transport::{Channel, ClusterId, GroupId, Nanos, ServiceId};
+
+use self::coordinator::Coordinator;
+use self::threads::{on_archive, on_thread};
+use self::uploader::{PeerRequest, Uploader};
+use super::end::End;
+use super::metrics::{ArchiveStatus, Metrics};
+use super::random::random_id;
+use super::relay::Relay;
+use super::settings::ArchiveSettings;
+use super::setup::Host;
+use crate::api::{Fatal, Request};
+use crate::archive::Archive;
+use crate::handle::Bridge;
+use crate::handle::clock::boot_time;
+use crate::list::StoreList;
+
+/// A member's part in the archive, before the member runs.
+pub(super) struct Archiver {
+    settings: ArchiveSettings,
+    bridge: Arc<Bridge>,
+    relay: Arc<Relay>,
+    metrics: Arc<Metrics>,
+    disk: Arc<dyn Disk>,
+    stores: StoreList,
+}
+
+impl Archiver {
+    /// Returns `None` if the member has no archive.
+    pub(super) fn add(host: &mut Host) -> Option<Self> {
+        let settings = host.archive.clone()?;
+        host.metrics.update_archive(|_| {});
+        Some(Self {
+            settings,
+            relay: Relay::add(host, SERVICE),
+            bridge: Arc::clone(&host.bridge),
+            metrics: Arc::clone(&host.metrics),
+            disk: Arc::clone(&host.disk),
+            stores: host.stores.clone(),
+        })
+    }
+
+    /// Fails unless the bucket does all that the archive needs. Only a new cluster is refused for that: any other must
+    /// be able to start while the bucket is down.
+    pub(super) async fn probe(&self) -> Result<(), End> {
+        let store = Arc::clone(&self.settings.store);
+        let id = random_id().map_err(End::Refused)?;
+        match timeout(PROBE_TIMEOUT, on_thread(move || probe(&*store, id))).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(cause)) => Err(End::refused(format!("cannot use --archive: {cause}"))),
+            Err(_) => Err(End::refused(format!("cannot use --archive: no answer within {PROBE_TIMEOUT:?}"))),
+        }
+    }
+
+    /// Fails if a standby has taken over while this member was down. If the bucket does not answer, the member starts.
+    pub(super) async fn check_not_succeeded(&self, cluster: ClusterId) -> Result<(), End> {
+        let archive = self.archive(cluster);
+        if let Ok(Ok(Some(_))) = timeout(FENCE_TIMEOUT, on_thread(move || archive.end())).await {
+            record_fence(&*self.disk, cluster);
+            return Err(End::Refused(Fatal::Fenced.into()));
+        }
+        Ok(())
+    }
+
+    /// Runs all tasks until it is dropped. It sends to `fatal` when the member must stop.
+    pub(super) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
+        let archive = self.archive(cluster);
+        let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.bridge)));
+        let coordinator = Coordinator {
+            archive: archive.clone(),
+            settings: &self.settings,
+            bridge: &self.bridge,
+            relay: &self.relay,
+            uploader: &uploader,
+            metrics: &self.metrics,
+        };
+        let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.metrics), request);
+        tokio::join!(
+            coordinator.run(),
+            Arc::clone(&self.relay).serve(respond),
+            self.follow_reports(),
+            self.watch_fence(&archive, &fatal),
+        );
+    }
+
+    fn archive(&self, cluster: ClusterId) -> Archive {
+        let mut archive = Archive::new(Arc::clone(&self.settings.store), cluster);
+        archive.encrypt.clone_from(&self.settings.encrypt);
+        archive.concurrency = UPLOADS_MAX;
+        archive
+    }
+
+    async fn follow_reports(&self) {
+        let started = boot_time();
+        loop {
+            self.fetch_report().await;
+            let status = self.metrics.archive().unwrap_or_default();
+            let now = boot_time();
+            let log_ms = self.bridge.clock.known().map(|time| time.log_ms);
+            // Until a report says otherwise, the archive is as old as this process.
+            let age = |at_ms: u64| match log_ms.filter(|_| at_ms != 0) {
+                Some(log_ms) => Nanos::from_millis(log_ms.saturating_sub(at_ms)),
+                None => now.since(started),
+            };
+            let age_ms = age(status.restorable_at_ms).as_millis();
+            self.metrics.update_archive(|status| status.age_ms = age_ms);
+
+            let is_known = log_ms.is_some() && status.unfenced_at_ms != 0;
+            let time_left = Nanos::from(self.settings.lag_max).since(age(status.unfenced_at_ms));
+            let writable_until = if is_known { now.after(time_left) } else { Nanos::ZERO };
+            let indexes = status.indexes.iter().map(|(group, index)| (GroupId(*group), *index)).collect();
+            let _repeated_if_lost = self.bridge.request(Request::Archived { indexes, writable_until });
+            sleep(if is_known { REPORT_INTERVAL } else { FIRST_REPORT_INTERVAL }).await;
+        }
+    }
+
+    /// Takes over the status of the coordinator, unless that is this member.
+    async fn fetch_report(&self) {
+        let leader = {
+            let topology = self.bridge.topology();
+            let topology = topology.borrow();
+            topology.leader.filter(|leader| *leader != topology.node)
+        };
+        let Some(leader) = leader else { return };
+        let request = PeerRequest { job: None }.encode_to_vec().into();
+        if let Ok(response) = timeout(REPORT_INTERVAL, self.relay.ask(leader, request)).await
+            && let Ok(report) = ArchiveStatus::decode(response)
+        {
+            self.metrics.update_archive(|status| {
+                // A leader that has just started knows less than this member.
+                if report.current_at_ms >= status.current_at_ms {
+                    *status = report;
+                }
+            });
+        }
+    }
+
+    async fn watch_fence(&self, archive: &Archive, fatal: &watch::Sender<Option<Fatal>>) {
+        while !on_archive(archive, Archive::is_fenced).await.unwrap_or(false) {
+            sleep(FENCE_INTERVAL).await;
+        }
+        tracing::warn!("a standby is being promoted; this cluster takes no more requests");
+        let fence_groups = async {
+            loop {
+                self.bridge.note_failure(FENCED);
+                let _repeated_if_lost = self.bridge.request(Request::Fence);
+                sleep(FIRST_REPORT_INTERVAL).await;
+            }
+        };
+        // The member runs until the end is known, because a planned switch waits for its final cut.
+        let await_end = async {
+            while !matches!(on_archive(archive, Archive::end).await, Ok(Some(_))) {
+                sleep(REPORT_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = fence_groups => {}
+            () = await_end => {}
+        }
+        let disk = Arc::clone(&self.disk);
+        let cluster = archive.cluster();
+        on_thread(move || record_fence(&*disk, cluster)).await;
+        Fatal::Fenced.log();
+        fatal.send_replace(Some(Fatal::Fenced));
+    }
+}
+
+/// Fails if this directory's cluster has been succeeded by a standby, even if the member has no archive any more.
+pub(super) fn check_not_fenced(disk: &dyn Disk, cluster: ClusterId) -> Result<(), End> {
+    match disk.open(&fence_file(cluster), OpenMode::Read) {
+        Ok(_) => Err(End::Refused(Fatal::Fenced.into())),
+        Err(DiskError::NotFound { .. }) => Ok(()),
+        Err(error) => Err(End::Poisoned(error.to_string())),
+    }
+}
+
+fn record_fence(disk: &dyn Disk, cluster: ClusterId) {
+    if let Err(error) = disk.open(&fence_file(cluster), OpenMode::Create).and_then(|_| disk.sync_dir("")) {
+        tracing::warn!(%error, "cannot record the fence; do not start this member without its --archive");
+    }
+}
+
+/// The name has the cluster's ID, so that it does not bind the cluster that `triune recover` makes of the directory.
+fn fence_file(cluster: ClusterId) -> String {
+    format!("fenced-{cluster}")
+}
+
+async fn respond(uploader: Arc<Uploader>, metrics: Arc<Metrics>, request: Bytes) -> Bytes {
+    match PeerRequest::decode(request).ok().and_then(|request| request.job) {
+        Some(job) => uploader.poll(job).await.encode_to_vec().into(),
+        None => metrics.archive().unwrap_or_default().encode_to_vec().into(),
+    }
+}
+
+fn probe(store: &dyn ObjectStore, id: u64) -> Result<(), String> {
+    let key = format!("probe-{id:016x}/object");
+    bucket::probe(store, &key).map_err(|error| error.to_string())?;
+    store.publish(&key, "a probe".into()).map_err(|error| format!("putting an object: {error}"))?;
+    let listed = store.list(key.trim_end_matches("object"), "");
+    store.delete(&key).map_err(|error| format!("deleting an object: {error}"))?;
+    match listed {
+        Ok(keys) if keys == [key] => Ok(()),
+        Ok(_) => Err("a listing does not show a new object at once; use another server".into()),
+        Err(error) => Err(format!("listing objects: {error}")),
+    }
+}
+
+const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Forward };
+/// Objects that one job puts at once.
+const UPLOADS_MAX: usize = 3;
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// Replaces `REPORT_INTERVAL` while somebody may be waiting.
+const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(50);
+const FENCE_INTERVAL: Duration = Duration::from_secs(1);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A problem that `triune status` shows.
+const FENCED: &str = "A standby is being promoted, so this cluster takes no more requests";

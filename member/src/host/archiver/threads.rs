@@ -1,0 +1,36 @@
+//! Runs the blocking requests to a bucket beside the member's runtime.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::archive::{Archive, ArchiveError};
+
+/// Runs requests to the archive on a thread.
+pub(super) async fn on_archive<T: Send + 'static>(
+    archive: &Archive,
+    work: impl FnOnce(&Archive) -> Result<T, ArchiveError> + Send + 'static,
+) -> Result<T, ArchiveError> {
+    let archive = archive.clone();
+    on_thread(move || work(&archive)).await
+}
+
+/// Runs `work` on a new thread, which goes on if the future is dropped.
+pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, result) = oneshot::channel();
+    // A failed start drops the thread's closure, so the work is handed over afterwards.
+    let hand_over = loop {
+        let (hand_over, handed) = oneshot::channel::<Box<dyn FnOnce() + Send>>();
+        let run = move || handed.blocking_recv().map(|work| work());
+        match std::thread::Builder::new().name("archive".into()).spawn(run) {
+            Ok(_) => break hand_over,
+            Err(error) => tracing::warn!(%error, "cannot start a thread for the archive; trying again"),
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
+    let _thread_waits_for_it = hand_over.send(Box::new(move || drop(sender.send(work()))));
+    result.await.expect("the work on the archive does not panic")
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);

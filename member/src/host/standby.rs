@@ -1,0 +1,408 @@
+//! A standby: a restore from the [archive](crate::archive) that does not end until `triune promote` ends it.
+//!
+//! Each founder of the future cluster follows the archive by itself, without consensus and without client ports.
+//!
+//! ```text
+//! import the bases ─▶ apply each new cut ─ `end` names this standby ─▶ detach ─▶ a restored directory
+//!        ▲───────────────┘ a gap, or an object has expired
+//! ```
+//! The file `standby` names the archive and a cut that all groups' rows have reached, so a restart goes on from there.
+//! Without that file, the rows are discarded.
+
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use parking_lot::Mutex;
+use prost::Message;
+use triune_storage::bucket::ObjectStore;
+use triune_storage::{Disk, DiskError, OpenMode, layout};
+use triune_transport::ClusterId;
+
+use super::restore::{self, STANDBY_FILE};
+use super::settings::Settings;
+use super::state_files::StateFiles;
+use crate::archive::{Archive, ArchiveError, Codec, CutKey, Manifest, Restorer, StandbyRecord, Timeline};
+use crate::clock::wall_ms;
+use crate::formation::list_hash;
+use crate::list::StoreList;
+use crate::system::founding::Share;
+
+/// One member of a standby.
+pub struct Standby<'a> {
+    /// The locked data directory.
+    pub disk: Arc<dyn Disk>,
+    /// The bucket, and the cluster in it if the operator has chosen one.
+    pub source: (Arc<dyn ObjectStore>, Option<ClusterId>),
+    /// Decrypts the archive.
+    pub decrypt: Option<Codec>,
+    /// The settings with which the member starts after the promotion.
+    pub settings: &'a Settings,
+    /// The stores of the cluster.
+    pub stores: &'a StoreList,
+    /// Is kept up to date, for the admin port.
+    pub status: &'a Mutex<StandbyStatus>,
+    /// Is asked several times a second. If it holds, the standby stops.
+    pub is_stopped: &'a dyn Fn() -> bool,
+}
+
+/// How far a member of a standby is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StandbyStatus {
+    /// The last cut that was applied. `None` while the bases are imported.
+    pub reached: Option<CutKey>,
+    /// The newest cut that was seen in the bucket.
+    pub newest: Option<CutKey>,
+    /// When the bucket has last answered a listing.
+    pub listed_at: Option<Instant>,
+    /// Why the last attempt has failed.
+    pub error: Option<String>,
+}
+
+/// The rows of a standby that has been promoted. They are flushed, and still belong to the old cluster.
+#[derive(Debug)]
+pub struct Promoted<'a> {
+    /// Has the groups of this founder's share.
+    pub files: &'a mut StateFiles,
+    /// The cut that the rows are at.
+    pub manifest: &'a Manifest,
+    /// The old cluster.
+    pub parent: ClusterId,
+}
+
+/// The content of the file `standby`.
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Saved {
+    #[prost(fixed64, tag = "1")]
+    cluster: u64,
+    #[prost(message, required, tag = "2")]
+    reached: CutKey,
+    /// The standby's ID, on which this member's share of the data groups depends.
+    #[prost(fixed64, tag = "3")]
+    standby: u64,
+}
+
+/// The rows, while they are open.
+struct Copy {
+    restorer: Restorer,
+    files: StateFiles,
+    /// The cut that the file `standby` names, and when that was written.
+    saved: Option<(CutKey, Instant)>,
+}
+
+/// What one look at the archive has led to.
+enum Step {
+    Applied,
+    Idle,
+    /// The rows are at the end, which names this standby.
+    Promoted(Box<Manifest>),
+}
+
+impl Standby<'_> {
+    /// Whether the directory still is a standby's. Once it is restored or has run, the member starts as usual.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn is_needed(disk: &dyn Disk) -> Result<bool, DiskError> {
+        Ok(!restore::has_data(disk)?)
+    }
+
+    /// Follows the archive. At a promotion, `finish` detaches the rows and returns what [`restore::restore`]'s `fill` does.
+    /// Returns `false` if the standby was stopped before that. It blocks its thread, and waits for a bucket that is down.
+    ///
+    /// # Errors
+    /// If the operator must act: the settings do not fit the archive, the disk fails, or this binary is too old.
+    pub fn run(&self, finish: impl FnOnce(Promoted<'_>) -> anyhow::Result<String>) -> anyhow::Result<bool> {
+        let Some(archive) = self.find_archive()? else { return Ok(false) };
+        tracing::info!(cluster = %archive.cluster(), standby = %format_args!("{:016x}", self.id()), "running as a standby");
+        let mut copy = None;
+        let manifest = match self.follow(&archive, &mut copy) {
+            Ok(Some(manifest)) => manifest,
+            ended => {
+                self.status.lock().error = Some("it has stopped".into());
+                self.announce(&archive, &mut None);
+                ended?;
+                return copy.map_or(Ok(()), |mut copy| self.save(&archive, &mut copy)).map(|()| false);
+            }
+        };
+
+        tracing::info!(is_lossless = manifest.is_final(), "promoted; starting as a member of a new cluster");
+        let Copy { mut restorer, mut files, .. } = copy.expect("the rows have reached the end");
+        restorer.flush()?;
+        drop(restorer);
+        // After a crash from here on, the rows may be detached in part. The next start must discard them.
+        self.forget()?;
+        let text = finish(Promoted { files: &mut files, manifest: &manifest, parent: archive.cluster() })?;
+        let share = self.share().filter(|_| manifest.data_groups().next().is_some());
+        restore::complete(&*self.disk, &text, share)?;
+        if let Err(error) = archive.put_promoted(&self.settings.name) {
+            tracing::warn!(%error, "cannot record the promotion in the bucket; remove --standby before the next start");
+        }
+        Ok(true)
+    }
+
+    /// Applies cuts until the promotion, and returns the last one. `None` if the standby was stopped.
+    fn follow(&self, archive: &Archive, copy: &mut Option<Copy>) -> anyhow::Result<Option<Box<Manifest>>> {
+        let mut announced = None;
+        let mut idle_since = Instant::now();
+        let mut replacement = None;
+        while !(self.is_stopped)() {
+            self.announce(archive, &mut announced);
+            match self.step(archive, copy) {
+                Ok(Step::Promoted(manifest)) => return Ok(Some(manifest)),
+                Ok(Step::Applied) => {
+                    idle_since = Instant::now();
+                    replacement = None;
+                    self.status.lock().error = None;
+                }
+                Ok(Step::Idle) => {
+                    if idle_since.elapsed() >= REPLACEMENT_INTERVAL {
+                        idle_since = Instant::now();
+                        replacement = self.find_replacement(archive);
+                    }
+                    self.status.lock().error.clone_from(&replacement);
+                    sleep(POLL_INTERVAL);
+                }
+                Err(error) => self.wait_after(error)?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns advice if the primary seems idle because a restored or recovered cluster has taken its place.
+    fn find_replacement(&self, archive: &Archive) -> Option<String> {
+        let newest = Timeline::list(&self.source.0).and_then(|all| Timeline::choose(all, None)).ok()?.archive;
+        let advice = format!("{} has replaced the primary; empty the data directory and start again", newest.folder());
+        (newest.cluster() != archive.cluster()).then_some(advice).inspect(|advice| tracing::error!("{advice}"))
+    }
+
+    /// Returns the archive that the rows are from, or else waits for one. `None` if the standby was stopped.
+    fn find_archive(&self) -> anyhow::Result<Option<Archive>> {
+        let (store, chosen) = &self.source;
+        let mut cluster = chosen.or(self.read_saved()?.map(|saved| ClusterId(saved.cluster)));
+        while cluster.is_none() && !(self.is_stopped)() {
+            match self.choose_cluster() {
+                Ok(found) => cluster = Some(found),
+                Err(error) => self.wait_after(error)?,
+            }
+        }
+        Ok(cluster.map(|cluster| {
+            let mut archive = Archive::new(Arc::clone(store), cluster);
+            archive.decrypt.clone_from(&self.decrypt);
+            archive.concurrency = DOWNLOADS_MAX;
+            archive
+        }))
+    }
+
+    fn choose_cluster(&self) -> anyhow::Result<ClusterId> {
+        let store = &self.source.0;
+        let timelines = Timeline::list(store)?;
+        let is_ambiguous = timelines.len() > 1;
+        let Timeline { archive, parent, .. } = match Timeline::choose(timelines, None) {
+            Err(ArchiveError::Unavailable(advice)) if is_ambiguous => bail!(advice),
+            result => result?,
+        };
+        // A member that has lost its disk after the promotion would otherwise become a standby of its own cluster.
+        let parent_end = parent.map(|parent| Archive::new(Arc::clone(store), parent).end()).transpose()?.flatten();
+        if parent_end.is_some_and(|end| end.standby == self.id()) {
+            bail!(
+                "a standby with this --initial-cluster was promoted already. To rejoin it, start without --standby. To \
+                 follow it as a new standby, add /{} to the URL",
+                archive.folder()
+            );
+        }
+        Ok(archive.cluster())
+    }
+
+    /// Applies the cuts that are new, as far as a fence allows.
+    fn step(&self, archive: &Archive, copy: &mut Option<Copy>) -> anyhow::Result<Step> {
+        let reached = copy.as_ref().and_then(|copy| copy.restorer.reached());
+        let newest = match reached {
+            Some(reached) => archive.cuts_after(reached.log_ms)?.into_iter().rfind(|cut| cut.is_restorable()),
+            None => archive.newest_cut(CutKey::is_restorable)?,
+        };
+        // The fence must be read after the cuts, or a cut could lie beyond the end.
+        let (target, is_end) = if archive.is_fenced()? {
+            let end = archive.end()?;
+            if end.is_some_and(|end| end.standby != self.id()) {
+                bail!("another standby was promoted; to follow it, empty the data directory and start again");
+            }
+            // A second cluster from the same end would lack the first one's writes, and issue its numbers again.
+            if archive.is_promoted(&self.settings.name)? {
+                bail!("a member of this name was promoted already. To rejoin its cluster, start without --standby");
+            }
+            (end.map(|end| end.cut), true)
+        } else {
+            (newest, false)
+        };
+        {
+            let mut status = self.status.lock();
+            status.newest = newest.or(reached);
+            status.listed_at = Some(Instant::now());
+        }
+
+        let Some(target) = target else {
+            if let Some(copy) = copy {
+                self.tidy(archive, copy)?;
+            }
+            return Ok(Step::Idle);
+        };
+        let manifest = archive.manifest(target)?;
+        self.advance(archive, copy, &manifest)?;
+        Ok(if is_end { Step::Promoted(Box::new(manifest)) } else { Step::Applied })
+    }
+
+    /// Brings the rows to `target`. They start again from its bases if the entries since their last cut do not lead there.
+    fn advance(&self, archive: &Archive, slot: &mut Option<Copy>, target: &Manifest) -> anyhow::Result<()> {
+        let groups = target.global_groups();
+        if groups != self.settings.groups {
+            bail!("the archive has {groups} groups; start this member with --groups {groups}");
+        }
+        let mut copy = match slot.take() {
+            Some(copy) => copy,
+            None => self.open(archive)?,
+        };
+        if !copy.restorer.can_reach(target) {
+            tracing::warn!("the archive has a gap; starting again from its newest bases");
+            drop(copy);
+            self.forget()?;
+            copy = self.open(archive)?;
+        }
+
+        let Copy { restorer, files, .. } = &mut copy;
+        self.status.lock().reached = restorer.reached();
+        let result = restorer.advance(target, &mut |group| files.rows(group), &mut |_| !(self.is_stopped)());
+        self.status.lock().reached = restorer.reached();
+        match &result {
+            // The rows in memory may lack a part of the entries, so they must not be saved.
+            Err(ArchiveError::Replay(_) | ArchiveError::State(_)) => drop(copy),
+            Err(error) if restorer.reached().is_none() || Restorer::can_avoid(error, target) => {
+                drop(copy);
+                self.forget()?;
+            }
+            _ => self.tidy(archive, slot.insert(copy))?,
+        }
+        Ok(result?)
+    }
+
+    /// Opens the rows that an earlier run has left, or else blank ones.
+    fn open(&self, archive: &Archive) -> anyhow::Result<Copy> {
+        let is_own = |saved: &Saved| saved.cluster == archive.cluster().0 && saved.standby == self.id();
+        let reached = self.read_saved()?.filter(is_own).map(|saved| saved.reached);
+        if reached.is_none() {
+            restore::begin(&*self.disk)?;
+        }
+        let mut archive = archive.clone();
+        archive.retries = DOWNLOAD_RETRIES;
+        Ok(Copy {
+            restorer: Restorer::new(archive, self.stores, self.share(), reached),
+            files: StateFiles::open(&self.disk, self.stores, self.settings.groups)?,
+            saved: reached.map(|reached| (reached, Instant::now())),
+        })
+    }
+
+    /// Saves the rows if that is due, and frees some unused space.
+    fn tidy(&self, archive: &Archive, copy: &mut Copy) -> anyhow::Result<()> {
+        if copy.saved.is_none_or(|(_, at)| at.elapsed() >= SAVE_INTERVAL) {
+            self.save(archive, copy)?;
+        }
+        let began = Instant::now();
+        while began.elapsed() < POLL_INTERVAL && copy.files.reclaim()? {}
+        Ok(())
+    }
+
+    /// Flushes the rows, and records their cut.
+    fn save(&self, archive: &Archive, copy: &mut Copy) -> anyhow::Result<()> {
+        let is_new = |reached: &CutKey| copy.saved.is_none_or(|(saved, _)| saved != *reached);
+        let Some(reached) = copy.restorer.reached().filter(is_new) else { return Ok(()) };
+        copy.restorer.flush()?;
+        self.disk.sync_dir(layout::GROUPS)?;
+
+        let bytes = Saved { cluster: archive.cluster().0, reached, standby: self.id() }.encode_to_vec();
+        let file = self.disk.open(NEW_FILE, OpenMode::Create)?;
+        file.set_len(0)?;
+        file.write_at(0, &bytes)?;
+        file.sync()?;
+        self.disk.rename(NEW_FILE, STANDBY_FILE)?;
+        self.disk.sync_dir("")?;
+        copy.saved = Some((reached, Instant::now()));
+        Ok(())
+    }
+
+    fn read_saved(&self) -> anyhow::Result<Option<Saved>> {
+        let mut bytes = [0; 128];
+        match self.disk.open(STANDBY_FILE, OpenMode::Read).and_then(|file| file.read_at(0, &mut bytes)) {
+            Ok(len) => Ok(bytes.get(..len).and_then(|bytes| Saved::decode(bytes).ok())),
+            Err(DiskError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error).context("cannot read the standby's position"),
+        }
+    }
+
+    /// Makes the rows void.
+    fn forget(&self) -> Result<(), DiskError> {
+        restore::forget_standby(&*self.disk)
+    }
+
+    /// Tells the primary and `triune promote` of this member, whenever its record changes. `announced` is its last record.
+    fn announce(&self, archive: &Archive, announced: &mut Option<StandbyRecord>) {
+        let StandbyStatus { reached, error, .. } = self.status.lock().clone();
+        let record = StandbyRecord {
+            standby: self.id(),
+            member: self.settings.name.clone(),
+            cut: reached,
+            founders: self.settings.initial_cluster.len() as u32,
+            error,
+            put_at_ms: wall_ms() / StandbyRecord::RENEWAL_MS * StandbyRecord::RENEWAL_MS,
+        };
+        if announced.as_ref() != Some(&record) {
+            if let Err(error) = archive.put_standby(&record) {
+                tracing::warn!(%error, "cannot tell the primary how far this standby is; it needs the right to write");
+                sleep(POLL_INTERVAL);
+                return;
+            }
+            *announced = Some(record);
+        }
+    }
+
+    /// Pauses after an error that can pass, and returns any other.
+    fn wait_after(&self, error: anyhow::Error) -> anyhow::Result<()> {
+        use ArchiveError::{Bucket, Damaged, Diverged, Interrupted, Missing, Unavailable};
+        match error.downcast_ref() {
+            Some(Interrupted) => return Ok(()),
+            Some(Bucket { .. } | Missing { .. } | Damaged { .. } | Diverged { .. } | Unavailable(_)) => {}
+            _ => return Err(error),
+        }
+        let text = error.to_string();
+        if self.status.lock().error.replace(text.clone()) != Some(text) {
+            tracing::error!(%error, "cannot follow the archive; trying again each second");
+        }
+        sleep(RETRY_INTERVAL);
+        Ok(())
+    }
+
+    /// The same for all members of one standby.
+    fn id(&self) -> u64 {
+        list_hash(&self.settings.initial_cluster)
+    }
+
+    fn share(&self) -> Option<Share> {
+        Share::of(&self.settings.name, self.settings.initial_cluster.iter().map(|(name, _)| name.as_str()))
+    }
+}
+
+impl std::fmt::Debug for Standby<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Standby").field("name", &self.settings.name).finish_non_exhaustive()
+    }
+}
+
+const NEW_FILE: &str = "standby.new";
+const DOWNLOADS_MAX: usize = 8;
+/// One failed read would otherwise discard the whole import of the bases.
+const DOWNLOAD_RETRIES: u32 = 10;
+const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A restart applies at most this much again.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,0 +1,139 @@
+//! `triune archive` and `triune promote`. They work on the bucket alone, and need no cluster.
+
+pub(super) mod promote;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+use clap::Subcommand;
+use triune_member::archive::{Archive, Catalog, DayTime, Restorer, Span, Timeline, check_base};
+use triune_member::host;
+
+use super::output::print_line;
+use crate::backup::archive::Source;
+use crate::config::ArchiveUrl;
+use crate::progress::{self, Unit};
+use crate::stores;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    /// List the times that can be restored, the gaps and the standbys
+    List {
+        /// What the members have as --archive
+        #[arg(value_parser = parse_url)]
+        url: ArchiveUrl,
+    },
+    /// Replay the whole archive, and check each object and each digest
+    Verify {
+        /// What the members have as --archive
+        #[arg(value_parser = parse_url)]
+        url: ArchiveUrl,
+        /// The file with the secret age key of an encrypted archive
+        #[arg(long, value_name = "FILE")]
+        identity: Option<PathBuf>,
+        /// A directory with room for one copy of the data, which is removed at the end [default: the temporary directory]
+        #[arg(long, value_name = "DIR")]
+        work_dir: Option<PathBuf>,
+    },
+}
+
+pub(super) fn run(action: Action) -> anyhow::Result<ExitCode> {
+    match action {
+        Action::List { url } => list(&url)?,
+        Action::Verify { url, identity, work_dir } => {
+            let source = Source::open(&url, None, identity.as_deref())?;
+            verify(&source, &work_dir.unwrap_or_else(std::env::temp_dir))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The error of clap repeats the text, so this one only says what is valid.
+pub(super) fn parse_url(text: &str) -> Result<ArchiveUrl, String> {
+    text.parse().map_err(|expected| format!("expected {expected}"))
+}
+
+fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
+    let mut timelines = Timeline::list(&url.connect("the URL")?).with_context(|| format!("cannot use {url}"))?;
+    timelines.retain(|timeline| url.cluster.is_none_or(|cluster| cluster == timeline.archive.cluster()));
+    ensure!(!timelines.is_empty(), "there is no archive at {url}; check that the members have it as --archive");
+    for Timeline { archive, newest, parent } in &timelines {
+        let parent = parent.map(|parent| format!(", restored from cluster-{parent}")).unwrap_or_default();
+        print_line(&format!("{}{parent}", archive.folder()));
+        list_spans(&Catalog::read(archive)?.spans());
+        if !newest.is_restorable() {
+            print_line(&format!("  gap      until a new base is complete; the last cut is {}", DayTime(newest.day_ms)));
+        }
+        list_successors(archive, newest.log_ms)?;
+    }
+    Ok(())
+}
+
+fn list_spans(spans: &[Span]) {
+    let mut end = None;
+    for Span { first, last } in spans {
+        let first = DayTime(first.day_ms);
+        if let Some(end) = end.replace(DayTime(last.day_ms)) {
+            print_line(&format!("  gap      {end} to {first}"));
+        }
+        print_line(&format!("  restore  {first} to {}", DayTime(last.day_ms)));
+    }
+}
+
+fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
+    if let Some(end) = archive.end()? {
+        print_line(&format!("  ended    {}, when standby {:016x} was promoted", DayTime(end.cut.day_ms), end.standby));
+        return Ok(());
+    }
+    for record in archive.standbys()? {
+        let state = match (&record.error, record.cut) {
+            (Some(error), _) => format!("does not follow: {error}"),
+            (None, Some(cut)) => format!("is {} s behind", newest_ms.saturating_sub(cut.log_ms) / 1_000),
+            (None, None) => "imports the bases".into(),
+        };
+        print_line(&format!("  standby  {:016x}: {} {state}", record.standby, record.member));
+    }
+    if archive.is_fenced()? {
+        print_line("  fenced   a promotion has begun and not ended; run `triune promote` again");
+    }
+    Ok(())
+}
+
+fn verify(source: &Source, work_dir: &Path) -> anyhow::Result<()> {
+    let spans = source.catalog.spans();
+    ensure!(!spans.is_empty(), "nothing can be restored yet, because the first bases are not complete");
+    let dir = work_dir.join(format!("triune-verify-{}", std::process::id()));
+    for span in spans {
+        // It must be new, because it is removed with all that it holds.
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let verified = verify_span(source, span, &dir);
+        std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        verified?;
+        print_line(&format!("{} to {} can be restored", DayTime(span.first.day_ms), DayTime(span.last.day_ms)));
+    }
+    Ok(())
+}
+
+/// Restores the first cut, follows the archive to the last, and reads the bases from which the others would start.
+fn verify_span(source: &Source, span: Span, dir: &Path) -> anyhow::Result<()> {
+    let stores = stores::list();
+    let manifest = |cut| source.archive.manifest(cut).map_err(|error| source.explain(error));
+    let first = manifest(span.first)?;
+    let last = manifest(span.last)?;
+    let share = None;
+    let mut restorer = Restorer::new(source.archive.clone(), &stores, share, None);
+    host::restore::restore(dir, &stores, first.global_groups(), share, |files| {
+        source.advance(&mut restorer, &first, files)?;
+        source.advance(&mut restorer, &last, files)?;
+        Ok(String::new())
+    })?;
+
+    let bases = restorer.passed_bases();
+    let bar = progress::bar("reading bases", Unit::Bytes, Some(bases.clone().map(|base| base.bytes).sum()));
+    for base in bases {
+        check_base(&source.archive, base, stores.state_tables()).map_err(|error| source.explain(error))?;
+        bar.inc(base.bytes);
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! `triune promote`: fences the cluster that writes an archive, and lets its standby take over.
+//!
+//! `triune_member::archive` explains the objects. Each step can be repeated, so a failed command is simply run again.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use triune_listener::login::random;
+use triune_member::archive::{Archive, CutKey, DayTime, End, Manifest, StandbyRecord};
+use triune_member::clock::wall_ms;
+
+use super::parse_url;
+use crate::backup::archive::choose;
+use crate::cli::output::print_line;
+use crate::config::ArchiveUrl;
+use crate::progress::{self, Unit};
+
+#[derive(Debug, Args)]
+#[command(after_help = "A promotion cannot be undone. To go back, make the old cluster a standby, and promote that.")]
+pub(crate) struct Options {
+    /// What the standby has as --standby
+    #[arg(value_parser = parse_url)]
+    url: ArchiveUrl,
+    /// Wait until the old cluster has stopped and archived its last write, so that nothing is lost. It must be running
+    #[arg(long)]
+    drain: bool,
+    /// Seconds that --drain waits for the old cluster
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "drain")]
+    timeout: u64,
+    /// The standby that takes over, if several follow the archive; `triune archive list` shows the IDs
+    #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    standby: Option<u64>,
+    /// Fence the old cluster although the standby is not ready. There is no cluster until all its members have caught up
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
+    let archive = choose(&options.url, None)?;
+    let end = match archive.end()? {
+        Some(end) => end,
+        None => promote(&archive, options)?,
+    };
+    ensure!(
+        options.standby.is_none_or(|standby| standby == end.standby),
+        "the standby {:016x} has been promoted instead",
+        end.standby
+    );
+
+    let loss = if archive.manifest(end.cut)?.is_final() { "nothing is lost" } else { "any later write is lost" };
+    print_line(&format!(
+        "standby {:016x} takes over from {} at {}; {loss}\nnext: when `triune status` shows its members, send the \
+         clients there",
+        end.standby,
+        archive.folder(),
+        DayTime(end.cut.day_ms)
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the end, which may be that of another promotion.
+fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
+    // The fence stops the old cluster for good, so everything that can fail is checked before.
+    let standby = choose_standby(archive, options.standby)?;
+    if !options.force && !archive.is_fenced()? {
+        await_ready(archive, standby)?;
+    }
+    let last = last_manifest(archive)?;
+    if options.drain && archive.newest_cut(|_| true)?.is_some_and(|newest| !newest.is_restorable()) {
+        bail!("the archive has a gap, so writes would be lost; wait for the next base, or leave out --drain");
+    }
+    archive.put_fence()?;
+
+    if options.drain {
+        ensure!(
+            await_final_cut(archive, Duration::from_secs(options.timeout))?,
+            "the old cluster has not archived its last write within {} s. It is fenced, and takes no more writes once it \
+             sees that. Run this command again; without --drain, it gives up the writes that are not archived",
+            options.timeout
+        );
+    } else if last.lag_ms_max > 0 {
+        // A cluster that cannot reach the bucket takes writes for this long. Its clocks may drift by 2 %.
+        let lag_max = Duration::from_millis(last.lag_ms_max + last.lag_ms_max / 50);
+        await_final_cut(archive, lag_max + COMMIT_MAX)?;
+    }
+
+    for _ in 0..CLAIM_ATTEMPTS {
+        let began = Instant::now();
+        let has_claim = archive.claim(u64::from_le_bytes(random()), wall_ms(), wall_ms() + CLAIM_MS)?;
+        if let Some(end) = archive.end()? {
+            return Ok(end);
+        }
+        if has_claim {
+            let end = End { cut: last_manifest(archive)?.key, standby };
+            // Another promotion ignores a claim that has run out, so the put must not be close to that.
+            ensure!(began.elapsed() < CLAIM_USE_MAX, "the bucket is too slow; run this command again");
+            archive.put_end(&end)?;
+            return Ok(end);
+        }
+        // Two that have met must not meet again.
+        sleep(Duration::from_millis(u64::from_le_bytes(random()) % 1_000));
+    }
+    bail!("another promotion is in progress; if it has died, run this command again in {} s", CLAIM_MS / 1_000)
+}
+
+fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64> {
+    let mut standbys = BTreeSet::from_iter(archive.standbys()?.iter().map(|record| record.standby));
+    standbys.retain(|standby| wanted.is_none_or(|wanted| wanted == *standby));
+    let first = standbys.pop_first().with_context(|| {
+        let which = if wanted.is_some() { "no such standby" } else { "no standby" };
+        format!("{which} follows {}, so nothing was changed; start one with --standby", archive.folder())
+    })?;
+    ensure!(standbys.is_empty(), "several standbys follow the archive; see `triune archive list`, and pass --standby");
+    Ok(first)
+}
+
+/// Fails unless all members of the standby follow the archive. One that has just started gets a moment.
+fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
+    let began = Instant::now();
+    loop {
+        let mut records = archive.standbys()?;
+        records.retain(|record| record.standby == standby);
+        let Some(obstacle) = StandbyRecord::obstacle(&records, wall_ms()) else { return Ok(()) };
+        ensure!(began.elapsed() < READY_WAIT, "nothing was changed, because the standby is not ready: {obstacle}");
+        sleep(POLL_INTERVAL);
+    }
+}
+
+fn last_manifest(archive: &Archive) -> anyhow::Result<Manifest> {
+    let cut = archive.newest_cut(CutKey::is_restorable)?.context("the archive has nothing that can be restored yet")?;
+    Ok(archive.manifest(cut)?)
+}
+
+/// Returns whether the old cluster has stopped, and archived all its writes, within `time`.
+fn await_final_cut(archive: &Archive, time: Duration) -> anyhow::Result<bool> {
+    let _bar = progress::bar("waiting for the old cluster to stop", Unit::None, None);
+    let began = Instant::now();
+    while !last_manifest(archive)?.is_final() {
+        if began.elapsed() >= time {
+            return Ok(false);
+        }
+        sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const READY_WAIT: Duration = Duration::from_secs(5);
+/// How long a member lets a write wait that it has admitted.
+const COMMIT_MAX: Duration = Duration::from_secs(6);
+const CLAIM_ATTEMPTS: u32 = 10;
+/// How long a claim keeps other promotions out.
+const CLAIM_MS: u64 = 120_000;
+/// Leaves a put the 30 s that it can take, and a minute for clocks that differ.
+const CLAIM_USE_MAX: Duration = Duration::from_secs(30);

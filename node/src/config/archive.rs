@@ -1,0 +1,102 @@
+//! The settings of the archive, and of a standby that follows one.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use triune_member::archive::Archive;
+use triune_member::settings;
+use triune_member::settings::{Invalid, Parsed, local, shared};
+use triune_storage::bucket::{self, BucketUrl, ObjectStore};
+use triune_transport::ClusterId;
+
+use super::sections::file;
+use super::sources::duration;
+use crate::encryption::Recipients;
+
+settings! {
+    /// The section `archive`.
+    pub struct ArchiveSection {
+        /// Put the log into this bucket each second, so that any second can be restored: s3://BUCKET[/PREFIX], or the
+        /// absolute path of a shared folder [dev: the folder archive under --data-dir]
+        url: Option<BucketUrl> = optional, shared("archive.url", "archive", "").named("URL");
+        /// How far back the archive can be restored; in s, m, h or d [default: 7d; dev: 1h]
+        keep: Duration = positive_duration, shared("archive.keep", "archive-keep", "").named("DURATION");
+        /// Reject writes while the archive is further behind, which bounds what a promotion loses; 0 means never
+        lag_max: Duration = lag, shared("archive.lag_max", "archive-lag-max", "0").named("DURATION");
+        /// Comma-separated public age keys for which the archive is encrypted
+        recipients: Recipients = Recipients::parse, shared("archive.recipients", "archive-recipient", "").named("KEYS");
+    }
+    check = ArchiveSection::check;
+}
+
+settings! {
+    /// The section `standby`.
+    pub struct StandbySection {
+        /// Follow the archive of another cluster, and start only after `triune promote`. Used only until then
+        url: Option<ArchiveUrl> = optional, local("standby.url", "standby", "").named("URL").per_member();
+        /// File with the secret age key of the archive that --standby follows
+        identity: Option<PathBuf> = file, local("standby.identity", "standby-identity", "").named("FILE").per_member();
+    }
+}
+
+impl ArchiveSection {
+    fn check(&self) -> Result<(), Invalid> {
+        let path = match self.url {
+            None if !self.lag_max.is_zero() => "archive.lag_max",
+            None if !self.recipients.is_empty() => "archive.recipients",
+            _ => return Ok(()),
+        };
+        Err(Invalid { path, expected: "the default, because archive.url is not set" })
+    }
+}
+
+/// Where an archive is read from: the URL that the members have as `--archive`, perhaps with one cluster's folder added.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ArchiveUrl {
+    pub(crate) bucket: BucketUrl,
+    pub(crate) cluster: Option<ClusterId>,
+}
+
+impl ArchiveUrl {
+    /// Connects to the bucket, without a request. Errors advise to correct `setting`.
+    pub(crate) fn connect(&self, setting: &'static str) -> anyhow::Result<Arc<dyn ObjectStore>> {
+        Ok(bucket::open(&self.bucket, setting).map_err(anyhow::Error::msg)?.into())
+    }
+}
+
+impl FromStr for ArchiveUrl {
+    type Err = &'static str;
+
+    /// A folder may be relative.
+    fn from_str(text: &str) -> Parsed<Self> {
+        let absolute = std::path::absolute(text).ok().filter(|_| !text.contains("://"));
+        let text = absolute.as_ref().and_then(|path| path.to_str()).unwrap_or(text);
+        let split = text.trim_end_matches('/').rsplit_once('/');
+        match split.and_then(|(bucket, folder)| Some((bucket, Archive::cluster_of(folder)?))) {
+            Some((bucket, cluster)) => Ok(Self { bucket: bucket.parse()?, cluster: Some(cluster) }),
+            None => Ok(Self { bucket: text.parse()?, cluster: None }),
+        }
+    }
+}
+
+impl fmt::Display for ArchiveUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.bucket.fmt(f)
+    }
+}
+
+fn optional<T: FromStr<Err = &'static str>>(text: &str) -> Parsed<Option<T>> {
+    if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
+}
+
+fn positive_duration(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?).filter(|keep| !keep.is_zero()).ok_or("a duration above 0, such as 12h or 7d")
+}
+
+/// A cut is taken each second, and an election takes up to two. A lower limit would reject writes in a healthy cluster.
+fn lag(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?).filter(|lag| lag.is_zero() || lag.as_secs() >= 5).ok_or("0, or a duration of at least 5s")
+}

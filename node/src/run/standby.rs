@@ -1,0 +1,139 @@
+//! `triune start --standby`: follows an archive until a promotion, with only the admin port open.
+//!
+//! | path | answers |
+//! |---|---|
+//! | `GET /healthz` | always 200 |
+//! | `GET /readyz` | always 503, with how far the standby is |
+//! | `GET /metrics` | the lag. It needs no login, because a standby does not serve the users that it restores |
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use axum::routing::get;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use triune_listener::metrics::Page;
+use triune_listener::{bind_without_member, http};
+use triune_member::archive::DayTime;
+use triune_member::format::restore::Rewind;
+use triune_member::host::standby::{Promoted, Standby, StandbyStatus};
+use triune_member::host::{End, lock};
+use triune_storage::Disk;
+
+use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX};
+use super::settings;
+use crate::admin::metrics::OPEN_METRICS;
+use crate::backup::tiered::TieredCheck;
+use crate::backup::{archive, restore};
+use crate::config::{ArchiveUrl, Listener, Resolved};
+use crate::stores;
+
+type SharedStatus = Arc<Mutex<StandbyStatus>>;
+
+/// Returns at once unless the member is a standby, and else when that has been promoted.
+pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Receiver<bool>) -> Result<(), End> {
+    let Some(url) = config.standby.url.clone() else { return Ok(()) };
+    let disk: Arc<dyn Disk> = Arc::new(lock(&config.node.data_dir, stop).await?);
+    if !Standby::is_needed(&*disk).map_err(|error| End::Poisoned(error.to_string()))? {
+        return Ok(());
+    }
+    let status = SharedStatus::default();
+    let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::Refused)?;
+
+    let (config, stop) = (config.clone(), stop.clone());
+    let mut following = tokio::task::spawn_blocking(move || follow(&config, &url, disk, &status, &stop));
+    let result = tokio::select! {
+        result = &mut following => result,
+        () = serving => following.await,
+    };
+    match result {
+        Ok(Ok(true)) => Ok(()),
+        Ok(Ok(false)) => Err(End::Stopped),
+        Ok(Err(error)) => Err(End::Refused(error.context("cannot run as a standby"))),
+        Err(panic) => Err(End::Panicked(panic.to_string())),
+    }
+}
+
+/// Returns whether the standby was promoted. It blocks its thread.
+fn follow(
+    config: &Resolved,
+    url: &ArchiveUrl,
+    disk: Arc<dyn Disk>,
+    status: &Mutex<StandbyStatus>,
+    stop: &watch::Receiver<bool>,
+) -> anyhow::Result<bool> {
+    let standby = Standby {
+        disk,
+        source: (url.connect("--standby")?, url.cluster),
+        decrypt: config.standby.identity.as_deref().map(archive::decryption).transpose()?,
+        settings: &settings::member(config),
+        stores: &stores::list(),
+        status,
+        is_stopped: &|| *stop.borrow(),
+    };
+    standby.run(|Promoted { files, manifest, parent }| {
+        let mut tiered = TieredCheck::new(None)?;
+        for (_, rows) in files.by_group() {
+            tiered.check_rows(&*rows.view()?)?;
+        }
+        if tiered.has_objects() && config.mq.bucket.is_none() {
+            tracing::error!("{tiered}; start this member with the old cluster's --mq-bucket to read them");
+        }
+        // After a final cut, no client has seen anything that the new cluster lacks.
+        let rewind = Rewind { is_exact: manifest.is_final(), is_promotion: true };
+        let origin = archive::origin(parent, manifest);
+        let revision = restore::detach_all(files, &origin, rewind)?;
+        Ok(origin.describe(revision, rewind))
+    })
+}
+
+/// Returns the server, which runs until `stop`.
+async fn open_admin_port(
+    config: &Resolved,
+    status: SharedStatus,
+    mut stop: watch::Receiver<bool>,
+) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+    let certificates = settings::listeners(config, ADMIN_CONNECTIONS_MAX)?.certificates;
+    let acceptor = match config.port(Listener::Admin) {
+        Some(port) => Some(bind_without_member(port.addr, ADMIN, ADMIN_CONNECTIONS_MAX, &certificates).await?),
+        None => None,
+    };
+    let routes = Router::new()
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .with_state(status);
+    Ok(async move {
+        let Some(acceptor) = acceptor else {
+            let _ended = stop.wait_for(|stop| *stop).await.is_err();
+            return;
+        };
+        let reloading = tokio::spawn(certificates.watch());
+        http::serve(acceptor, routes, stop).await;
+        reloading.abort();
+    })
+}
+
+async fn readyz(State(status): State<SharedStatus>) -> impl IntoResponse {
+    let status = status.lock().clone();
+    let position = status.reached.map_or("that imports its bases".into(), |cut| format!("at {}", DayTime(cut.day_ms)));
+    let error = status.error.map(|error| format!(": {error}")).unwrap_or_default();
+    (StatusCode::SERVICE_UNAVAILABLE, format!("a standby {position}{error}\n"))
+}
+
+async fn metrics(State(status): State<SharedStatus>) -> impl IntoResponse {
+    let status = status.lock().clone();
+    let mut page = Page::default();
+    page.constant("triune_build_info", "The release that this member runs", "version", env!("CARGO_PKG_VERSION"));
+    page.gauge("triune_standby", "Whether this member is a standby", 1_u64);
+    page.gauge("triune_standby_failing", "Whether its last attempt has failed", u64::from(status.error.is_some()));
+    if let (Some(reached), Some(newest), Some(listed_at)) = (status.reached, status.newest, status.listed_at) {
+        // What the archive has got since the last listing is unknown, so that time counts too.
+        let lag_s = newest.log_ms.saturating_sub(reached.log_ms) as f64 / 1e3 + listed_at.elapsed().as_secs_f64();
+        page.gauge("triune_standby_lag_seconds", "Time by which this member is behind the archive", lag_s);
+    }
+    ([(header::CONTENT_TYPE, OPEN_METRICS)], page.encode())
+}

@@ -12,7 +12,6 @@ Three members with three groups keep a topic in a bucket. Each partition has a l
 The speeds depend on the machine, so they are printed and not judged. `scripts/tiered-storage` runs it.
 """
 
-import io
 import os
 import random
 import signal
@@ -20,17 +19,14 @@ import statistics
 import sys
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from subprocess import PIPE, Popen, run
 
-from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster
+from buckets import BUCKET, KEY, REGION, SECRET, Server
+from cluster import MEMBERS, PATIENCE_SECONDS, Cluster
 from confluent_kafka import Consumer, Producer, TopicPartition
-from minio import Minio
-from minio.error import MinioException
-from urllib3.exceptions import HTTPError
 
-PARTITIONS, RECORD_BYTES, BUCKET, REGION = range(3), 16 << 10, "records", "local"
-KEY, SECRET = "GK" + "5ca1ab1e" * 3, "c0ffee42" * 8
+PARTITIONS, RECORD_BYTES = range(3), 16 << 10
 WRONG_KEY, TOKEN = "GK" + "deadbeef" * 3, "session-" + "7e57" * 8
 NOISE = random.Random(0).randbytes(2 * RECORD_BYTES)
 DELAY_SECONDS = 5
@@ -70,66 +66,6 @@ def read(brokers, topic, starts, end, verifies=True):
     seconds = time.monotonic() - began
     consumer.close()
     return total * RECORD_BYTES / seconds / (1 << 20)
-
-
-class Server:
-    """MinIO or Garage, with one bucket."""
-
-    def __init__(self, cluster, kind):
-        self.cluster, self.kind, self.folder = cluster, kind, cluster.directory / kind
-        self.address, self.other_address = (f"{HOST}:{next(cluster.free_ports)}" for _ in range(2))
-        self.client = Minio(self.address, access_key=KEY, secret_key=SECRET, secure=False, region=REGION)
-        self.folder.mkdir()
-        (self.folder / "garage.toml").write_text(f"""
-            metadata_dir = "{self.folder}/meta"
-            data_dir = "{self.folder}/data"
-            replication_factor = 1
-            compression_level = "none"
-            rpc_bind_addr = "{self.other_address}"
-            rpc_public_addr = "{self.other_address}"
-            rpc_secret = "{"0" * 64}"
-            s3_api = {{ s3_region = "{REGION}", api_bind_addr = "{self.address}" }}""")
-
-    def create(self):
-        self.start()
-        if self.kind == "minio":
-            return self.cluster.until("the bucket exists", lambda: self.tries(self.client.make_bucket, BUCKET))
-        self.cluster.until("Garage runs", lambda: self.garage("status", check=False))
-        self.garage("layout", "assign", "-z", "z", "-c", "100G", self.garage("node", "id", "-q")[:16])
-        self.garage("layout", "apply", "--version", "1")
-        self.garage("key", "import", "--yes", KEY, SECRET)
-        self.garage("bucket", "create", BUCKET)
-        self.garage("bucket", "allow", "--read", "--write", BUCKET, "--key", KEY)
-
-    def start(self, wrapper=()):
-        commands = {
-            "minio": ["minio", "server", "--address", self.address, "--certs-dir", self.folder / "certs", self.folder / "data"],
-            "garage": ["garage", "-c", self.folder / "garage.toml", "server"],
-        }
-        env = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_REGION": REGION, "RUST_LOG": "warn"}
-        env |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
-        self.cluster.spawn("bucket", [*wrapper, *commands[self.kind]], env=os.environ | env)
-
-    def restart(self, wrapper=()):
-        self.cluster.stop("bucket")
-        self.start(wrapper)
-        self.cluster.until("the bucket answers", lambda: self.tries(self.keys))
-
-    def garage(self, *words, check=True):
-        return run(["garage", "-c", self.folder / "garage.toml", *words], capture_output=True, text=True, check=check).stdout
-
-    def tries(self, function, *arguments):
-        with suppress(HTTPError, MinioException):
-            function(*arguments)
-            return True
-
-    def keys(self):
-        """Lists the objects with records, without the groups' tokens and ballasts."""
-        keys = (found.object_name for found in self.client.list_objects(BUCKET, recursive=True))
-        return sorted(key for key in keys if "/tiered/" in key)
-
-    def put(self, key, content):
-        self.client.put_object(BUCKET, key, io.BytesIO(content), len(content))
 
 
 class Check:

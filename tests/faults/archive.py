@@ -1,0 +1,200 @@
+"""Usage: archive.py folder|minio|garage FAULTS
+
+Three members with three groups archive transactions. Each counts in the cache, writes a key and appends a record.
+
+1. Writes go on while the bucket is down.
+2. A restore of any time has each transaction in all three stores or in none.
+3. A restore of the newest time has all transactions that were acknowledged before the last cut.
+4. A standby takes over after all members are killed, and a consumer at a lost offset gets each new record.
+
+The loss and the time of the promotion depend on the machine, so they are printed and not judged.
+`scripts/faults-archive` runs it.
+"""
+
+import re
+import socket
+import sys
+import threading
+import time
+import uuid
+from contextlib import contextmanager, suppress
+from datetime import datetime, timezone
+from subprocess import run
+
+from buckets import BUCKET, KEY, REGION, SECRET, Server
+from cluster import HOST, PATIENCE_SECONDS, Cluster, background
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+
+FLAGS = ["--listeners=etcd,redis,kafka,admin", "--groups=3"]
+PARTITIONS = range(3)
+RESTORES = 4
+
+
+def triune(cluster, *words):
+    done = run([cluster.binary, *map(str, words)], capture_output=True, text=True, env=cluster.env)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def commit(cluster, member, name):
+    """Sends one transaction, and returns whether it is acknowledged."""
+    partition = hash(name) % len(PARTITIONS)
+    commands = f"MULTI\r\nSADD names {name}\r\nKV.PUT names/{name} x\r\nMQ.PRODUCE orders k {name} PARTITION {partition}\r\nEXEC\r\n"
+    with suppress(OSError), socket.create_connection((HOST, cluster.ports[member]["redis"]), timeout=5) as connection:
+        connection.sendall(commands.encode())
+        with connection.makefile("rb") as replies:
+            return [replies.readline() for _ in range(5)][-1] == b"*3\r\n"
+
+
+class Writer:
+    """Commits until it is stopped. `acknowledged` has the time of each name."""
+
+    def __init__(self, cluster):
+        self.acknowledged, self.stopped = {}, threading.Event()
+        self.threads = [background(self.write, cluster, member) for member in cluster.founders]
+
+    def write(self, cluster, member):
+        while not self.stopped.wait(0.02):
+            if commit(cluster, member, name := uuid.uuid4().hex):
+                self.acknowledged[name] = time.time()
+
+    def await_progress(self, cluster):
+        count = len(self.acknowledged)
+        cluster.until("writes go on", lambda: len(self.acknowledged) > count + 30)
+
+    def stop(self):
+        self.stopped.set()
+        for thread in self.threads:
+            thread.join()
+
+
+def records(cluster, starts):
+    """Returns the values from these offsets on, and the end of each partition."""
+    config = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "auto.offset.reset": "error"}
+    consumer, values, ends = Consumer({"bootstrap.servers": ",".join(cluster.addresses("kafka"))} | config), [], {}
+    consumer.assign([TopicPartition("orders", partition, start) for partition, start in starts.items()])
+    while len(ends) < len(starts):
+        message = consumer.poll(PATIENCE_SECONDS)
+        if error := message.error():
+            assert error.code() == KafkaError._PARTITION_EOF, error
+            ends[message.partition()] = message.offset()
+        else:
+            values.append(message.value().decode())
+    consumer.close()
+    return values, ends
+
+
+def names_in_all_stores(cluster):
+    """Returns the names of the transactions, which must be the same in each store."""
+
+    def words(*command):
+        return run(command, capture_output=True, text=True, check=True).stdout.split()
+
+    def agreed():
+        cached = words("redis-cli", "-p", str(cluster.ports[0]["redis"]), "SMEMBERS", "names")
+        keys = words("etcdctl", "--endpoints", cluster.addresses("etcd")[0], "get", "--prefix", "--keys-only", "names/")
+        values, _ = records(cluster, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
+        return sorted(cached) == sorted(key.removeprefix("names/") for key in keys) == sorted(values) and set(cached)
+
+    # A transaction that was decided at the cut reaches the other groups after the start.
+    return cluster.until("the stores have the same transactions", agreed)
+
+
+@contextmanager
+def restored(primary, url, *options):
+    """Yields a cluster of one member, and the time of its cut."""
+    with Cluster(FLAGS, proxied=False, size=1) as cluster:
+        cluster.env = primary.env
+        report = triune(cluster, "restore", url, f"--data-dir={cluster.directory}/m0", *options)
+        cluster.start_all()
+        yield cluster, datetime.fromisoformat(re.search(r"as of (\S+)Z", report)[1] + "+00:00").timestamp()
+
+
+def check_restore(primary, url, writer, *options):
+    with restored(primary, url, *options) as (cluster, cut_time):
+        names = names_in_all_stores(cluster)
+        # The cluster's time follows its leader's clock, within the delay of a message.
+        missing = [name for name, at in writer.acknowledged.items() if at < cut_time - 0.5 and name not in names]
+        assert not missing, missing
+        print(f"restored {len(names)} transactions", *options)
+
+
+def spans(cluster, url):
+    found = re.findall(r"restore +(\S+)Z to (\S+)Z", triune(cluster, "archive", "list", url))
+    return [[datetime.fromisoformat(f"{text}+00:00").timestamp() for text in span] for span in found]
+
+
+def await_cut(cluster, url):
+    now = time.time()
+    cluster.until("a later cut is archived", lambda: any(end > now for _, end in spans(cluster, url)))
+
+
+@contextmanager
+def outage(primary, server, url):
+    if server:
+        primary.stop("bucket")
+        yield
+        server.start()
+        primary.until("the bucket answers", lambda: server.tries(server.keys))
+    else:
+        hidden = url.rename(url.with_name("unmounted"))
+        yield
+        hidden.rename(url)
+
+
+def promote(primary, standby, url, writer):
+    standby.until("the standby follows", lambda: re.search(r"m0 is [01] s behind", triune(standby, "archive", "list", url)))
+    _, ends = records(primary, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
+    primary.stop(*(f"m{member}" for member in primary.founders))
+    killed = time.time()
+    writer.stop()
+
+    began = time.monotonic()
+    triune(standby, "promote", url)
+    standby.until("the standby takes writes", lambda: commit(standby, 0, "first"))
+    seconds = time.monotonic() - began
+    new = [f"new{n}" for n in range(20)]
+    assert all(commit(standby, 0, name) for name in new)
+    names = names_in_all_stores(standby)
+    assert set(new) <= set(records(standby, ends)[0])
+    lost = [at for name, at in writer.acknowledged.items() if name not in names]
+    print(f"promoted in {seconds:.1f} s; the last {killed - min(lost, default=killed):.1f} s of writes are lost")
+
+
+def main(kind, faults):
+    with Cluster(FLAGS) as primary, Cluster(FLAGS, proxied=False, size=1) as standby:
+        server, url = None, primary.directory / "archive"
+        if kind == "folder":
+            url.mkdir()
+        else:
+            server, url = Server(primary, kind), f"s3://{BUCKET}/shop"
+            server.create()
+            primary.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
+            primary.env |= {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+        primary.flags.append(f"--archive={url}")
+        primary.start_all()
+        triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
+        standby.env = primary.env
+        standby.start(0, f"--standby={url}")
+
+        writer = Writer(primary)
+        writer.await_progress(primary)
+        began = time.time()
+        for _ in primary.faults(int(faults), groups=3):
+            writer.await_progress(primary)
+        with outage(primary, server, url):
+            for _ in range(10):
+                writer.await_progress(primary)
+        await_cut(primary, url)
+        promote(primary, standby, url, writer)
+
+        print(triune(primary, "archive", "verify", url), end="")
+        check_restore(primary, url, writer)
+        usable = [(max(start, began), end) for start, end in spans(primary, url) if end > began]
+        for _ in range(RESTORES):
+            at = datetime.fromtimestamp(primary.random.uniform(*primary.random.choice(usable)), timezone.utc)
+            check_restore(primary, url, writer, f"--at={at:%FT%T.%f}Z")
+        print(f"ok: {len(writer.acknowledged)} transactions, archived in {kind}")
+
+
+main(*sys.argv[1:])

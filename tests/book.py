@@ -71,6 +71,7 @@ def sessions():
         "readme": (page("README.md"), r"order/1\npaid\npaid\npaid\n.*the three stores agree\n"),
         "guide": (page("docs/using/guide.md"), r"world\nSUCCESS\n.*leader.*triune start .*m4"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
+        "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
         "security": (
             security + AS_ANNA + page("docs/using/transactions.md"),
             r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",

@@ -282,3 +282,20 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="TriuneBucketFailing", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneObjectLost", job="triune"}'}
+
+  - name: one archive has stopped, and another has got a gap and lost its standby
+    interval: 1m
+    input_series:
+      - {series: 'triune_archive_age_seconds{job="triune", instance="a"}', values: 0+60x70}
+      - {series: 'triune_archive_age_seconds{job="other", instance="b"}', values: 0+60x70}
+      - {series: 'triune_archive_age_seconds{job="other", instance="c"}', values: 1x70}
+      - {series: 'triune_archive_gaps{job="triune", instance="a"}', values: 2x70}
+      - {series: 'triune_archive_gaps{job="other", instance="c"}', values: 0x30 1x40}
+      - {series: 'triune_archive_standby_lag_seconds{job="other", instance="c", standby="1", member="b1"}', values: 0+60x70}
+    promql_expr_test:
+      - eval_time: 70m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneArchiveBehind", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneArchiveGap", job="other"}'}
+          - {value: 1, labels: '{alertname="TriuneStandbyBehind", job="other", standby="1", member="b1"}'}

@@ -209,6 +209,30 @@ groups:
           summary: "{{ $labels.job }} has rejected {{ $value }} of the transactions of the source {{ $labels.source }}."
           runbook: docs/operating/monitoring.md#triunesourcerejections
 
+      # A member that is cut off knows an older state, so the least age counts.
+      - alert: TriuneArchiveBehind
+        expr: min by (job) (triune_archive_age_seconds) > 60
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
+          runbook: docs/operating/monitoring.md#triunearchivebehind
+
+      - alert: TriuneArchiveGap
+        expr: max by (job) (triune_archive_gaps) > max by (job) (triune_archive_gaps offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} has got a gap, in which no time can be restored."
+          runbook: docs/operating/monitoring.md#triunearchivegap
+
+      - alert: TriuneStandbyBehind
+        expr: min by (job, standby, member) (triune_archive_standby_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} of a standby of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
+          runbook: docs/operating/monitoring.md#triunestandbybehind
+
       - alert: TriuneClockSkew
         expr: abs(triune_clock_skew_seconds) > 1
         for: 10m

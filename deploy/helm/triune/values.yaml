@@ -39,6 +39,13 @@ bucket:
   # A Secret whose keys become variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   secret: ""
 
+# The archive, from which any second can be restored. It uses the endpoint, region and secret of `bucket`.
+archive:
+  # s3://BUCKET or s3://BUCKET/PREFIX.
+  url: ""
+  # How far back it reaches.
+  keep: 7d
+
 # Kubernetes does not let an upgrade change these two.
 storage:
   size: 10Gi

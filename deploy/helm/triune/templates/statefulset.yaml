@@ -65,6 +65,10 @@ spec:
             {{- with (.Values.bucket).url }}
             - "--mq-bucket={{ . }}"
             {{- end }}
+            {{- with (.Values.archive).url }}
+            - "--archive={{ . }}"
+            - "--archive-keep={{ $.Values.archive.keep }}"
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}

@@ -238,8 +238,12 @@ def main():
         plain.flags.append(f"--source=shop={postgres.url}")
         plain.start_all()
         # Only now, so that it finds the ports of the first cluster in use.
-        with Cluster(["--groups=3"], proxied=False) as secure:
+        with Cluster(["--groups=3"], proxied=False) as secure, Cluster(["--groups=3"], proxied=False, size=1) as standby:
+            archive = secure.directory / "archive"
+            archive.mkdir()
+            secure.flags.append(f"--archive={archive}")
             start_secure(secure)
+            standby.start(0, f"--standby={archive}")
             prometheus = Prometheus(plain, secure)
             check_health(prometheus, plain, postgres)
             check_rules(prometheus)

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import uuid
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime, timezone
 from subprocess import run
 
@@ -68,20 +68,29 @@ class Writer:
             thread.join()
 
 
-def records(cluster, starts):
-    """Returns the values from these offsets on, and the end of each partition."""
+def connect(cluster):
     config = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "auto.offset.reset": "error"}
-    consumer, values, ends = Consumer({"bootstrap.servers": ",".join(cluster.addresses("kafka"))} | config), [], {}
-    consumer.assign([TopicPartition("orders", partition, start) for partition, start in starts.items()])
-    while len(ends) < len(starts):
-        message = consumer.poll(PATIENCE_SECONDS)
-        if error := message.error():
-            assert error.code() == KafkaError._PARTITION_EOF, error
-            ends[message.partition()] = message.offset()
-        else:
-            values.append(message.value().decode())
-    consumer.close()
-    return values, ends
+    return closing(Consumer({"bootstrap.servers": ",".join(cluster.addresses("kafka"))} | config))
+
+
+def end_offsets(cluster):
+    with connect(cluster) as consumer:
+        return {n: consumer.get_watermark_offsets(TopicPartition("orders", n), PATIENCE_SECONDS)[1] for n in PARTITIONS}
+
+
+def records(cluster, starts):
+    """Returns the values from these offsets on. The end shows only in a partition that gets no more records."""
+    values, ended = [], set()
+    with connect(cluster) as consumer:
+        consumer.assign([TopicPartition("orders", partition, start) for partition, start in starts.items()])
+        while len(ended) < len(starts):
+            message = consumer.poll(PATIENCE_SECONDS)
+            if error := message.error():
+                assert error.code() == KafkaError._PARTITION_EOF, error
+                ended.add(message.partition())
+            else:
+                values.append(message.value().decode())
+    return values
 
 
 def names_in_all_stores(cluster):
@@ -93,7 +102,7 @@ def names_in_all_stores(cluster):
     def agreed():
         cached = words("redis-cli", "-p", str(cluster.ports[0]["redis"]), "SMEMBERS", "names")
         keys = words("etcdctl", "--endpoints", cluster.addresses("etcd")[0], "get", "--prefix", "--keys-only", "names/")
-        values, _ = records(cluster, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
+        values = records(cluster, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
         return sorted(cached) == sorted(key.removeprefix("names/") for key in keys) == sorted(values) and set(cached)
 
     # A transaction that was decided at the cut reaches the other groups after the start.
@@ -144,7 +153,7 @@ def outage(primary, server, url):
 
 def promote(primary, standby, url, writer):
     standby.until("the standby follows", lambda: re.search(r"m0 is [01] s behind", triune(standby, "archive", "list", url)))
-    _, ends = records(primary, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
+    ends = end_offsets(primary)
     primary.stop(*(f"m{member}" for member in primary.founders))
     killed = time.time()
     writer.stop()
@@ -156,7 +165,7 @@ def promote(primary, standby, url, writer):
     new = [f"new{n}" for n in range(20)]
     assert all(commit(standby, 0, name) for name in new)
     names = names_in_all_stores(standby)
-    assert set(new) <= set(records(standby, ends)[0])
+    assert set(new) <= set(records(standby, ends))
     lost = [at for name, at in writer.acknowledged.items() if name not in names]
     print(f"promoted in {seconds:.1f} s; the last {killed - min(lost, default=killed):.1f} s of writes are lost")
 

@@ -45,8 +45,8 @@ mod usage;
 pub mod wire;
 
 pub use batch::compression::Compression;
-pub use batch::marker::CommittedFilter;
 pub(crate) use batch::marker::Marker;
+pub use batch::marker::{CommittedFilter, Countback};
 pub use batch::record::{DELIVER_AT_HEADER, Record};
 pub use batch::{Batch, Sequence};
 pub use bucket::{Block, Bucket};

@@ -10,7 +10,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use triune_mq::api::{InspectError, Inspector};
 use triune_mq::consumer_group::{ConsumerGroupLag, LagReport};
-use triune_mq::{QueueError, Record, Setting, TopicDescription};
+use triune_mq::{Countback, QueueError, Record, Setting, TopicDescription};
 
 use super::visit::{Failure, Page, Visit, link};
 use crate::text::{count, preview, utc};
@@ -89,9 +89,19 @@ async fn records(
 ) -> Result<Markup, Failure> {
     let stored = stored.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
     // The offset comes from the URL, so it is limited to the stored range.
-    let first = visit.number("offset").unwrap_or(stored.end - RECORDS_MAX).min(stored.end).max(stored.start);
+    let chosen = visit.number::<i64>("offset").map(|offset| offset.min(stored.end).max(stored.start));
+    let inspector = inspector(visit)?;
+    let page_before = |end| {
+        let countback = Countback::new(stored.start..end, RECORDS_MAX.unsigned_abs());
+        inspector.count_back(&visit.visitor, topic, partition.into(), countback)
+    };
+    let first = match chosen {
+        Some(offset) => offset,
+        None => page_before(stored.end).await?,
+    };
+    let earlier = page_before(first).await?;
     let (records, next) =
-        inspector(visit)?.records(&visit.visitor, topic, partition.into(), first..first + RECORDS_MAX).await?;
+        inspector.records(&visit.visitor, topic, partition.into(), first..first + RECORDS_MAX).await?;
     let nullable = |bytes: Option<&[u8]>| {
         html! {
             @if let Some(bytes) = bytes { code { (preview(bytes)) } } @else { span.dim { "null" } }
@@ -115,7 +125,7 @@ async fn records(
         }
         @if records.is_empty() { p.dim { "No committed records here." } }
         p.pager {
-            @if first > stored.start { a href=(visit.link_with("offset", (first - RECORDS_MAX).max(0).to_string())) { "Earlier" } }
+            @if earlier < first { a href=(visit.link_with("offset", earlier.to_string())) { "Earlier" } }
             @if (first + 1..stored.end).contains(&next) { a href=(visit.link_with("offset", next.to_string())) { "Later" } }
         }
     })

@@ -19,7 +19,7 @@ use super::rights::{Need, Rights};
 use crate::consumer_group::LagReport;
 use crate::store::{Query, QueueReply};
 use crate::tasks::reads::blocking;
-use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescription};
+use crate::{Batch, BatchError, CommittedFilter, Countback, QueueError, Record, TopicDescription};
 
 /// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it
 /// may see old state.
@@ -113,7 +113,8 @@ impl Inspector {
         Ok((topic, offsets))
     }
 
-    /// Returns committed records with these offsets, and the offset to continue at. It ends early after about 1 MiB.
+    /// Returns committed records with these offsets, and the offset to continue at. It ends early after about 1 MiB. The
+    /// gap of a restore does not count, so the offsets end that much later.
     ///
     /// # Errors
     /// If the partition does not have the first offset, or the user may not read the topic.
@@ -124,11 +125,42 @@ impl Inspector {
         partition: i32,
         offsets: Range<i64>,
     ) -> Result<(Vec<Record>, i64), InspectError> {
+        let fetched = self.fetch(visitor, topic, partition, offsets.start).await?;
+        Ok(blocking(&THREADS, move || decode(fetched, offsets)).await?)
+    }
+
+    /// Finishes a [`Countback`] in a partition, and returns its offset.
+    ///
+    /// # Errors
+    /// As [`Self::records`].
+    pub async fn count_back(
+        &self,
+        visitor: &Visitor,
+        topic: &TopicDescription,
+        partition: i32,
+        mut countback: Countback,
+    ) -> Result<i64, InspectError> {
+        loop {
+            let fetched = self.fetch(visitor, topic, partition, countback.offset()).await?;
+            let first = fetched.records.into_iter().flat_map(Batch::split).next();
+            if !first.is_some_and(|first| countback.skip_gap(&first)) {
+                return Ok(countback.offset());
+            }
+        }
+    }
+
+    async fn fetch(
+        &self,
+        visitor: &Visitor,
+        topic: &TopicDescription,
+        partition: i32,
+        offset: i64,
+    ) -> Result<Response, InspectError> {
         rights(visitor).topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
-        let read = self.monitor.records(topic.placement.group_of(partition), &topic.name, partition, offsets.start);
+        let read = self.monitor.records(topic.placement.group_of(partition), &topic.name, partition, offset);
         match read.await.ok_or(InspectError::NoReplica)? {
             Response { failure: Some(reason), .. } => Err(InspectError::Unreadable(reason)),
-            fetched => Ok(blocking(&THREADS, move || decode(fetched, offsets)).await?),
+            fetched => Ok(fetched),
         }
     }
 
@@ -153,7 +185,7 @@ fn rights_to_describe(visitor: &Visitor) -> Rights {
 }
 
 /// Returns the committed records with `offsets` in `fetched`, and the offset to continue at.
-fn decode(fetched: Response, offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
+fn decode(fetched: Response, mut offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
     let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
     let mut records = Vec::new();
     let mut next = offsets.start;
@@ -162,6 +194,9 @@ fn decode(fetched: Response, offsets: Range<i64>) -> Result<(Vec<Record>, i64), 
         // A record keeps its whole batch in memory, and a compressed one may be far larger than it was in the fetch.
         if next >= offsets.end || bytes >= RECORD_BYTES_MAX {
             break;
+        }
+        if let Some(gap) = batch.gap() {
+            offsets.end = offsets.end.saturating_add(gap.end - next);
         }
         next = batch.end_offset().min(offsets.end);
         if filter.accepts(&batch) {

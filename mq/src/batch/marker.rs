@@ -7,6 +7,7 @@
 //! readers to the end of the gap. Its producer id is one that is never issued, and says where the gap begins.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::{ATTRIBUTES, Batch, BatchView, CONTROL, Record, Sequence, TRANSACTIONAL, overwrite};
 
@@ -44,7 +45,46 @@ impl CommittedFilter {
     }
 }
 
+/// Counts offsets back from the end of a partition, and leaves out the gaps that restores have made.
+///
+/// Fetch at [`Self::offset`], and pass the first batch to [`Self::skip_gap`], until that returns `false`.
+#[derive(Clone, Debug)]
+pub struct Countback {
+    /// The offsets that are not counted yet.
+    offsets: Range<i64>,
+    count: u64,
+}
+
+impl Countback {
+    /// Begins to look for the last `count` of these offsets.
+    pub const fn new(offsets: Range<i64>, count: u64) -> Self {
+        Self { offsets, count }
+    }
+
+    /// Returns the result if no further gap is in the way. It is never before the first of the offsets.
+    pub fn offset(&self) -> i64 {
+        self.offsets.end.saturating_sub_unsigned(self.count).max(self.offsets.start)
+    }
+
+    /// Takes the first batch from [`Self::offset`] on. If that ends a gap, it goes on before the gap. Returns whether
+    /// there is more to look at.
+    pub fn skip_gap(&mut self, first: &Batch) -> bool {
+        let offset = self.offset();
+        let Some(gap) = first.gap().filter(|gap| gap.contains(&offset)) else { return false };
+        let counted = (self.offsets.end - gap.end).max(0).cast_unsigned();
+        self.count = self.count.saturating_sub(counted);
+        self.offsets.end = gap.start;
+        self.offsets.start < gap.start
+    }
+}
+
 impl Batch {
+    /// Returns the offsets that a restore has skipped, if this batch is the marker that ends them. They include its own.
+    pub fn gap(&self) -> Option<Range<i64>> {
+        let start = self.view().previous_end();
+        (start < self.base_offset()).then(|| start..self.end_offset())
+    }
+
     /// Like [`Batch::build`], for a producer in a transaction.
     pub fn build_transactional(records: &[Record], sequence: Sequence) -> Self {
         Self::build(records, Some(sequence)).with_attributes(TRANSACTIONAL)

@@ -47,8 +47,8 @@ fn count_batches(c: &mut Cluster, n: usize) -> i64 {
         let answer = c.call(n, read_call(query, true).in_group(FIRST_DATA_GROUP));
         let Ok(Reply::Mq(QueueReply::Fetch(plan))) = answer else { panic!("{answer:?}") };
         for batch in plan.finish().remove(0).unwrap().batches() {
-            // Only the marker of a gap does not follow the batch before it.
-            count += i64::from(batch.base_offset() == offset);
+            assert_eq!(batch.gap().map_or(batch.base_offset(), |gap| gap.start), offset);
+            count += i64::from(batch.gap().is_none());
             offset = batch.end_offset();
         }
     }

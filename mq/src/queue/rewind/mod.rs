@@ -9,7 +9,7 @@
 //! ```
 //! 1. Each partition ends its gap with a marker, so a consumer at any lost offset gets the marker and all that follows.
 //! 2. A gap costs one batch, however long it is.
-//! 3. A partition that the group does not know yet gets its gap when it appears: see `Topic::offset_min`.
+//! 3. A partition that the group does not know yet gets its gap when it appears: see `skip_to_offset_min`.
 //! 4. A producer from before the rewind may skip sequence numbers once in each partition.
 //!
 //! `ahead_of` returns where a number continues, past all that clients can have seen. A *group* is one replicated log.
@@ -30,13 +30,14 @@ impl Queue {
         self.change_owner(is_promotion);
     }
 
-    /// Gives each partition of this group a gap, and lets its producers continue after their lost batches.
+    /// Gives each partition of this group a gap, also future ones, and lets its producers continue after their lost batches.
     pub(crate) fn skip_offsets(&mut self, ahead_of: &dyn Fn(i64) -> i64, now_ms: u64) {
         let ids: Vec<_> = self.topics.iter().flat_map(local_partitions).collect();
         let timestamp_ms = self.day_ms(now_ms).cast_signed();
         for id in ids {
             self.skip_to(id, ahead_of(self.partitions.get(id).end_offset()), timestamp_ms);
         }
+        self.totals.offset_min = ahead_of(self.totals.offset_min);
         self.producers.allow_skips();
     }
 
@@ -83,12 +84,9 @@ impl Queue {
         (0..self.totals.fenced_below).contains(&producer_id)
     }
 
-    /// Raises `Topic::offset_min` in all topics, also future ones, or in those with a partition in the group `only_in`. Call it in group 0,
+    /// Raises `Topic::offset_min` in all topics, or in those with a partition in the group `only_in`. Call it in group 0,
     /// and then send the topics to the other groups.
     pub(crate) fn raise_offsets_min(&mut self, ahead_of: &dyn Fn(i64) -> i64, only_in: Option<u32>) {
-        if only_in.is_none() {
-            self.totals.offset_min = ahead_of(self.totals.offset_min);
-        }
         let is_selected = |topic: &&Topic| only_in.is_none_or(|group| topic.describe().groups().any(|it| it == group));
         let topics: Vec<_> = self.topics.iter().filter(is_selected).cloned().collect();
         for mut topic in topics {
@@ -99,8 +97,12 @@ impl Queue {
 
     /// Gives a gap to those of the topic's partitions in this group that have never had a record, if it needs one.
     pub(super) fn skip_to_offset_min(&mut self, name: &str) {
-        let Some(topic) = self.topics.get(name).filter(|topic| topic.offset_min > 0) else { return };
-        let offset_min = topic.offset_min;
+        let Some(topic) = self.topics.get(name) else { return };
+        // A topic that was on its way to this group at the time of the backup still has its old minimum.
+        let offset_min = topic.offset_min.max(self.totals.offset_min);
+        if offset_min == 0 {
+            return;
+        }
         let blank: Vec<_> = local_partitions(topic).filter(|id| self.partitions.get(*id).end_offset() == 0).collect();
         // A marker without a timestamp expires with the first record after it.
         let no_timestamp = -1;

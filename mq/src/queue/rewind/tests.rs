@@ -1,7 +1,7 @@
 //! What readers and producers of a partition with a gap see.
 
 use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, setup};
-use crate::{Append, Batch, DeleteRecords, NewTopic, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
+use crate::{Append, Batch, Countback, DeleteRecords, NewTopic, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
 
 /// Returns the base offsets of the batches from `offset` to the end.
 fn read(queue: &mut Queue, mut offset: i64) -> Vec<i64> {
@@ -89,12 +89,39 @@ fn a_producer_may_skip_sequence_numbers_once() {
 #[test]
 fn a_topic_that_is_created_after_a_rewind_repeats_no_offset_of_a_lost_one() {
     let (mut queue, _) = setup();
-    let only_in = None;
-    queue.raise_offsets_min(&|offset| offset + JUMP, only_in);
+    rewind(&mut queue, 0);
     restart(&mut queue);
     queue.create_topic(&NewTopic::new("again", 1), 0).unwrap();
     let append = Append { topic: "again".into(), partition: 0, batch: Batch::build(&[record(1)], None) };
     queue.append(&append, 0).unwrap();
     let id = queue.topics.partition("again", 0).unwrap();
     assert_eq!(queue.partitions.get(id).end_offset(), JUMP + 2);
+}
+
+#[test]
+fn counting_back_leaves_out_the_gaps() {
+    let (mut queue, _) = setup();
+    let mut offsets = Vec::new();
+    for records in [2, 0, 1] {
+        offsets.extend((0..records).map(|_| append(&mut queue, 0, &[record(1)])));
+        rewind(&mut queue, 0);
+    }
+    offsets.push(append(&mut queue, 0, &[record(1)]));
+    let stored = queue.offsets("t", 0).unwrap();
+    for count in 1..=5 {
+        let mut countback = Countback::new(stored.clone(), count as u64);
+        let first_batch = |offset| queue.fetch(&fetch(&[(0, offset)], 1)).finish().remove(0).unwrap().batches().next();
+        while first_batch(countback.offset()).is_some_and(|batch| countback.skip_gap(&batch)) {}
+        assert_eq!(countback.offset(), offsets[offsets.len().saturating_sub(count)], "{count}");
+    }
+}
+
+#[test]
+fn counting_back_into_a_leading_gap_ends_at_the_first_offset() {
+    let mut countback = Countback::new(0..JUMP + 5, 20);
+    let (mut queue, _) = setup();
+    rewind(&mut queue, 0);
+    let fetched = queue.fetch(&fetch(&[(0, countback.offset())], 1)).finish().remove(0).unwrap();
+    assert!(!countback.skip_gap(&fetched.batches().next().unwrap()));
+    assert_eq!(countback.offset(), 0);
 }

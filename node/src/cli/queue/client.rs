@@ -15,10 +15,11 @@ use bytes::Bytes;
 use clap::Args;
 use triune_listener::blocking::{Endpoint, Stream};
 use triune_mq::wire::{
-    Api, ApiVersionsRequest, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest,
-    MetadataRequestTopic, MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer,
-    decode_response,
+    Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, ListOffsetsPartition,
+    ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic, MetadataResponseTopic,
+    SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
 };
+use triune_mq::{Batch, Countback};
 
 use crate::cli::credentials::Credentials;
 #[cfg(feature = "all-stores")]
@@ -189,6 +190,36 @@ impl Client {
     pub(super) fn offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
         let mut list = |timestamp| self.offsets_at(topic, partitions.clone(), timestamp);
         Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
+    }
+
+    /// Returns where `offset` lies among the `stored` offsets of a partition. A negative one counts back from their end.
+    pub(super) fn resolve(&mut self, partition: &Partition, stored: Range<i64>, offset: i64) -> anyhow::Result<i64> {
+        if offset >= 0 {
+            return Ok(offset.min(stored.end).max(stored.start));
+        }
+        let mut countback = Countback::new(stored, offset.unsigned_abs());
+        while self.first_batch(partition, countback.offset())?.is_some_and(|first| countback.skip_gap(&first)) {}
+        Ok(countback.offset())
+    }
+
+    /// Returns the batch that has this offset, or else the next one.
+    fn first_batch(&mut self, partition: &Partition, fetch_offset: i64) -> anyhow::Result<Option<Batch>> {
+        let (topic, index) = partition;
+        let wanted = FetchPartition { partition: *index, fetch_offset, partition_max_bytes: 1, ..Default::default() };
+        let topics = vec![FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }];
+        let request = FetchRequest { topics, ..Default::default() };
+        let mut first = None;
+        self.at_replicas(vec![partition.clone()], |client, _| {
+            let response = client.call(&request)?;
+            let fetched = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
+            let fetched = fetched.context("the response lacks a partition")?;
+            first = fetched.records.0.into_iter().flat_map(Batch::split).next();
+            match fetched.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
+                Err(error) if may_succeed_elsewhere(fetched.error_code) => Ok(vec![(partition.clone(), error)]),
+                result => result.map(|()| Refused::new()),
+            }
+        })?;
+        Ok(first)
     }
 
     /// Returns the first offset from this time on in each of the partitions, or -1.

@@ -94,10 +94,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         let create = false;
         let partitions = select_partitions(&client.topic(&topic, create)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
-            let requested = if offset < 0 { stored.end + offset } else { offset };
-            let start = requested.max(stored.start).min(stored.end);
+            let name = (topic.clone(), index);
+            let start = client.resolve(&name, stored.clone(), offset)?;
             let wanted = start..if follow { i64::MAX } else { stored.end };
-            cursors.insert((topic.clone(), index), Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
+            cursors.insert(name, Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
         }
     }
 

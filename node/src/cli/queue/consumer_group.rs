@@ -129,7 +129,10 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
     let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
     let wanted: Vec<i64> = match to {
-        Position::Offset(offset) => stored.iter().map(|at| if offset < 0 { at.end + offset } else { offset }).collect(),
+        Position::Offset(offset) => {
+            let resolve = |(index, stored)| client.resolve(&(topic.clone(), index), stored, offset);
+            indexes.clone().zip(stored.iter().cloned()).map(resolve).collect::<anyhow::Result<_>>()?
+        }
         Position::TimeMs(time_ms) => {
             let found = client.offsets_at(&topic, indexes.clone(), time_ms)?;
             // A partition without a record from that time on gets its end.

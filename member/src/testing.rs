@@ -27,7 +27,7 @@ use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
-use crate::placement::voters;
+use crate::placement::{Row, voters};
 use crate::system::op::ConfigContext;
 pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};
@@ -43,6 +43,11 @@ pub const SESSION_TABLE: Table = mark::SESSION_TABLE;
 /// If the store fails, or the rows have no mark.
 pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
     restore::attach(store, voters)
+}
+
+/// Returns the voters with which a data group of a restored cluster begins.
+pub fn founding_configuration(row: &Row) -> Configuration {
+    row.founding_configuration()
 }
 
 /// Returns whether group 0 keeps its voters for as long as all members run.

@@ -49,11 +49,12 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// `index` is the log index of the rows. By default it is read from their mark.
 ///
 /// # Errors
-/// If the rows cannot be read, or their index is unknown or 0.
+/// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
     let Mark { version, position, stamp_ms, day_offset_ms, rewind: earlier, .. } =
         Mark::read(view)?.unwrap_or_default();
-    let index = index.unwrap_or(position.index.0);
+    // With Multi-Paxos, a group can have a leader and still no entry. It needs a mark too, or its numbers would not jump.
+    let index = index.unwrap_or(position.index.0.max(1));
     if index == 0 {
         return Err(missing_mark());
     }

@@ -11,11 +11,12 @@ use triune_storage::OrderedStore;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::group::{Group, Local};
-use crate::api::{Fatal, Output};
+use crate::api::{FIRST_GROUP, Fatal, Output};
 use crate::error::StateError;
 use crate::list::{StoreList, StoredState};
 use crate::machine::queues::{Queues, ToGroup, ToState, Turn};
 use crate::store::Setup;
+use crate::system::SystemStore;
 use crate::version::ClusterVersion;
 
 /// The groups that are being replayed.
@@ -90,6 +91,11 @@ impl Replay {
     pub(crate) fn flush(&mut self) -> Result<(), Fatal> {
         self.unflushed_bytes = 0;
         for (id, Replayed { group, rows }) in &mut self.groups {
+            // No entry has the founding configuration. A member copies it from the first member table into its mark, and
+            // without that, rows that are loaded again would compute other voters for the groups.
+            if let Some(system) = group.stores.get::<SystemStore>().filter(|_| *id == FIRST_GROUP) {
+                group.mark.config = Arc::clone(&system.tables.config);
+            }
             // A store asks again while it has old rows to sweep.
             for _ in 0..FLUSHES_MAX {
                 let Some(batch) = group.flush.requested.take().and_then(|_| group.take_rows()) else { break };

@@ -79,11 +79,11 @@ fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-fn plan(first_seed: u64, seeds: u64) -> Plan {
+fn plan(test: &str, first_seed: u64, seeds: u64) -> Plan {
     let (protocols, placed) = (node::protocols(), env("TRIUNE_SIM_PLACED", 0));
     let replay = format!(
         "TRIUNE_SIM_PROTOCOL={protocols} TRIUNE_SIM_PLACED={placed} SEEDS=1 SEED={{seed}} cargo test \
-         -p triune-node --test sim_member any_seed_keeps_every_promise -- --nocapture"
+         -p triune-node --test sim_member {test} -- --nocapture"
     );
     Plan { first_seed, seeds, steps_max: 0, replay }
 }
@@ -93,7 +93,8 @@ fn any_seed_keeps_every_promise() {
     let (first, seeds, steps) = (env("SEED", 1), env("SEEDS", 2), env("TRIUNE_SIM_STEPS", 6_000));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
-    let summary = plan(first, seeds).run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Normal));
+    let plan = plan("any_seed_keeps_every_promise", first, seeds);
+    let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Normal));
     println!("{summary}");
     println!("{} steps/s", summary.steps * 1_000 / (started.elapsed().as_millis() as u64).max(1));
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
@@ -124,6 +125,26 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&scripts::RARELY).unwrap();
         summary.counters.require(&world::RARELY_OF_ROUNDS).unwrap();
     }
+}
+
+#[test]
+fn a_restored_cut_has_whole_transactions() {
+    let seeds = env("SEEDS", 1);
+    let steps = env("TRIUNE_SIM_STEPS", 2_500);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let plan = plan("a_restored_cut_has_whole_transactions", env("SEED", 1), seeds);
+    let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Restore));
+    println!("{summary}");
+    assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
+    if seeds >= 100 {
+        summary.counters.require(&world::OF_RESTORES).unwrap();
+    }
+}
+
+/// With Raft, this seed restarts a standby before the first change of the voters, and then changes the member table.
+#[test]
+fn a_standby_keeps_the_founding_voters_across_a_restart() {
+    world::run(20_261_231_910_036, 4_000, Workload::Restore).unwrap();
 }
 
 /// Proves that the world reaches the requests that only the stamp stops.

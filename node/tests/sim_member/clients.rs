@@ -65,6 +65,7 @@ pub struct Clients {
     seen: BTreeMap<Bytes, i64>,
     pub leases: Vec<i64>,
     pub orders: Orders,
+    pub has_only_orders: bool,
 }
 
 impl Clients {
@@ -76,6 +77,7 @@ impl Clients {
             seen: BTreeMap::new(),
             leases: Vec::new(),
             orders: Orders::new(),
+            has_only_orders: false,
         }
     }
 
@@ -96,6 +98,7 @@ impl Clients {
     pub fn draw(&mut self, compact_to: i64) -> (Call, Asked) {
         self.asked += 1;
         match self.rng.below(125) {
+            _ if self.has_only_orders => self.orders.draw(&mut self.rng),
             0..25 => self.put_single(),
             25..40 => self.cas(),
             40..48 => self.delete_single(),

@@ -18,7 +18,8 @@ use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Request, RequestId}
 use triune_member::store::Query;
 use triune_member::testing::Member;
 use triune_mq::{
-    CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq, wire,
+    Batch, CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq,
+    wire,
 };
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
 use triune_sim::{Counters, Rng};
@@ -32,6 +33,9 @@ use crate::typed::{Reply, StoreQuery as _};
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 2] = ["order arrived in another group", "offset of an order checked"];
 
+/// After a restore, the revision and the end of each partition are above this.
+pub const JUMP_MIN: i64 = 1 << 40;
+
 pub struct Orders {
     newest: u64,
     history: History<Nanos>,
@@ -44,6 +48,8 @@ pub struct Orders {
     undelivered: Vec<(u64, Decided, Option<usize>)>,
     open: BTreeMap<RequestId, (u64, Decided, Option<usize>)>,
     offsets: BTreeMap<u64, i64>,
+    /// When each order was first acknowledged.
+    acknowledged: BTreeMap<u64, Nanos>,
 }
 
 impl Orders {
@@ -56,6 +62,7 @@ impl Orders {
             undelivered: Vec::new(),
             open: BTreeMap::new(),
             offsets: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
         }
     }
 
@@ -83,6 +90,7 @@ impl Orders {
     pub fn answered(&mut self, order: u64, (start, end): (Nanos, Nanos), reply: Reply) -> Option<Reply> {
         if let Reply::Commit { succeeded, replies } = reply {
             self.history.answered(order, end, succeeded);
+            self.acknowledged.entry(order).or_insert(end);
             let mut replies = replies.into_iter();
             let (row, event) = (replies.next(), replies.last());
             let Some(Reply::Mq(mq::QueueReply::Txn(decided))) = event else { panic!("unexpected {event:?}") };
@@ -143,49 +151,96 @@ impl Orders {
 
     /// Checks the history against members that have applied everything.
     pub fn judge(&self, nodes: &mut [Node], now: Nanos, counters: &mut Counters) -> Result<(), String> {
-        let (mut found, mut read) = (BTreeMap::new(), |group, query| read(nodes, now, group, query));
-        for orders in Vec::from_iter(0..=self.newest).chunk_by(|a, b| topic(*a) == topic(*b)) {
-            let (events, mut committed) = (all_events(&mut read, orders[0]), BTreeMap::new());
-            for &order in orders {
-                let [row, entry, _] = queries(order);
-                let Reply::Kv(kv::KvReply::Range(row)) = read(FIRST_GROUP, row) else { panic!("not a range") };
-                committed.extend(row.kvs.iter().map(|row| (row.create_revision, order)));
-                let cache_entry = shows(order, read(FIRST_GROUP, entry)).unwrap().1;
-                let count = events.iter().filter(|value| **value == key(order)).count() as u32;
-                found.insert(order, Found { row: row.count == 1, cache_entry, events: count });
-                if let Some(&offset) = self.offsets.get(&order) {
-                    counters.hit(SOMETIMES[1]);
-                    if events.get(offset as usize) != Some(&key(order)) {
-                        return Err(format!("order {order} was reported at offset {offset} of {events:?}"));
-                    }
+        let mut found = BTreeMap::new();
+        for orders in self.by_topic() {
+            let topic = read_topic(&mut |group, query| read(nodes, now, group, query), &orders)?;
+            for (order, offset) in orders.iter().filter_map(|order| self.offsets.get_key_value(order)) {
+                counters.hit(SOMETIMES[1]);
+                if topic.events.get(offset) != Some(&key(*order)) {
+                    return Err(format!("order {order} was reported at offset {offset} of {:?}", topic.events));
                 }
             }
-            let last = committed.values().last().filter(|order| commits_offset(**order)).map(|order| *order as i64);
-            let offset = committed_offset(&mut read, orders[0]);
-            if !committed.values().map(|order| key(*order)).eq(events.iter().cloned()) || offset != last {
-                return Err(format!(
-                    "the orders {committed:?} have left the events {events:?} and the offset {offset:?}"
-                ));
-            }
+            found.extend(topic.found);
         }
         self.history.check(&found)?;
         self.events.check(&found)?;
         counters.add("order committed", found.values().filter(|found| found.row).count() as u64);
         Ok(())
     }
+
+    /// Checks the members of a cluster that was restored from a cut, which began at `cut_at`.
+    pub fn judge_restored(
+        &self,
+        nodes: &mut [Node],
+        now: Nanos,
+        cut_at: Nanos,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let mut found = BTreeMap::new();
+        for orders in self.by_topic() {
+            let topic = read_topic(&mut |group, query| read(nodes, now, group, query), &orders)?;
+            if (1..JUMP_MIN).contains(&topic.end) {
+                return Err(format!("the topic of order {} has no gap, and ends at {}", orders[0], topic.end));
+            }
+            found.extend(topic.found);
+        }
+        let mut before_cut = History::new();
+        for (order, at) in self.acknowledged.iter().filter(|(_, at)| **at < cut_at) {
+            before_cut.answered(*order, *at, true);
+            counters.hit(crate::world::OF_RESTORES[4]);
+        }
+        before_cut.check(&found)
+    }
+
+    fn by_topic(&self) -> Vec<Vec<u64>> {
+        Vec::from_iter(0..=self.newest).chunk_by(|a, b| topic(*a) == topic(*b)).map(<[u64]>::to_vec).collect()
+    }
 }
 
-/// Reads the whole topic of an order.
-fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Vec<Bytes> {
+/// What the stores have of the orders of one topic.
+struct Stored {
+    found: BTreeMap<u64, Found>,
+    /// By their offsets.
+    events: BTreeMap<i64, Bytes>,
+    end: i64,
+}
+
+/// Reads the orders of one topic from all stores, and checks rule 3.
+fn read_topic(read: &mut impl FnMut(GroupId, Query) -> Reply, orders: &[u64]) -> Result<Stored, String> {
+    let (events, end) = all_events(read, orders[0]);
+    let mut found = BTreeMap::new();
+    let mut committed = BTreeMap::new();
+    for &order in orders {
+        let [row, entry, _] = queries(order);
+        let Reply::Kv(kv::KvReply::Range(row)) = read(FIRST_GROUP, row) else { panic!("not a range") };
+        committed.extend(row.kvs.iter().map(|row| (row.create_revision, order)));
+        let cache_entry = shows(order, read(FIRST_GROUP, entry)).unwrap().1;
+        let count = events.values().filter(|value| **value == key(order)).count() as u32;
+        found.insert(order, Found { row: row.count == 1, cache_entry, events: count });
+    }
+    let last = committed.values().last().filter(|order| commits_offset(**order)).map(|order| *order as i64);
+    let offset = committed_offset(read, orders[0]);
+    if !committed.values().map(|order| key(*order)).eq(events.values().cloned()) || offset != last {
+        return Err(format!("the orders {committed:?} have left the events {events:?} and the offset {offset:?}"));
+    }
+    Ok(Stored { found, events, end })
+}
+
+/// Reads the whole topic of an order. Returns its values by their offsets, and its end.
+fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> (BTreeMap<i64, Bytes>, i64) {
     let topics = read(FIRST_GROUP, mq::Query::Topics(Some(vec![topic(order)])).erase());
     let Reply::Mq(mq::QueueReply::Topics(topics)) = topics else { panic!("unexpected {topics:?}") };
-    let (group, mut values) = (topics[0].as_ref().map_or(0, |topic| topic.placement.group_of(0)), Vec::new());
-    while let Some((mut more, _)) = fetched(read(GroupId(group), fetch(order, values.len())))
-        && !more.is_empty()
+    let group = GroupId(topics[0].as_ref().map_or(0, |topic| topic.placement.group_of(0)));
+    let mut values = BTreeMap::new();
+    let mut end = 0;
+    while let Some((batches, _)) = fetched(read(group, fetch(order, end)))
+        && let Some(last) = batches.last()
     {
-        values.append(&mut more);
+        end = last.end_offset();
+        let records = batches.iter().filter(|batch| batch.gap().is_none()).flat_map(|batch| batch.records().unwrap());
+        values.extend(records.map(|record| (record.offset, record.value.unwrap())));
     }
-    values
+    (values, end)
 }
 
 /// Reads the offset of an order's consumer group.
@@ -239,23 +294,21 @@ fn queries(order: u64) -> [Query; 3] {
     ]
 }
 
-fn fetch(order: u64, offset: usize) -> Query {
-    let partitions =
-        vec![FetchPartition { topic: topic(order), partition: 0, offset: offset as i64, bytes_max: 1 << 20 }];
+fn fetch(order: u64, offset: i64) -> Query {
+    let partitions = vec![FetchPartition { topic: topic(order), partition: 0, offset, bytes_max: 1 << 20 }];
     mq::Query::Fetch(Fetch { partitions, bytes_min: 0, bytes_max: 1 << 20, wait: Nanos::ZERO, read_committed: false })
         .erase()
 }
 
-/// Returns the values of a fetch and the partition's length. A missing topic counts as empty.
-fn fetched(reply: Reply) -> Option<(Vec<Bytes>, usize)> {
+/// Returns the batches of a fetch and the partition's length. A missing topic counts as empty.
+fn fetched(reply: Reply) -> Option<(Vec<Batch>, usize)> {
     let Reply::Mq(mq::QueueReply::Fetch(plan)) = reply else { panic!("unexpected {reply:?}") };
     let fetched = match plan.finish().remove(0) {
         Ok(fetched) => fetched,
         Err(QueueError::UnknownTopicOrPartition) => return Some((Vec::new(), 0)),
         Err(_) => return None,
     };
-    let records = fetched.batches().flat_map(|batch| batch.records().unwrap());
-    Some((records.map(|record| record.value.unwrap()).collect(), fetched.high_watermark as usize))
+    Some((fetched.batches().collect(), fetched.high_watermark as usize))
 }
 
 /// Returns whether the reply shows the order, or `None` for a fetch that fails, or stops before the end of its
@@ -265,7 +318,9 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
         Reply::Kv(kv::KvReply::Range(range)) => Some(("the rows", range.count == 1)),
         Reply::Cache(cache::CacheReply::Replies(replies)) => Some(("the cache", replies.bytes == b":1\r\n")),
         reply => {
-            let (values, len) = fetched(reply)?;
+            let (batches, len) = fetched(reply)?;
+            let records = batches.iter().flat_map(|batch| batch.records().unwrap());
+            let values = Vec::from_iter(records.map(|record| record.value.unwrap()));
             (values.len() == len).then(|| ("the queue", values.contains(&key(order))))
         }
     }

@@ -117,6 +117,18 @@ impl SpanningClients {
         })
     }
 
+    /// Returns the highest counter that any call has seen.
+    pub const fn count(&self) -> u64 {
+        self.history.count
+    }
+
+    /// Goes on in a cluster that is restored from a cut, before which the counter had reached `count`.
+    pub fn after_restore(self, count: u64) -> Self {
+        let history = History { count, ..self.history };
+        let (drivers, calls, gets) = Default::default();
+        Self { history, drivers, calls, gets, has_faults: false, ..self }
+    }
+
     /// The first moves spread the tags, and the later ones are seldom.
     pub fn move_slot(&mut self) -> Option<Call> {
         let (tag, group) = match self.moves {

@@ -30,6 +30,7 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
+use crate::pipeline::RowsByGroup;
 use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
@@ -261,15 +262,30 @@ impl TransactionalClient {
         Ok(())
     }
 
-    pub fn judge(&self, group_rows: &crate::pipeline::RowsByGroup) -> Result<(), String> {
-        let queue = |partition| Queue::load(group_rows[&self.placement.group_of(partition)].clone()).unwrap();
-        let [first, second] = [0, 1].map(|partition| read_committed(&queue(partition), partition));
+    /// Counts the commits that were acknowledged.
+    pub const fn commits(&self) -> usize {
+        self.committed.len()
+    }
+
+    pub fn judge(&self, group_rows: &RowsByGroup) -> Result<(), String> {
+        self.judge_restored(group_rows, self.commits())
+    }
+
+    /// Checks rows that have the first `commits_min` commits, and may lack those from some later one on.
+    pub fn judge_restored(&self, group_rows: &RowsByGroup, commits_min: usize) -> Result<(), String> {
+        // Before it has located the topic, the client has written nothing. A cut can precede the topic's group, too.
+        let read = |partition| match group_rows.get(&self.placement.group_of(partition)) {
+            Some(rows) => read_committed(&Queue::load(rows.clone()).unwrap(), partition),
+            None => Vec::new(),
+        };
+        let [first, second] = [0, 1].map(read);
         let offset = group_rows.values().find_map(|rows| committed_offset(&**rows));
         if offset.as_ref() != first.last() {
             return Err(format!("Kafka transactions: the offset is {offset:?} after {first:?}"));
         }
         let is_unknown = |number: &i64| (self.step, self.number) == (Step::End(true), *number);
-        if first == second && first.iter().filter(|number| !is_unknown(number)).eq(&self.committed) {
+        let known = Vec::from_iter(first.iter().copied().filter(|number| !is_unknown(number)));
+        if first == second && known.len() >= commits_min && self.committed.starts_with(&known) {
             return Ok(());
         }
         Err(format!("Kafka transactions: {:?} were committed, but {first:?} and {second:?} are read", self.committed))

@@ -23,6 +23,7 @@ use triune_storage::StreamBatch;
 use triune_storage::testing::MemObjects;
 use triune_transport::{ClusterId, GroupId, Nanos};
 
+use super::restored::Acknowledged;
 use super::{Ev, World};
 use crate::files::Files;
 use crate::node::Node;
@@ -45,11 +46,15 @@ pub const OF_ARCHIVE: [&str; 9] = [
 pub(super) struct Archiver {
     rng: Rng,
     bucket: Arc<MemObjects>,
-    archive: Archive,
+    pub(super) archive: Archive,
     /// The chain, with the member, its life and its epoch.
     chain: Option<((usize, u64, u64), Chain)>,
     /// The call for a cut that has no answer yet.
     call: Option<RequestId>,
+    /// What the clients knew when the last call began.
+    at_call: Acknowledged,
+    /// The same for each manifest.
+    acknowledged: BTreeMap<CutKey, Acknowledged>,
     /// A manifest on its way to the bucket, from a leader whose term has ended.
     late: Option<Manifest>,
     cuts: Vec<Cut>,
@@ -62,15 +67,17 @@ pub(super) struct Archiver {
 }
 
 impl Archiver {
-    pub(super) fn new(rng: &Rng) -> Option<Self> {
+    pub(super) fn new(rng: &Rng, is_required: bool) -> Option<Self> {
         let mut rng = rng.fork("archive");
         let bucket = Arc::new(MemObjects::default());
-        rng.coin().then(|| Self {
+        (rng.coin() || is_required).then(|| Self {
             rng,
             archive: Archive::new(bucket.clone(), ClusterId(7)),
             bucket,
             chain: None,
             call: None,
+            at_call: Acknowledged::default(),
+            acknowledged: BTreeMap::new(),
             late: None,
             cuts: Vec::new(),
             written: BTreeMap::new(),
@@ -96,6 +103,15 @@ impl Archiver {
         for (group, index) in applied_indexes(node) {
             self.applied.entry((group, index)).or_insert(now);
         }
+    }
+
+    /// Chooses a cut that can be restored. Later ones have more data, and so are more likely.
+    pub(super) fn draw_cut(&mut self) -> Result<(Manifest, Acknowledged), ArchiveError> {
+        let mut cuts = Catalog::read(&self.archive)?.cuts().to_vec();
+        cuts.retain(|cut| cut.is_restorable());
+        let mut draw = || *self.rng.pick(&cuts).expect("the archive has caught up");
+        let cut = draw().max(draw());
+        Ok((self.archive.manifest(cut)?, self.acknowledged[&cut]))
     }
 
     /// Checks rule 1 for these last entries, each with its group, index and epoch.
@@ -207,6 +223,7 @@ impl Archiver {
 impl World {
     /// Takes the next step of the member that believes that it leads group 0.
     pub(super) fn run_archiver(&mut self) -> Result<(), String> {
+        let acknowledged = self.acknowledged();
         let Some(archiver) = &mut self.archiver else { return Ok(()) };
         self.events.push(self.now.after(Nanos::from_millis(archiver.rng.range(20, 400))), Ev::Archive);
         archiver.bucket.set_down(!self.quiet && archiver.rng.below(8) == 0);
@@ -229,6 +246,7 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         archiver.call = Some(id);
+        archiver.at_call = acknowledged;
         let (_, chain) = archiver.chain.as_ref().expect("it has entered the term");
         let call = Call::Cut { unless_at: chain.unless_at() };
         self.input(term.0, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
@@ -262,6 +280,7 @@ impl World {
         self.counters.add("cut with a data group", cut.points.keys().any(|it| is_data_group(*it)).into());
         if let Some(objects) = archiver.upload(&self.nodes, &cut, chain.log_ms_of(&cut), &chain.wanted(&cut)) {
             let manifest = chain.manifest(&cut, objects);
+            archiver.acknowledged.entry(manifest.key).or_insert(archiver.at_call);
             if !self.quiet && archiver.rng.below(10) == 0 {
                 // The put times out, and arrives when other cuts have followed.
                 archiver.late = Some(manifest);
@@ -280,9 +299,11 @@ impl World {
         archiver.chain = Some((term, chain));
     }
 
-    pub(super) fn judge_archive(&mut self) -> Result<(), String> {
-        let Some(archiver) = &self.archiver else { return Ok(()) };
-        let cuts_before = archiver.cuts.len();
+    /// Checks rules 3 and 1.
+    pub(super) fn judge_cuts(&mut self) -> Result<(), String> {
+        if self.archiver.is_none() {
+            return Ok(());
+        }
         let applied = self.nodes.iter().flat_map(applied_indexes).filter(|(group, _)| group.0 == 0).max();
         let index_min = applied.map_or(0, |(_, index)| index);
         self.expect("the archive catches up", Nanos::from_secs(60), |world| {
@@ -301,8 +322,13 @@ impl World {
             };
             archiver.check_instant(&ends)?;
         }
+        Ok(())
+    }
 
-        let failed = |error: ArchiveError| format!("cannot restore one of {cuts_before} cuts: {error}");
+    /// Checks rule 2. It deletes old cuts.
+    pub(super) fn judge_replay(&mut self) -> Result<(), String> {
+        let Some(archiver) = &mut self.archiver else { return Ok(()) };
+        let failed = |error: ArchiveError| format!("cannot restore a cut: {error}");
         for is_pruned in [false, true] {
             let catalog = Catalog::read(&archiver.archive).map_err(failed)?;
             let cuts = Vec::from_iter(catalog.cuts().iter().copied().filter(|cut| cut.is_restorable()));

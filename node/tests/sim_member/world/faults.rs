@@ -23,6 +23,17 @@ impl World {
         }
     }
 
+    /// Stops drawing faults, repairs all that have struck, and starts every member.
+    pub(super) fn end_faults(&mut self) -> Result<(), String> {
+        self.set_members();
+        for fault in self.chaos.finish(None) {
+            self.carry_out(fault)?;
+        }
+        self.quiet = true;
+        // Start any member whose earlier start failed.
+        (0..self.nodes.len()).try_for_each(|n| self.start(n))
+    }
+
     pub(super) fn start(&mut self, n: usize) -> Result<(), String> {
         if self.nodes[n].member.is_some() || self.nodes[n].gone {
             return Ok(());
@@ -55,6 +66,9 @@ impl World {
         self.net.start(now, self.nodes[n].id, &mut out);
         self.deliveries(out);
         self.start_server(n);
+        if self.is_restored {
+            return Ok(());
+        }
         let stream = self.nodes[n].stream;
         let seen = self.orders[n].last().map_or(1, |r| r.revision);
         if seen > 1 {

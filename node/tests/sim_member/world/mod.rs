@@ -12,6 +12,7 @@
 //! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
 //! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
 //! 11. Each cut of the archive is one instant, and can be restored.
+//! 12. A cluster that starts from a cut has whole transactions.
 
 mod archive;
 mod calls;
@@ -22,6 +23,7 @@ mod faults;
 mod machines;
 mod moves;
 mod operators;
+mod restored;
 mod rounds;
 mod servers;
 mod sickness;
@@ -29,6 +31,7 @@ mod verdict;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
@@ -44,6 +47,7 @@ use self::archive::Archiver;
 pub use self::archive::OF_ARCHIVE;
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
+pub use self::restored::OF_RESTORES;
 use self::rounds::Rounds;
 pub use self::rounds::{OF_ROUNDS, RARELY_OF_ROUNDS};
 use self::servers::{CacheThread, ServerCall};
@@ -159,6 +163,8 @@ const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 #[derive(Clone, Copy, PartialEq)]
 pub enum Workload {
     Normal,
+    /// Only the clients with transactions run, and a new cluster then starts from a cut. That is several times as fast.
+    Restore,
     /// Kafka's requests carry no stamps. Some seeds must fail.
     Unstamped,
     /// The archive cuts all logs at one log time. Some seeds must fail.
@@ -193,6 +199,18 @@ enum Ev {
     Chaos,
     Damage,
     Wall,
+}
+
+/// What a seed has drawn for its cluster.
+#[derive(Clone, Copy)]
+struct Shape {
+    members: u64,
+    groups: u32,
+    data_groups: u32,
+    /// The queue's clients begin only when it has data groups.
+    awaits_data: bool,
+    allowed_tasks: AllowedTasks,
+    zones: Zones,
 }
 
 struct World {
@@ -255,92 +273,41 @@ struct World {
     puts: u64,
     /// The clients have stopped, except those of share groups, delay topics and the tiered topic.
     stopped: bool,
+    /// The cluster has started from a cut of another world, so the history of its revisions is gone.
+    is_restored: bool,
     /// When the phase of the liveness check began.
     phase_at: Nanos,
 }
 
 pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
-    let is_placed = seed % 4 == 3 || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
+    let restores = workload == Workload::Restore;
+    let is_placed = seed % 4 == 3 || (restores && seed % 4 == 1) || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
     let count = match seed % 10 {
         0 => 1,
         2..8 if is_placed => 4 + seed % 2,
         5 => 5,
         _ => 3,
     };
-    let formed: Vec<FormedMember> = (1..=count)
-        .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
-        .collect();
-    let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
-    let groups = u32::try_from(rng.range(1, 4)).unwrap_or(1);
+    // With one group, every index is a cut.
+    let groups = u32::try_from(rng.range(1 + u64::from(restores && !is_placed), 4)).unwrap_or(1);
     let swarm = Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500));
     let mut care = rng.fork("care");
     let changes = care.below(3) > 0 || is_placed;
     let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
     let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
-    let moves = Moves::new(if is_placed { care.range(1, 3) as u32 } else { 0 });
-    let (data, awaits_data) = (moves.total, is_placed && care.below(4) > 0);
+    let data_groups = if is_placed { care.range(1, 3) as u32 } else { 0 };
+    let awaits_data = is_placed && care.below(4) > 0;
     // The other seeds count on a majority of all members being a majority of the voters.
     let zones = if changes { Zones::draw(&mut care) } else { Zones::default() };
-    let about =
-        format!("{count} members, {groups} + {data} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}", protocols());
-    let spanning = SpanningClients::new(&rng, groups);
-    // Whatever ends a link may look like a crash, so partitions and lost frames cause false hints.
-    let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
-    let mut world = World {
-        now: Nanos::ZERO,
-        operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
-        allowed_tasks,
-        moves,
-        archiver: Archiver::new(&rng),
-        zones,
-        tasks: BTreeMap::new(),
-        net: Net::new(NetConfig { crash_hints, ..swarm.net_config(true) }, &rng),
-        nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
-        // A sync takes 200 µs, or up to 50 ms where slow disks are on.
-        sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
-        chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
-        damage: Damage::new(&rng, !allowed_tasks.removes),
-        clients: Clients::new(&rng),
-        // These clients ignore slots, which works only in a group that has never had any.
-        cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
-        chain: ChainClient::default(),
-        spanning,
-        servers: BTreeMap::new(),
-        server_calls: BTreeMap::new(),
-        rounds: Rounds::default(),
-        redis: RedisClients::default(),
-        scripts: ScriptClients::new(&rng),
-        queue: QueueClients::new(&rng, awaits_data),
-        cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
-        tier: TierClients::new(&rng, GroupId(groups - 1)),
-        shares: ShareClients::new(&rng),
-        delays: DelayClients::new(&rng),
-        clocks: ClockChecker::default(),
-        orders: vec![Vec::new(); ids.len()],
-        formed,
-        rng,
-        events: EventQueue::new(),
-        open: BTreeMap::new(),
-        joins: BTreeMap::new(),
-        next_request: 0,
-        digests: BTreeMap::new(),
-        other_digests: BTreeMap::new(),
-        groups,
-        probes: BTreeMap::new(),
-        probed: BTreeSet::new(),
-        checkups: Checkups::default(),
-        histories: Histories::default(),
-        trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
-        counters: Counters::new(),
-        steps: 0,
-        boots: seed << 20,
-        quiet: false,
-        slowdown: 1,
-        puts: 0,
-        stopped: false,
-        phase_at: Nanos::ZERO,
-    };
+    let about = format!(
+        "{count} members, {groups} + {data_groups} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}",
+        protocols()
+    );
+    let archiver = Archiver::new(&rng, restores);
+    let shape = Shape { members: count, groups, data_groups, awaits_data, allowed_tasks, zones };
+    let mut world = World::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
+    world.archiver = archiver;
     for (n, node) in world.nodes.iter_mut().enumerate() {
         zones.configure(n, node);
         node.archive = if world.archiver.is_some() { ArchiveMode::BestEffort } else { ArchiveMode::Off };
@@ -348,9 +315,10 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     if let Some(archiver) = &mut world.archiver {
         archiver.cuts_by_log_time = workload == Workload::CutByLogTime;
     }
+    world.clients.has_only_orders = restores;
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
-    let result = world.live(if is_placed { 3 * steps_max } else { steps_max });
+    let result = world.live(if is_placed { 3 * steps_max } else { steps_max }, workload);
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
         format!("{message}\n{about}\n{}", lines.join("\n"))
@@ -362,11 +330,80 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
 }
 
 impl World {
-    fn live(&mut self, steps_max: u64) -> Result<(), String> {
+    /// Makes a world whose members have not started. It begins at the start of `calm`, and its faults at the end.
+    fn new(seed: u64, mut rng: Rng, shape: Shape, swarm: Swarm, calm: Range<Nanos>) -> Self {
+        let Shape { members, groups, data_groups, awaits_data, allowed_tasks, zones } = shape;
+        let Range { start: now, end: faults_from } = calm;
+        let formed: Vec<FormedMember> = (1..=members)
+            .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
+            .collect();
+        let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
+        let spanning = SpanningClients::new(&rng, groups);
+        // Whatever ends a link may look like a crash, so partitions and lost frames cause false hints.
+        let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
+        Self {
+            now,
+            operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
+            allowed_tasks,
+            moves: Moves::new(data_groups),
+            archiver: None,
+            zones,
+            tasks: BTreeMap::new(),
+            net: Net::new(NetConfig { crash_hints, ..swarm.net_config(true) }, &rng),
+            nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
+            // A sync takes 200 µs, or up to 50 ms where slow disks are on.
+            sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
+            chaos: Chaos::new(swarm, &ids, faults_from, &rng),
+            damage: Damage::new(&rng, !allowed_tasks.removes),
+            clients: Clients::new(&rng),
+            // These clients ignore slots, which works only in a group that has never had any.
+            cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
+            chain: ChainClient::default(),
+            spanning,
+            servers: BTreeMap::new(),
+            server_calls: BTreeMap::new(),
+            rounds: Rounds::default(),
+            redis: RedisClients::default(),
+            scripts: ScriptClients::new(&rng),
+            queue: QueueClients::new(&rng, awaits_data),
+            cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
+            tier: TierClients::new(&rng, GroupId(groups - 1)),
+            shares: ShareClients::new(&rng),
+            delays: DelayClients::new(&rng),
+            clocks: ClockChecker::default(),
+            orders: vec![Vec::new(); ids.len()],
+            formed,
+            rng,
+            events: EventQueue::new(),
+            open: BTreeMap::new(),
+            joins: BTreeMap::new(),
+            next_request: 0,
+            digests: BTreeMap::new(),
+            other_digests: BTreeMap::new(),
+            groups,
+            probes: BTreeMap::new(),
+            probed: BTreeSet::new(),
+            checkups: Checkups::default(),
+            histories: Histories::default(),
+            trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
+            counters: Counters::new(),
+            steps: 0,
+            boots: seed << 20,
+            quiet: false,
+            slowdown: 1,
+            puts: 0,
+            stopped: false,
+            is_restored: false,
+            phase_at: now,
+        }
+    }
+
+    fn live(&mut self, steps_max: u64, workload: Workload) -> Result<(), String> {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
-        for client in 0..CLIENTS {
+        let restores = workload == Workload::Restore;
+        for client in 0..if restores { 2 } else { CLIENTS } {
             self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
         }
         if self.allowed_tasks.changes {
@@ -377,23 +414,28 @@ impl World {
         if self.moves.total > 0 {
             self.events.push(Nanos::ZERO, Ev::Mover);
         }
-        self.events.push(Nanos::ZERO, Ev::CacheClient);
-        self.events.push(Nanos::ZERO, Ev::QueueClient);
-        self.events.push(Nanos::ZERO, Ev::RedisClient);
-        self.events.push(Nanos::ZERO, Ev::ScriptClient);
-        self.events.push(Nanos::ZERO, Ev::SpanningClient);
-        self.events.push(Nanos::ZERO, Ev::PipelineClient);
-        self.events.push(Nanos::ZERO, Ev::TierClient);
+        if !restores {
+            for event in
+                [Ev::CacheClient, Ev::RedisClient, Ev::ScriptClient, Ev::PipelineClient, Ev::TierClient, Ev::Damage]
+            {
+                self.events.push(Nanos::ZERO, event);
+            }
+        }
+        for event in [Ev::QueueClient, Ev::SpanningClient, Ev::Archive] {
+            self.events.push(Nanos::ZERO, event);
+        }
         self.events.push(Nanos::from_secs(1), Ev::Wall);
-        self.events.push(Nanos::ZERO, Ev::Damage);
-        self.events.push(Nanos::ZERO, Ev::Archive);
         self.plan_chaos();
         while self.steps < steps_max {
             self.turn()?;
         }
+        if restores {
+            return self.judge_restore();
+        }
         self.liveness()?;
         self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
-        self.judge_archive()?;
+        self.judge_cuts()?;
+        self.judge_replay()?;
         self.judge_queue()?;
         self.scripts.judge(&mut self.counters)?;
         self.judge()

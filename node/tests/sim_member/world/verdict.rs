@@ -24,15 +24,7 @@ impl World {
         self.slowdown = if self.rng.below(10) == 0 { 1 } else { 6 };
         if self.allowed_tasks.changes {
             // Which voters are a quorum is only known once nothing changes any more.
-            self.set_members();
-            for fault in self.chaos.finish(None) {
-                self.carry_out(fault)?;
-            }
-            self.quiet = true;
-            // Start any member whose earlier start failed.
-            for n in 0..self.nodes.len() {
-                self.start(n)?;
-            }
+            self.end_faults()?;
             self.expect("every errand ends", Nanos::from_secs(60), |w| {
                 Ok(w.operators.iter().all(|operator| operator.task.is_none()))
             })?;
@@ -252,7 +244,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn judge_queue(&mut self) -> Result<(), String> {
+    pub(super) fn await_transactions(&mut self) -> Result<(), String> {
         self.expect("all transactions end, and every member flushes", Nanos::from_secs(20), |w| {
             let (Some(newest), mut nodes) = (w.newest(), w.nodes.iter().filter(|node| !node.gone)) else {
                 return Ok(false);
@@ -265,7 +257,11 @@ impl World {
                     let stores = Vec::from_iter(node.stores().into_values());
                     crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
                 }))
-        })?;
+        })
+    }
+
+    pub(super) fn judge_queue(&mut self) -> Result<(), String> {
+        self.await_transactions()?;
         let members = self.group_rows();
         let last_groups = || members.iter().map(|all| all[&(self.groups - 1)].clone());
         self.cleanup.judge(last_groups())?;

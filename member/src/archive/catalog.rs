@@ -75,7 +75,7 @@ impl Timeline {
 
     /// Whether all `others` are ancestors of this cluster, and have stopped. A copy for a test descends from a cluster
     /// too, but that one still runs.
-    fn has_succeeded(&self, mut others: Vec<Self>) -> Result<bool, ArchiveError> {
+    pub(crate) fn has_succeeded(&self, mut others: Vec<Self>) -> Result<bool, ArchiveError> {
         let mut child = self.clone();
         while let Some(at) = others.iter().position(|other| Some(other.archive.cluster()) == child.parent) {
             let parent = others.swap_remove(at);

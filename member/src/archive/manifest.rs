@@ -3,12 +3,13 @@
 //! The newest manifest is all that a new leader needs to go on. Times are log times, unless their name says `day`.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use prost::Message;
 use triune_transport::GroupId;
 
 use super::error::ArchiveError;
-use super::objects::{Archive, timed_key};
+use super::objects::{Archive, HOUR_MS, timed_key};
 use crate::ids::is_data_group;
 
 /// What the key of a manifest tells. Keys sort by `log_ms`.
@@ -216,11 +217,9 @@ impl Archive {
     /// If the bucket fails.
     pub fn cuts_after(&self, log_ms: u64) -> Result<Vec<CutKey>, ArchiveError> {
         let after = timed_key(CUTS, log_ms.saturating_add(1));
-        let first_hour = log_ms / super::objects::HOUR_MS;
         let mut cuts = Vec::new();
-        // One listing of a month would take longer than a request may.
-        for hour in self.folders(CUTS)?.iter().filter(|hour| hour.parse().is_ok_and(|n: u64| n >= first_hour)) {
-            cuts.extend(self.list(&format!("{CUTS}{hour}/"), &after)?.iter().filter_map(|key| CutKey::parse(key)));
+        for hour in self.hours(log_ms..=u64::MAX)? {
+            cuts.extend(self.cuts_in(&hour, &after)?);
         }
         Ok(cuts)
     }
@@ -239,15 +238,25 @@ impl Archive {
         log_ms: u64,
         wanted: impl Fn(CutKey) -> bool,
     ) -> Result<Option<CutKey>, ArchiveError> {
-        let last_hour = log_ms / super::objects::HOUR_MS;
-        for hour in self.folders(CUTS)?.iter().rev().filter(|hour| hour.parse().is_ok_and(|n: u64| n <= last_hour)) {
-            let keys = self.list(&format!("{CUTS}{hour}/"), "")?;
-            let mut cuts = keys.iter().rev().filter_map(|key| CutKey::parse(key));
-            if let Some(cut) = cuts.find(|cut| cut.log_ms <= log_ms && wanted(*cut)) {
+        for hour in self.hours(0..=log_ms)?.iter().rev() {
+            if let Some(cut) = self.cuts_in(hour, "")?.into_iter().rfind(|cut| cut.log_ms <= log_ms && wanted(*cut)) {
                 return Ok(Some(cut));
             }
         }
         Ok(None)
+    }
+
+    /// Lists the folders that can have cuts of these log times. One listing of a month would take longer than a request may.
+    fn hours(&self, log_ms: RangeInclusive<u64>) -> Result<Vec<String>, ArchiveError> {
+        let wanted = log_ms.start() / HOUR_MS..=log_ms.end() / HOUR_MS;
+        let mut hours = self.folders(CUTS)?;
+        hours.retain(|hour| hour.parse().is_ok_and(|hour| wanted.contains(&hour)));
+        Ok(hours)
+    }
+
+    /// Lists the cuts of one hour whose keys are greater than `after`.
+    fn cuts_in(&self, hour: &str, after: &str) -> Result<Vec<CutKey>, ArchiveError> {
+        Ok(self.list(&format!("{CUTS}{hour}/"), after)?.iter().filter_map(|key| CutKey::parse(key)).collect())
     }
 }
 

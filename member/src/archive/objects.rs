@@ -37,6 +37,9 @@ pub struct Archive {
 }
 
 impl Archive {
+    /// The [`concurrency`](Self::concurrency) of a restore.
+    pub const DOWNLOADS_MAX: usize = 8;
+
     /// Opens the folder of `cluster`, without a request. It need not exist.
     pub fn new(store: Arc<dyn ObjectStore>, cluster: ClusterId) -> Self {
         Self { encrypt: None, decrypt: None, concurrency: 1, retries: 0, store, cluster }

@@ -50,11 +50,19 @@ pub struct StandbyRecord {
     /// The member's time of day when it put this record, in ms since 1970, rounded down to [`Self::RENEWAL_MS`].
     #[prost(uint64, tag = "6")]
     pub put_at_ms: u64,
+    /// A random number of the process that has put this record, or 0 if it has stopped. A process that finds another's
+    /// number in place of its own has a *twin*: one with the same settings, which a promotion would start too.
+    #[prost(fixed64, tag = "7")]
+    pub process: u64,
 }
 
 impl StandbyRecord {
     /// A member that follows the archive puts its record at least this often.
     pub const RENEWAL_MS: u64 = 10_000;
+
+    fn key(&self) -> String {
+        format!("{STANDBYS}{:016x}/{}", self.standby, self.member)
+    }
 
     /// Says why the standby that has these `records` could not take over at the time of day `now_ms`, if there is a reason.
     pub fn obstacle(records: &[Self], now_ms: u64) -> Option<String> {
@@ -111,7 +119,13 @@ impl Archive {
 
     /// Replaces the record of a standby's member.
     pub fn put_standby(&self, record: &StandbyRecord) -> Result<(), ArchiveError> {
-        self.put_message(&format!("{STANDBYS}{:016x}/{}", record.standby, record.member), record)
+        self.put_message(&record.key(), record)
+    }
+
+    /// Whether a running process has replaced the record that this one has put.
+    pub fn has_twin(&self, own: &StandbyRecord) -> Result<bool, ArchiveError> {
+        let found = self.standby(&own.key())?;
+        Ok(found.is_some_and(|found| found.process != 0 && found.process != own.process))
     }
 
     /// Records that a member of the standby has joined the successor.
@@ -126,7 +140,15 @@ impl Archive {
 
     /// Reads the records of all members of all standbys, in the order of their IDs.
     pub fn standbys(&self) -> Result<Vec<StandbyRecord>, ArchiveError> {
-        self.list(STANDBYS, "")?.iter().filter_map(|key| self.find_message(key).transpose()).collect()
+        self.list(STANDBYS, "")?.iter().filter_map(|key| self.standby(key).transpose()).collect()
+    }
+
+    /// A damaged record counts as absent. Its member replaces it soon, and a retired one must not prevent a promotion.
+    fn standby(&self, key: &str) -> Result<Option<StandbyRecord>, ArchiveError> {
+        match self.find_message(key) {
+            Err(ArchiveError::Damaged { .. }) => Ok(None),
+            result => result,
+        }
     }
 }
 

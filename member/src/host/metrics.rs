@@ -70,9 +70,12 @@ pub struct ArchiveStatus {
     /// The last such time that can also be restored.
     #[prost(uint64, tag = "9")]
     pub(super) restorable_at_ms: u64,
-    /// The last such time after which no fence was found. It is kept only if writes depend on it.
+    /// The last such time after which no fence was found.
     #[prost(uint64, tag = "10")]
     pub(super) unfenced_at_ms: u64,
+    /// The coordinator's `--archive-lag-max`, or 0.
+    #[prost(uint64, tag = "11")]
+    pub(super) lag_ms_max: u64,
 }
 
 impl ArchiveStatus {

@@ -20,6 +20,7 @@ use triune_storage::bucket::ObjectStore;
 use triune_storage::{Disk, DiskError, OpenMode, layout};
 use triune_transport::ClusterId;
 
+use super::random::random_id;
 use super::restore::{self, STANDBY_FILE};
 use super::settings::Settings;
 use super::state_files::StateFiles;
@@ -91,6 +92,16 @@ struct Copy {
     saved: Option<(CutKey, Instant)>,
 }
 
+/// What this process has told the primary and `triune promote`.
+struct Announcer {
+    /// See [`StandbyRecord::process`].
+    process: u64,
+    last: Option<StandbyRecord>,
+    /// When it has last looked for a twin.
+    looked_at: Instant,
+    twin_seen_at: Option<Instant>,
+}
+
 /// What one look at the archive has led to.
 enum Step {
     Applied,
@@ -117,11 +128,12 @@ impl Standby<'_> {
         let Some(archive) = self.find_archive()? else { return Ok(false) };
         tracing::info!(cluster = %archive.cluster(), standby = %format_args!("{:016x}", self.id()), "running as a standby");
         let mut copy = None;
-        let manifest = match self.follow(&archive, &mut copy) {
+        let mut announcer = Announcer::new(random_id()?);
+        let manifest = match self.follow(&archive, &mut copy, &mut announcer) {
             Ok(Some(manifest)) => manifest,
             ended => {
                 self.status.lock().error = Some("it has stopped".into());
-                self.announce(&archive, &mut None);
+                self.announce(&archive, &mut Announcer::new(0));
                 ended?;
                 return copy.map_or(Ok(()), |mut copy| self.save(&archive, &mut copy)).map(|()| false);
             }
@@ -143,12 +155,22 @@ impl Standby<'_> {
     }
 
     /// Applies cuts until the promotion, and returns the last one. `None` if the standby was stopped.
-    fn follow(&self, archive: &Archive, copy: &mut Option<Copy>) -> anyhow::Result<Option<Box<Manifest>>> {
-        let mut announced = None;
+    fn follow(
+        &self,
+        archive: &Archive,
+        copy: &mut Option<Copy>,
+        announcer: &mut Announcer,
+    ) -> anyhow::Result<Option<Box<Manifest>>> {
+        let mut resume_at = Instant::now();
         let mut idle_since = Instant::now();
         let mut replacement = None;
         while !(self.is_stopped)() {
-            self.announce(archive, &mut announced);
+            self.announce(archive, announcer);
+            let began = Instant::now();
+            if began < resume_at {
+                sleep(POLL_INTERVAL);
+                continue;
+            }
             match self.step(archive, copy) {
                 Ok(Step::Promoted(manifest)) => return Ok(Some(manifest)),
                 Ok(Step::Applied) => {
@@ -164,7 +186,13 @@ impl Standby<'_> {
                     self.status.lock().error.clone_from(&replacement);
                     sleep(POLL_INTERVAL);
                 }
-                Err(error) => self.wait_after(error)?,
+                Err(error) => {
+                    // The next attempt downloads the bases again, and will mostly end at the same object.
+                    if copy.is_none() && error.downcast_ref().and_then(ArchiveError::bad_object_ms).is_some() {
+                        resume_at = Instant::now() + (began.elapsed() * REIMPORT_PAUSE_FACTOR).min(REIMPORT_PAUSE_MAX);
+                    }
+                    self.wait_after(error)?;
+                }
             }
         }
         Ok(None)
@@ -172,9 +200,14 @@ impl Standby<'_> {
 
     /// Returns advice if the primary seems idle because a restored or recovered cluster has taken its place.
     fn find_replacement(&self, archive: &Archive) -> Option<String> {
-        let newest = Timeline::list(&self.source.0).and_then(|all| Timeline::choose(all, None)).ok()?.archive;
-        let advice = format!("{} has replaced the primary; empty the data directory and start again", newest.folder());
-        (newest.cluster() != archive.cluster()).then_some(advice).inspect(|advice| tracing::error!("{advice}"))
+        let timelines = Timeline::list(&self.source.0).ok()?;
+        let primary = timelines.iter().find(|timeline| timeline.archive.cluster() == archive.cluster())?;
+        // A primary can have several children, as when its first restore went to the wrong time.
+        let is_successor = |child: &&Timeline| child.has_succeeded(vec![primary.clone()]) == Ok(true);
+        let successor = timelines.iter().rfind(is_successor)?.archive.folder();
+        let advice = format!("{successor} has replaced the primary; empty the data directory and start again");
+        tracing::error!("{advice}");
+        Some(advice)
     }
 
     /// Returns the archive that the rows are from, or else waits for one. `None` if the standby was stopped.
@@ -190,7 +223,7 @@ impl Standby<'_> {
         Ok(cluster.map(|cluster| {
             let mut archive = Archive::new(Arc::clone(store), cluster);
             archive.decrypt.clone_from(&self.decrypt);
-            archive.concurrency = DOWNLOADS_MAX;
+            archive.concurrency = Archive::DOWNLOADS_MAX;
             archive
         }))
     }
@@ -344,8 +377,8 @@ impl Standby<'_> {
         restore::forget_standby(&*self.disk)
     }
 
-    /// Tells the primary and `triune promote` of this member, whenever its record changes. `announced` is its last record.
-    fn announce(&self, archive: &Archive, announced: &mut Option<StandbyRecord>) {
+    /// Tells the primary and `triune promote` of this member, whenever its record changes.
+    fn announce(&self, archive: &Archive, announcer: &mut Announcer) {
         let StandbyStatus { reached, error, .. } = self.status.lock().clone();
         let record = StandbyRecord {
             standby: self.id(),
@@ -354,14 +387,11 @@ impl Standby<'_> {
             founders: self.settings.initial_cluster.len() as u32,
             error,
             put_at_ms: wall_ms() / StandbyRecord::RENEWAL_MS * StandbyRecord::RENEWAL_MS,
+            process: announcer.process,
         };
-        if announced.as_ref() != Some(&record) {
-            if let Err(error) = archive.put_standby(&record) {
-                tracing::warn!(%error, "cannot tell the primary how far this standby is; it needs the right to write");
-                sleep(POLL_INTERVAL);
-                return;
-            }
-            *announced = Some(record);
+        if let Err(error) = announcer.update(archive, record) {
+            tracing::warn!(%error, "cannot tell the primary how far this standby is; it needs the right to write");
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -375,7 +405,7 @@ impl Standby<'_> {
         }
         let text = error.to_string();
         if self.status.lock().error.replace(text.clone()) != Some(text) {
-            tracing::error!(%error, "cannot follow the archive; trying again each second");
+            tracing::error!(%error, "cannot follow the archive; trying again");
         }
         sleep(RETRY_INTERVAL);
         Ok(())
@@ -391,6 +421,36 @@ impl Standby<'_> {
     }
 }
 
+impl Announcer {
+    fn new(process: u64) -> Self {
+        Self { process, last: None, looked_at: Instant::now(), twin_seen_at: None }
+    }
+
+    /// Puts the record unless the bucket has it. While the process has a twin, that is its error, so `promote` refuses.
+    fn update(&mut self, archive: &Archive, mut record: StandbyRecord) -> Result<(), ArchiveError> {
+        self.twin_seen_at.take_if(|at| at.elapsed() > TWIN_MEMORY);
+        let mut is_replaced = false;
+        // Before its first put, a process would find the record of its own earlier run.
+        if let Some(last) = &self.last
+            && (last.cut != record.cut || self.looked_at.elapsed() >= TWIN_INTERVAL)
+        {
+            self.looked_at = Instant::now();
+            is_replaced = archive.has_twin(last)?;
+        }
+        if is_replaced && self.twin_seen_at.replace(Instant::now()).is_none() {
+            tracing::error!("{TWIN}");
+        }
+        if self.twin_seen_at.is_some() {
+            record.error = Some(TWIN.into());
+        }
+        if is_replaced || self.last.as_ref() != Some(&record) {
+            archive.put_standby(&record)?;
+            self.last = Some(record);
+        }
+        Ok(())
+    }
+}
+
 impl std::fmt::Debug for Standby<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Standby").field("name", &self.settings.name).finish_non_exhaustive()
@@ -398,9 +458,16 @@ impl std::fmt::Debug for Standby<'_> {
 }
 
 const NEW_FILE: &str = "standby.new";
-const DOWNLOADS_MAX: usize = 8;
-/// One failed read would otherwise discard the whole import of the bases.
+/// One failed read would otherwise discard the whole import of the bases. A stop signal waits for these attempts.
 const DOWNLOAD_RETRIES: u32 = 10;
+const TWIN: &str =
+    "another process has the same --name and --initial-cluster; stop one, or give each standby its own list";
+const TWIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Twins replace each other's record whenever they look. One that has not done so for this long is gone.
+const TWIN_MEMORY: Duration = Duration::from_secs(15);
+/// After a bad object, the standby waits this many times as long as the import has taken.
+const REIMPORT_PAUSE_FACTOR: u32 = 10;
+const REIMPORT_PAUSE_MAX: Duration = Duration::from_secs(600);
 const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -30,7 +30,7 @@ impl Source {
         let _bar = progress::bar("listing the archive", Unit::None, None);
         let mut archive = choose(url, at)?;
         archive.decrypt = decrypt;
-        archive.concurrency = DOWNLOADS_MAX;
+        archive.concurrency = Archive::DOWNLOADS_MAX;
         archive.retries = DOWNLOAD_RETRIES;
         Ok(Self { catalog: Catalog::read(&archive)?, archive })
     }
@@ -142,6 +142,5 @@ impl Bars {
     }
 }
 
-const DOWNLOADS_MAX: usize = 8;
 /// A restore can take hours, and should outlast a short outage of the bucket.
 const DOWNLOAD_RETRIES: u32 = 30;

@@ -7,6 +7,7 @@ use std::fmt;
 use std::panic::resume_unwind;
 
 use anyhow::{Context as _, anyhow};
+use triune_member::host::StateFiles;
 use triune_mq::tier;
 use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore};
 use triune_storage::{MemStore, OrderedStore as _, StoreView};
@@ -44,9 +45,14 @@ impl TieredCheck {
         Ok(())
     }
 
+    /// Checks all groups of a data directory.
+    pub(crate) fn check_groups(&mut self, files: &StateFiles) -> anyhow::Result<()> {
+        files.by_group().try_for_each(|(_, rows)| self.check_rows(&*rows.view()?))
+    }
+
     /// Checks the objects in the rows of one group. The error names an object that is missing or too short. It blocks
     /// its thread.
-    pub(crate) fn check_rows(&mut self, rows: &dyn StoreView) -> anyhow::Result<()> {
+    fn check_rows(&mut self, rows: &dyn StoreView) -> anyhow::Result<()> {
         let objects = tier::objects_in_use(rows).context("cannot read the list of tiered objects")?;
         self.objects += objects.len() as u64;
         let Some(bucket) = self.bucket.as_deref().filter(|_| !objects.is_empty()) else { return Ok(()) };

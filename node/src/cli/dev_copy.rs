@@ -56,7 +56,7 @@ pub(super) fn adjust(layers: &mut Layers) {
 
 /// Reads and verifies the backup `from`, for the members of `dev`.
 pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Contents> {
-    let location = Location::of_input(from)?;
+    let location = Location::of_input(from, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
     // Without this setting, `triune dev` has an empty folder as its bucket.
     let has_bucket = |member: &&Resolved| member.is_set("mq.bucket");
@@ -84,7 +84,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     let fill = move |dir: &Path| {
         let share = None;
         let check = |files: &StateFiles| {
-            let checked = files.by_group().try_for_each(|(_, rows)| tiered.check_rows(&*rows.view()?));
+            let checked = tiered.check_groups(files);
             warn_of_tiered(checked.as_ref().map(|()| &tiered));
             Ok(())
         };

@@ -76,9 +76,7 @@ fn follow(
     };
     standby.run(|Promoted { files, manifest, parent }| {
         let mut tiered = TieredCheck::new(None)?;
-        for (_, rows) in files.by_group() {
-            tiered.check_rows(&*rows.view()?)?;
-        }
+        tiered.check_groups(files)?;
         if tiered.has_objects() && config.mq.bucket.is_none() {
             tracing::error!("{tiered}; start this member with the old cluster's --mq-bucket to read them");
         }

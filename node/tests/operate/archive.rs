@@ -10,6 +10,7 @@ use triune_member::clock::wall_ms;
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::redis::Redis;
+use crate::rewind::Running;
 use crate::{channel, get, put, runtime};
 
 const SERVER: Server = Server::Triune { disk: "real" };
@@ -249,6 +250,27 @@ fn after_the_loss_of_a_region_the_standby_repeats_no_revision_and_the_old_cluste
     old.cluster.launch(0);
     until("the old member refuses to start", || old.cluster.exited(0));
     assert!(old.cluster.log_text(0).contains("a standby has taken over"), "{}", old.cluster.log_tail(0));
+}
+
+#[test]
+fn two_standbys_with_the_same_settings_are_not_promoted_together() {
+    let old = Site::start(1, &[]);
+    old.await_cut();
+    let first = old.start_standby(1, &[]);
+    // A standby opens neither its peer port nor its etcd port, so the second can have the same.
+    let peer = &first.cluster.peer_addrs()[0];
+    let command = format!(
+        "{} start --name=m0 --peer-addr={peer} --initial-cluster=m0={peer} --listeners=etcd --data-dir={} --standby={}",
+        env!("CARGO_BIN_EXE_triune"),
+        first.cluster.dir().join("twin").display(),
+        old.archive.display()
+    );
+    let second = Running::start(&first.cluster, "second", &command);
+    first.cluster.await_log(0, "the same --name");
+    until("the second has noticed it too", || second.printed().find("the same --name"));
+    let refusal = triune(&[&"promote", &old.archive]).unwrap_err();
+    assert!(refusal.contains("nothing was changed") && refusal.contains("the same --name"), "{refusal}");
+    old.put("still", "writable").unwrap();
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::{channel, put, runtime, serving};
 pub const JUMP_MIN: i64 = 1 << 40;
 
 /// A client process with one file for all that it prints. It is killed when dropped.
-struct Running {
+pub struct Running {
     child: Child,
     output: PathBuf,
 }
@@ -79,7 +79,7 @@ fn write(cluster: &Cluster, name: &str, count: i64) -> i64 {
 }
 
 impl Running {
-    fn start(cluster: &Cluster, name: &str, command_line: &str) -> Self {
+    pub fn start(cluster: &Cluster, name: &str, command_line: &str) -> Self {
         let (output, mut words) = (cluster.dir().join(name), command_line.split(' '));
         let file = File::create(&output).unwrap();
         let mut command = Command::new(words.next().unwrap());
@@ -87,7 +87,7 @@ impl Running {
         Self { child: command.spawn().unwrap(), output }
     }
 
-    fn printed(&self) -> String {
+    pub fn printed(&self) -> String {
         fs::read_to_string(&self.output).unwrap()
     }
 

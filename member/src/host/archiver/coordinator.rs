@@ -16,7 +16,7 @@ use super::super::metrics::Metrics;
 use super::super::random::random_id;
 use super::super::relay::Relay;
 use super::super::settings::ArchiveSettings;
-use super::threads::on_archive;
+use super::threads::{contain, on_archive};
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
 use crate::api::{Call, Refusal, Reply};
 use crate::archive::{
@@ -64,8 +64,14 @@ impl Coordinator<'_> {
     }
 
     async fn lead(&self) {
-        let chain = Mutex::new(self.read_chain().await);
-        tokio::join!(self.take_cuts(&chain), self.order_bases(&chain), self.prune(&chain), self.follow_standbys());
+        let work = async || {
+            let chain = Mutex::new(self.read_chain().await);
+            tokio::join!(self.take_cuts(&chain), self.order_bases(&chain), self.prune(&chain), self.follow_standbys());
+        };
+        while let Err(cause) = contain(work()).await {
+            self.report_failure(cause);
+            sleep(PAUSE_MAX).await;
+        }
     }
 
     async fn read_chain(&self) -> Chain {
@@ -89,23 +95,26 @@ impl Coordinator<'_> {
 
     async fn take_cuts(&self, chain: &Mutex<Chain>) {
         let mut failures = 0;
+        let mut succeeded_at = Instant::now();
         loop {
             let began = Instant::now();
             let pause = match self.round(chain).await {
                 Ok(()) => {
                     failures = 0;
+                    succeeded_at = began;
                     CUT_INTERVAL
                 }
                 Err(Failure::NoCut(refusal)) => {
                     tracing::debug!(%refusal, "cannot take a cut for the archive");
                     self.metrics.update_archive(|status| status.error = Some(NO_CUT.into()));
-                    RETRY_INTERVAL
+                    // Each attempt can hold the writes of the healthy groups, so only an election is worth the hurry.
+                    if succeeded_at.elapsed() < ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }
                 }
                 Err(Failure::Upload(cause)) => {
                     self.report_failure(cause);
                     // Each attempt may put all the entries that wait.
-                    failures = FAILURES_COUNTED_MAX.min(failures + 1);
-                    CUT_INTERVAL * failures
+                    failures += 1;
+                    CUT_INTERVAL.saturating_mul(failures).min(PAUSE_MAX)
                 }
             };
             sleep_until(began + pause).await;
@@ -124,8 +133,9 @@ impl Coordinator<'_> {
         }
         self.publish(&chain.lock());
 
-        // `promote` relies on this order: without a fence now, it had not begun at the time of the cut.
-        if !self.settings.lag_max.is_zero() && !on_archive(&self.archive, Archive::is_fenced).await? {
+        // `promote` relies on this order: without a fence now, it had not begun at the time of the cut. Other members
+        // may need that even if this one has no limit on the lag, as during a rolling restart.
+        if !on_archive(&self.archive, Archive::is_fenced).await? {
             self.metrics.update_archive(|status| status.unfenced_at_ms = status.restorable_at_ms);
         }
         Ok(())
@@ -136,8 +146,7 @@ impl Coordinator<'_> {
         let wanted = chain.lock().wanted(cut);
         let objects = self.upload_entries(cut, log_ms, wanted).await.map_err(Failure::Upload)?;
         let manifest = chain.lock().manifest(cut, objects);
-        let put = move |archive: &Archive| archive.put_manifest(&manifest).map(|()| manifest);
-        let manifest = on_archive(&self.archive, put).await?;
+        self.put_manifest(&manifest).await;
 
         let mut chain = chain.lock();
         // The time in which the whole cluster was down is a gap too, but one that the operator knows of.
@@ -148,6 +157,18 @@ impl Coordinator<'_> {
         }
         chain.on_put(manifest);
         Ok(())
+    }
+
+    /// Repeats the put until it succeeds. A new cut would put all the entries of this one again.
+    async fn put_manifest(&self, manifest: &Manifest) {
+        loop {
+            let manifest = manifest.clone();
+            match on_archive(&self.archive, move |archive| archive.put_manifest(&manifest)).await {
+                Ok(()) => return,
+                Err(error) => self.report_failure(error.to_string()),
+            }
+            sleep(CUT_INTERVAL).await;
+        }
     }
 
     /// Lets the leaders put the `wanted` entries. The result lacks those that no member has any more.
@@ -288,6 +309,7 @@ impl Coordinator<'_> {
             }
             status.last_gap = last.last_gap;
             status.gaps = last.gaps;
+            status.lag_ms_max = self.settings.lag_max.as_millis() as u64;
         });
     }
 
@@ -316,7 +338,8 @@ fn newest_manifest(archive: &Archive) -> Result<(Option<Manifest>, bool), Archiv
 }
 
 const CUT_INTERVAL: Duration = Duration::from_secs(1);
-const FAILURES_COUNTED_MAX: u32 = 5;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+const ELECTION_MAX: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const BASE_INTERVAL: Duration = Duration::from_secs(3_600);
 const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(5);

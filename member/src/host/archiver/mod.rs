@@ -131,12 +131,24 @@ impl Archiver {
             self.metrics.update_archive(|status| status.age_ms = age_ms);
 
             let is_known = log_ms.is_some() && status.unfenced_at_ms != 0;
-            let time_left = Nanos::from(self.settings.lag_max).since(age(status.unfenced_at_ms));
+            let time_left = self.lag_max(&status).since(age(status.unfenced_at_ms));
             let writable_until = if is_known { now.after(time_left) } else { Nanos::ZERO };
             let indexes = status.indexes.iter().map(|(group, index)| (GroupId(*group), *index)).collect();
             let _repeated_if_lost = self.bridge.request(Request::Archived { indexes, writable_until });
             sleep(if is_known { REPORT_INTERVAL } else { FIRST_REPORT_INTERVAL }).await;
         }
+    }
+
+    /// Returns this member's limit, or the coordinator's if that is lower. `triune promote` waits only for that one.
+    fn lag_max(&self, status: &ArchiveStatus) -> Nanos {
+        let own = Nanos::from(self.settings.lag_max);
+        if status.lag_ms_max == 0 {
+            return own;
+        }
+        if own == Nanos::ZERO {
+            self.bridge.note_failure(NO_LAG_MAX);
+        }
+        own.min(Nanos::from_millis(status.lag_ms_max))
     }
 
     /// Takes over the status of the coordinator, unless that is this member.
@@ -240,5 +252,7 @@ const FENCE_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A problem that `triune status` shows.
+// The problems that `triune status` shows.
+const NO_LAG_MAX: &str =
+    "A member lacks the --archive-lag-max of its leader, and would go on writing without the bucket";
 const FENCED: &str = "A standby is being promoted, so this cluster takes no more requests";

@@ -1,7 +1,9 @@
 //! Runs the blocking requests to a bucket beside the member's runtime.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -16,7 +18,7 @@ pub(super) async fn on_archive<T: Send + 'static>(
     on_thread(move || work(&archive)).await
 }
 
-/// Runs `work` on a new thread, which goes on if the future is dropped.
+/// Runs `work` on a new thread, which goes on if the future is dropped. A panic there is a panic of the future.
 pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, result) = oneshot::channel();
     // A failed start drops the thread's closure, so the work is handed over afterwards.
@@ -31,6 +33,11 @@ pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send
     };
     let _thread_waits_for_it = hand_over.send(Box::new(move || drop(sender.send(work()))));
     result.await.expect("the work on the archive does not panic")
+}
+
+/// Turns a panic into an error for `triune status`. A bug in the archive must neither stop the member nor go unnoticed.
+pub(super) async fn contain<T>(work: impl Future<Output = T>) -> Result<T, String> {
+    AssertUnwindSafe(work).catch_unwind().await.or(Err("internal error (please report it with the log)".into()))
 }
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use triune_storage::{Disk, Table, WalReader};
 use triune_transport::GroupId;
 
-use super::threads::on_thread;
+use super::threads::{contain, on_thread};
 use crate::api::{Call, Reply};
 use crate::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
 use crate::format::mark::applied_mark;
@@ -117,10 +117,10 @@ impl Uploader {
         let demand = running.demand.clone();
         tokio::spawn(async move {
             let result = match job.base {
-                Some(order) => uploader.put_base(order, job.id, demand).await,
-                None => uploader.put_entries(job, demand).await,
+                Some(order) => contain(uploader.put_base(order, job.id, demand)).await,
+                None => contain(uploader.put_entries(job, demand)).await,
             };
-            sender.send_replace(ended(result));
+            sender.send_replace(ended(result.flatten()));
         });
         Some(running)
     }

@@ -125,7 +125,11 @@ fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
         let mut records = archive.standbys()?;
         records.retain(|record| record.standby == standby);
         let Some(obstacle) = StandbyRecord::obstacle(&records, wall_ms()) else { return Ok(()) };
-        ensure!(began.elapsed() < READY_WAIT, "nothing was changed, because the standby is not ready: {obstacle}");
+        ensure!(
+            began.elapsed() < READY_WAIT,
+            "nothing was changed, because the standby is not ready: {obstacle}. No promotion gets past a missing or \
+             damaged object; then use `triune restore --at`"
+        );
         sleep(POLL_INTERVAL);
     }
 }

@@ -14,7 +14,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::ProgressBar;
-use triune_storage::bucket::BucketUrl;
+use triune_member::archive::Archive;
+use triune_storage::bucket::{BucketUrl, ObjectStore};
 
 use super::location::{Location, connect};
 use crate::backup::bucket::Download;
@@ -95,11 +96,19 @@ fn fetch(location: &Location, identities: Option<&Identities>, spool_dir: &Path)
         Location::Bucket { name, .. } if name.is_empty() => return Ok(None),
         Location::Bucket { folder, name } => {
             let download = Download::begin(connect(folder)?, name)?;
+            if download.is_some() && has_archive(&*connect(folder)?, name) {
+                eprintln!("warning: an archive has this URL too, and may be newer; add a / at the end to use it");
+            }
             return download.map(|mut download| spool(&mut download, identities, spool_dir)).transpose();
         }
     };
     ensure!(!file.is_terminal(), "it is a terminal; pipe a backup into this command, or name a file");
     if file.metadata()?.is_file() { Ok(Some(file)) } else { spool(&mut file, identities, spool_dir).map(Some) }
+}
+
+/// The right to read a backup does not include the right to list, so a failure counts as no.
+fn has_archive(bucket: &dyn ObjectStore, name: &str) -> bool {
+    bucket.folders(&format!("{name}/")).is_ok_and(|folders| folders.iter().any(|it| Archive::cluster_of(it).is_some()))
 }
 
 /// Copies a stream to a spool file.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
+use triune_member::archive::DayTime;
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 
 use crate::config::ArchiveUrl;
@@ -21,9 +22,15 @@ pub(in crate::cli) enum Location {
 }
 
 impl Location {
-    /// Parses an argument in which `-` means standard input.
-    pub(in crate::cli) fn of_input(argument: &Path) -> anyhow::Result<Self> {
-        Self::parse(argument, "standard input")
+    /// Parses an argument in which `-` means standard input. `at` is the value of `--at`.
+    pub(in crate::cli) fn of_input(argument: &Path, at: Option<DayTime>) -> anyhow::Result<Self> {
+        match Self::parse(argument, "standard input")? {
+            // In a bucket, a backup can have the key that is also the folder of an archive.
+            Self::Bucket { folder, name } if at.is_some() && !name.is_empty() => {
+                Self::parse(Path::new(&format!("{folder}/{name}/")), "standard input")
+            }
+            location => Ok(location),
+        }
     }
 
     /// Parses an argument in which `-` means standard output.
@@ -73,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_url_is_divided_at_its_last_slash() {
-        let parse = |text: &str| Location::of_input(Path::new(text));
+        let parse = |text: &str| Location::of_input(Path::new(text), None);
         for (text, folder, name) in
             [("s3://b/p/k", "s3://b/p", "k"), ("s3://b/p/", "s3://b/p", ""), ("s3://b", "s3://b", "")]
         {

@@ -7,7 +7,6 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
-use triune_member::host::StateFiles;
 use triune_member::system::founding::Share;
 use triune_storage::bucket::BucketUrl;
 
@@ -61,13 +60,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
     let share = options.name.as_ref().map(share_of).transpose()?;
 
-    let location = Location::of_input(&options.backup)?;
+    let location = Location::of_input(&options.backup, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
     let spool_dir = options.data_dir.clone().unwrap_or_else(std::env::temp_dir);
-    // A backup can have the key that is also the folder of an archive.
-    if options.at.is_some() && matches!(location, Location::Bucket { .. }) {
-        return restore_archive(options, &location, share);
-    }
     match Backup::open(&location, identities.as_ref(), &spool_dir)? {
         Some(_) if options.at.is_some() => bail!("--at needs an archive, and {location} is a backup"),
         Some(backup) => restore_backup(options, &location, backup, share),
@@ -84,9 +79,7 @@ fn restore_archive(options: &Options, location: &Location, share: Option<Share>)
     print_line(&format!("restoring {} as of {time}", source.archive.folder()));
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
-    let check_tiered =
-        |files: &StateFiles| files.by_group().try_for_each(|(_, rows)| tiered.check_rows(&*rows.view()?));
-    let revision = source.restore(&target, (options.rewind(), share), dir, check_tiered);
+    let revision = source.restore(&target, (options.rewind(), share), dir, |files| tiered.check_groups(files));
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
     report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());

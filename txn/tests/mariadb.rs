@@ -224,6 +224,19 @@ async fn a_settlement_clears_the_knock_and_a_rewind_leaves_a_notice() {
 }
 
 #[tokio::test]
+async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_mark() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    assert!(outbox.settle(&Mark::default(), &mark(3), &Settlement::default()).await.unwrap());
+    let heir = Mark { cluster: Some("heir".into()), batch: 1 << 32 };
+    let settlement = Settlement { rewind: Some(mark(1)), takes_over: true, ..Settlement::default() };
+    assert!(!outbox.settle(&heir, &heir, &settlement).await.unwrap(), "the cluster must still be the expected one");
+    assert!(outbox.settle(&mark(2), &heir, &settlement).await.unwrap());
+    assert_eq!(read(&mut outbox).await.mark, heir);
+    assert!(server.sql("SELECT reason FROM triune.rejected").contains("batches 2 to 3"));
+}
+
+#[tokio::test]
 async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
     let server = migrated(&[]);
     let invalidate = |key: &str| format!(r#"CALL triune.apply('[[8, "invalidate", "{key}"], [8, "DEL", "plain"]]');"#);

@@ -310,13 +310,31 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
 #[test]
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_promoted_standby_applies_what_the_archive_lacks_once() {
+    promote_with_source(OldPrimary::Killed);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_promoted_standby_takes_the_source_from_a_primary_that_still_runs() {
+    promote_with_source(OldPrimary::CutOff);
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum OldPrimary {
+    Killed,
+    /// It has lost the bucket and so never sees the fence, but still reaches the database.
+    CutOff,
+}
+
+fn promote_with_source(fate: OldPrimary) {
     let (postgres, source) = database();
     let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
     let mut new = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    let (archive, unmounted) = (old.dir().join("archive"), old.dir().join("unmounted"));
+    let archive = old.dir().join("archive");
+    let elsewhere = old.dir().join("elsewhere");
     std::fs::create_dir(&archive).unwrap();
     old.flag(format!("--archive={}", archive.display()).leak());
-    new.flag(format!("--standby={}", archive.display()).leak());
+    new.flag(format!("--standby={}", elsewhere.display()).leak());
     old.flag(source);
     new.flag(source);
     old.start_founders();
@@ -330,16 +348,31 @@ fn a_promoted_standby_applies_what_the_archive_lacks_once() {
     });
 
     // Only the old cluster and the database learn of this transaction.
-    std::fs::rename(&archive, &unmounted).unwrap();
+    std::fs::rename(&archive, &elsewhere).unwrap();
     push(&postgres, "lost");
     assert_eq!(connect(&old, 0).call(WAIT), "+OK");
     postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
-    old.kill(0);
-    std::fs::rename(&unmounted, &archive).unwrap();
-    push(&postgres, "b");
+    if fate == OldPrimary::Killed {
+        old.kill(0);
+    }
 
-    new.launch(0);
-    until("the standby is promoted", || triune(&[&"promote", &archive]).ok());
-    new.await_ready(0);
-    assert_eq!(connect(&new, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $4 lost $1 b");
+    // The transactions go on during the promotion, so an old primary keeps moving the database's mark.
+    let is_promoted = AtomicBool::new(false);
+    let pushes = std::thread::scope(|scope| {
+        let pushed = (0..10_000).take_while(|n| *n < 3 || !is_promoted.load(Ordering::Relaxed));
+        let writer = scope.spawn(|| pushed.map(|n| push(&postgres, &format!("{n:04}"))).count());
+        new.launch(0);
+        until("the standby is promoted", || triune(&[&"promote", &elsewhere]).ok());
+        new.await_ready(0);
+        let reply = connect(&new, 0).call(WAIT);
+        is_promoted.store(true, Ordering::Relaxed);
+        assert_eq!(reply, "+OK");
+        writer.join().unwrap()
+    });
+    let numbers = String::from_iter((0..pushes).map(|n| format!(" $4 {n:04}")));
+    let expected = format!("+OK *{} $1 a $4 lost{numbers}", pushes + 2);
+    assert_eq!(connect(&new, 0).call(&format!("{WAIT};LRANGE list 0 -1")), expected);
+    if fate == OldPrimary::CutOff {
+        assert!(connect(&old, 0).call(WAIT).contains("belongs to another cluster"));
+    }
 }

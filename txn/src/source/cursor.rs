@@ -111,7 +111,7 @@ impl Cursor {
 pub(super) enum Conflict {
     #[error(
         "the database's outbox belongs to another cluster or source ({other}); check the URL, or remove the source \
-         there before you take the outbox over"
+         there before you take the outbox over. Resuming applies only the calls that the other has not taken"
     )]
     Foreign { other: String },
     #[error(

@@ -1,16 +1,19 @@
-"""Usage: archive.py folder|minio|garage FAULTS
+"""Usage: archive.py folder|minio|garage|seaweedfs|rclone FAULTS OUTAGE_SECONDS
 
 Three members with three groups archive transactions. Each counts in the cache, writes a key and appends a record.
 
-1. Writes go on while the bucket is down.
+1. No write fails while the bucket is down, or full.
 2. A restore of any time has each transaction in all three stores or in none.
 3. A restore of the newest time has all transactions that were acknowledged before the last cut.
 4. A standby takes over after all members are killed, and a consumer at a lost offset gets each new record.
+5. The standby has five members. Three others take over from them with `--drain`, under load, and lose nothing.
 
 The loss and the time of the promotion depend on the machine, so they are printed and not judged.
 `scripts/faults-archive` runs it.
 """
 
+import json
+import os
 import re
 import socket
 import sys
@@ -19,6 +22,7 @@ import time
 import uuid
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime, timezone
+from pathlib import Path
 from subprocess import run
 
 from buckets import BUCKET, KEY, REGION, SECRET, Server
@@ -47,16 +51,18 @@ def commit(cluster, member, name):
 
 
 class Writer:
-    """Commits until it is stopped. `acknowledged` has the time of each name."""
+    """Commits until it is stopped. `acknowledged` has the time of each name, and `failures` counts the others."""
 
     def __init__(self, cluster):
-        self.acknowledged, self.stopped = {}, threading.Event()
+        self.acknowledged, self.failures, self.stopped = {}, 0, threading.Event()
         self.threads = [background(self.write, cluster, member) for member in cluster.founders]
 
     def write(self, cluster, member):
         while not self.stopped.wait(0.02):
             if commit(cluster, member, name := uuid.uuid4().hex):
                 self.acknowledged[name] = time.time()
+            else:
+                self.failures += 1
 
     def await_progress(self, cluster):
         count = len(self.acknowledged)
@@ -151,8 +157,66 @@ def outage(primary, server, url):
         hidden.rename(url)
 
 
+@contextmanager
+def full(server, url):
+    """Only a folder and Garage can be filled at once. MinIO enforces a quota minutes later."""
+    if server:
+        server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "1")
+        yield
+        server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "none")
+    else:
+        with suppress(OSError), open(url / "filler", "wb", buffering=0) as filler:
+            while True:
+                filler.write(bytes(1 << 16))
+        yield
+        (url / "filler").unlink()
+
+
+def write_through(primary, writer, what, seconds):
+    """Requires that no write fails, and that the status says why the archive is behind."""
+
+    def error():
+        status = triune(primary, "status", "--json", f"--endpoints={primary.addresses('etcd')[0]}")
+        return json.loads(status)["archive"]["error"]
+
+    failures, count, end = writer.failures, len(writer.acknowledged), time.monotonic() + seconds
+    while time.monotonic() < end:
+        writer.await_progress(primary)
+    cause = primary.until("the status has the cause", error)
+    assert writer.failures == failures, f"{writer.failures - failures} writes have failed"
+    print(f"{len(writer.acknowledged) - count} writes and no failure while the bucket is {what}; the status says: {cause}")
+
+
+def await_standby(standby, url):
+    def follows():
+        return len(re.findall(r"m\d is [01] s behind", triune(standby, "archive", "list", url))) == len(standby.founders)
+
+    standby.until("the standby follows", follows)
+
+
+def switch(primary, url):
+    with Cluster([*FLAGS, f"--standby={url}"], proxied=False) as standby:
+        standby.env = primary.env
+        writer = Writer(primary)
+        primary.until("the new primary has an archive", lambda: "restored from" in triune(primary, "archive", "list", url))
+        for member in standby.founders:
+            standby.start(member)
+        await_standby(standby, url)
+        writer.await_progress(primary)
+
+        began = time.monotonic()
+        assert "nothing is lost" in triune(standby, "promote", url, "--drain")
+        standby.until("the standby takes writes", lambda: commit(standby, 0, "second"))
+        seconds = time.monotonic() - began
+        writer.stop()
+        for name in list(primary.processes):
+            primary.processes.pop(name).wait(PATIENCE_SECONDS)
+        assert writer.acknowledged.keys() <= names_in_all_stores(standby)
+        print(f"switched from {len(primary.founders)} members to {len(standby.founders)} in {seconds:.1f} s; nothing is lost")
+
+
 def promote(primary, standby, url, writer):
-    standby.until("the standby follows", lambda: re.search(r"m0 is [01] s behind", triune(standby, "archive", "list", url)))
+    await_standby(standby, url)
     ends = end_offsets(primary)
     primary.stop(*(f"m{member}" for member in primary.founders))
     killed = time.time()
@@ -170,9 +234,9 @@ def promote(primary, standby, url, writer):
     print(f"promoted in {seconds:.1f} s; the last {killed - min(lost, default=killed):.1f} s of writes are lost")
 
 
-def main(kind, faults):
-    with Cluster(FLAGS) as primary, Cluster(FLAGS, proxied=False, size=1) as standby:
-        server, url = None, primary.directory / "archive"
+def main(kind, faults, outage_seconds):
+    with Cluster(FLAGS) as primary, Cluster(FLAGS, proxied=False, size=5) as standby:
+        server, url = None, Path(os.environ["SMALL_DISK"]) / "archive"
         if kind == "folder":
             url.mkdir()
         else:
@@ -184,19 +248,28 @@ def main(kind, faults):
         primary.start_all()
         triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
         standby.env = primary.env
-        standby.start(0, f"--standby={url}")
+        for member in standby.founders:
+            standby.start(member, f"--standby={url}", f"--archive={url}")
 
         writer = Writer(primary)
         writer.await_progress(primary)
         began = time.time()
         for _ in primary.faults(int(faults), groups=3):
             writer.await_progress(primary)
+        for _ in range(5):
+            writer.await_progress(primary)
         with outage(primary, server, url):
-            for _ in range(10):
-                writer.await_progress(primary)
+            write_through(primary, writer, "down", int(outage_seconds))
         await_cut(primary, url)
+        if kind in ("folder", "garage"):
+            with full(server, url):
+                write_through(primary, writer, "full", 5)
+            await_cut(primary, url)
+        [first] = re.findall(r"cluster-\w+", triune(primary, "archive", "list", url))
         promote(primary, standby, url, writer)
+        switch(standby, url)
 
+        url = f"{url}/{first}"
         print(triune(primary, "archive", "verify", url), end="")
         check_restore(primary, url, writer)
         usable = [(max(start, began), end) for start, end in spans(primary, url) if end > began]

@@ -15,12 +15,15 @@ KEY, SECRET = "GK" + "5ca1ab1e" * 3, "c0ffee42" * 8
 
 
 class Server:
-    """MinIO or Garage, with one bucket."""
+    """MinIO, Garage, SeaweedFS or rclone, with one bucket."""
 
     def __init__(self, cluster, kind):
         self.cluster, self.kind, self.folder = cluster, kind, cluster.directory / kind
         self.address, self.other_address = (f"{HOST}:{next(cluster.free_ports)}" for _ in range(2))
         self.client = Minio(self.address, access_key=KEY, secret_key=SECRET, secure=False, region=REGION)
+        ports = ("master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc", "s3.port.grpc")
+        self.seaweed_flags = [f"-{name}={next(cluster.free_ports)}" for name in ports]
+        self.seaweed_flags += ["-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64", "-volume.max=100", "-master.telemetry=false"]
         self.folder.mkdir()
         (self.folder / "garage.toml").write_text(f"""
             metadata_dir = "{self.folder}/meta"
@@ -34,7 +37,7 @@ class Server:
 
     def create(self):
         self.start()
-        if self.kind == "minio":
+        if self.kind != "garage":
             return self.cluster.until("the bucket exists", lambda: self.tries(self.client.make_bucket, BUCKET))
         self.cluster.until("Garage runs", lambda: self.garage("status", check=False))
         self.garage("layout", "assign", "-z", "z", "-c", "100G", self.garage("node", "id", "-q")[:16])
@@ -44,12 +47,16 @@ class Server:
         self.garage("bucket", "allow", "--read", "--write", BUCKET, "--key", KEY)
 
     def start(self, wrapper=()):
+        host, port = self.address.split(":")
+        (self.folder / "data").mkdir(exist_ok=True)
         commands = {
             "minio": ["minio", "server", "--address", self.address, "--certs-dir", self.folder / "certs", self.folder / "data"],
             "garage": ["garage", "-c", self.folder / "garage.toml", "server"],
+            "seaweedfs": ["weed", "server", f"-dir={self.folder}/data", f"-ip={host}", "-s3", f"-s3.port={port}", *self.seaweed_flags],
+            "rclone": ["rclone", "serve", "s3", "--addr", self.address, "--auth-key", f"{KEY},{SECRET}", self.folder / "data"],
         }
         env = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_REGION": REGION, "RUST_LOG": "warn"}
-        env |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+        env |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
         self.cluster.spawn("bucket", [*wrapper, *commands[self.kind]], env=os.environ | env)
 
     def restart(self, wrapper=()):

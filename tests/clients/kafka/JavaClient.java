@@ -14,6 +14,8 @@ public class JavaClient {
     public static void main(String[] args) throws Exception {
         if (args[0].equals("produce")) {
             produce(args[1], args[2]);
+        } else if (args[0].equals("follow")) {
+            follow(args[1], args[2], args[3]);
         } else if (args[0].equals("copy")) {
             copy(args[1], args[2], args[2] + "-copy");
         } else {
@@ -49,6 +51,14 @@ public class JavaClient {
                 consumer.commitSync();
             }
         }
+    }
+
+    /** Has the default settings, and so commits by itself. ../rewind.py uses it. */
+    static void follow(String brokers, String topic, String protocol) {
+        Map<String, Object> settings = Map.of("bootstrap.servers", brokers, "group.id", topic, "group.protocol", protocol);
+        var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
+        consumer.subscribe(List.of(topic));
+        while (true) consumer.poll(Duration.ofMillis(200)).forEach(record -> System.out.println(record.value()));
     }
 
     static void copy(String brokers, String topic, String copy) throws Exception {

@@ -17,6 +17,8 @@ func main() {
 	role, brokers, topic := os.Args[1], kgo.SeedBrokers(strings.Split(os.Args[2], ",")...), os.Args[3]
 	if role == "produce" {
 		produce(brokers, topic)
+	} else if role == "follow" {
+		follow(brokers, topic)
 	} else {
 		consume(brokers, topic)
 	}
@@ -49,6 +51,17 @@ func consume(brokers kgo.Opt, topic string) {
 		check(fetches.Err())
 		fetches.EachRecord(func(record *kgo.Record) { fmt.Println(string(record.Value)) })
 		check(client.CommitUncommittedOffsets(context.Background()))
+	}
+}
+
+// follow has the default settings, and so commits by itself. ../rewind.py uses it.
+func follow(brokers kgo.Opt, topic string) {
+	client, err := kgo.NewClient(brokers, kgo.ConsumerGroup(topic), kgo.ConsumeTopics(topic))
+	check(err)
+	for {
+		fetches := client.PollFetches(context.Background())
+		fetches.EachError(func(_ string, _ int32, err error) { log.Println(err) })
+		fetches.EachRecord(func(record *kgo.Record) { fmt.Println(string(record.Value)) })
 	}
 }
 

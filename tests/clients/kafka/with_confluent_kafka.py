@@ -5,7 +5,7 @@ import sys
 
 from confluent_kafka import Consumer, KafkaException, Producer
 
-role, brokers, topic = sys.argv[1:]
+role, brokers, topic = sys.argv[1:4]
 
 
 def check(error, _message=None):
@@ -19,6 +19,13 @@ if role == "produce":
         producer.produce(topic, line.strip(), on_delivery=check)
         producer.poll(0)
     producer.flush()
+elif role == "follow":
+    # It has the default settings, and so commits by itself. ../rewind.py uses it.
+    consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic, "group.protocol": sys.argv[4]})
+    consumer.subscribe([topic])
+    while True:
+        if (message := consumer.poll(0.2)) is not None:
+            print(message.error() or message.value().decode(), file=sys.stderr if message.error() else sys.stdout, flush=True)
 elif role == "copy":
     copy, servers = f"{topic}-copy", {"bootstrap.servers": brokers}
     producer = Producer(servers | {"transactional.id": copy})

@@ -1,0 +1,277 @@
+"""Stock clients keep running while their cluster goes back in time. `scripts/clients-rewind` installs them and calls this.
+
+Usage: rewind.py JAVA_DIRECTORY CONFLUENT_KAFKA_DIRECTORY FRANZ_GO_DIRECTORY
+
+The cluster is restored to an earlier time, then lost and replaced by its standby, and then switched to another standby with
+`--drain`. Each successor has the same client addresses. The first two lose writes that the clients have seen. The clients are
+paused until the successor has taken new writes, because that is when a repeated offset or revision would deceive them.
+
+1. Each Kafka consumer, with its default settings, gets every new record.
+2. An etcd watch ends with an error if writes were lost, and else gets every new one.
+3. kube-apiserver lists exactly the objects that exist, from etcd at once and from its cache soon.
+"""
+
+import json
+import os
+import shutil
+import signal
+import ssl
+import sys
+import time
+import urllib.request
+from contextlib import contextmanager, suppress
+from datetime import datetime, timezone
+from pathlib import Path
+from subprocess import run
+
+from cluster import HOST, PATIENCE_SECONDS, Cluster
+
+JAVA, CONFLUENT_KAFKA, FRANZ_GO = sys.argv[1:]
+FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3"]
+LOST, NEW = 20, 30
+
+
+def triune(cluster, *words, stdin=""):
+    """Returns the output, or None if the command fails."""
+    done = run([cluster.binary, *map(str, words)], input=stdin, capture_output=True, text=True)
+    return None if done.returncode else done.stdout or " "
+
+
+def names(prefix, count):
+    return [f"{prefix}-{n}" for n in range(count)]
+
+
+class Consumers:
+    """Each has a topic and a consumer group of its own name."""
+
+    def __init__(self, host, cluster):
+        self.host, self.brokers = host, ",".join(cluster.addresses("kafka"))
+        java = ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{JAVA}:{JAVA}/*", "JavaClient"]
+        librdkafka = [sys.executable, Path(__file__).parent / "kafka/with_confluent_kafka.py"]
+        self.commands = {"franz-go-classic": [f"{FRANZ_GO}/client"]}
+        for protocol in "classic", "consumer":
+            self.commands |= {f"java-{protocol}": java, f"librdkafka-{protocol}": librdkafka}
+        for name, command in self.commands.items():
+            assert self.triune("topic", "create", name, "--partitions=3")
+            arguments = ["follow", self.brokers, name, name.split("-")[-1]]
+            host.spawn(name, [*command, *arguments], env=os.environ | {"PYTHONPATH": CONFLUENT_KAFKA})
+
+    def triune(self, *words, stdin=""):
+        return triune(self.host, *words, f"--brokers={self.brokers}", stdin=stdin)
+
+    def write(self, values):
+        for name in self.commands:
+            for partition in range(3):
+                lines = "".join(f"{value}\n" for value in values[partition::3])
+                self.host.until(f"{name} is written", lambda: self.triune("produce", name, f"--partition={partition}", stdin=lines))
+
+    def received(self, name):
+        return set((self.host.directory / f"{name}.out").read_text().split())
+
+    def await_values(self, values):
+        for name in self.commands:
+            self.host.until(f"{name} has {values[0]} and the rest", lambda: self.received(name) >= set(values))
+
+    def await_commits(self):
+        """A new group begins at the end, so this writes until each has committed an offset in each partition."""
+
+        def has_committed(name):
+            rows = [line.split() for line in (self.triune("consumer-group", "describe", name) or "").splitlines()]
+            return sum(row[:1] == [name] and row[2].isdigit() for row in rows) == 3
+
+        self.host.until("all have offsets", lambda: self.write(names("kept", 3)) or all(map(has_committed, self.commands)))
+
+
+class Watch:
+    """`etcdctl watch`, which is started again after each error, as an application would read its keys again."""
+
+    def __init__(self, host, cluster):
+        self.host, self.process = host, None
+        self.etcdctl = ["etcdctl", f"--endpoints={','.join(cluster.addresses('etcd'))}"]
+        self.begin()
+
+    def put(self, value):
+        done = run([*self.etcdctl, "put", "watched", value, "-w", "json"], capture_output=True, text=True)
+        return not done.returncode and json.loads(done.stdout)["header"]["revision"]
+
+    def begin(self):
+        if not self.process or self.process.poll() is not None:
+            revision = self.host.until("a put succeeds", lambda: self.put("begin"))
+            self.process = self.host.spawn("watch", [*self.etcdctl, "watch", "watched", f"--rev={revision}"])
+            # Its end is no failure.
+            del self.host.processes["watch"]
+
+    def write(self, values):
+        for value in values:
+            self.host.until("a put succeeds", lambda: self.put(value))
+
+    def has(self, values):
+        return set((self.host.directory / "watch.out").read_text().split()) >= set(values)
+
+    def await_values_or_error(self, values):
+        self.host.until("the watch has all or fails", lambda: self.has(values) or self.process.poll())
+        return None if self.has(values) else self.host.log("watch").splitlines()[-2]
+
+
+class ApiServer:
+    def __init__(self, host, cluster):
+        self.host, self.port, self.existing = host, next(host.free_ports), set()
+        (host.directory / "tokens").write_text("admin,admin,1,system:masters\n")
+        run(["openssl", "genrsa", "-out", host.directory / "accounts.pem", "2048"], check=True, capture_output=True)
+        servers = ",".join(f"http://{address}" for address in cluster.addresses("etcd"))
+        flags = f"""--etcd-servers={servers} --secure-port={self.port} --bind-address={HOST} --advertise-address={HOST}
+            --cert-dir=certificates --token-auth-file=tokens --service-cluster-ip-range=10.1.0.0/24
+            --service-account-issuer=test --service-account-key-file=accounts.pem
+            --service-account-signing-key-file=accounts.pem --endpoint-reconciler-type=none"""
+        host.spawn("kube-apiserver", ["kube-apiserver", *flags.split()], cwd=host.directory)
+        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
+        self.write(names("kept", 5))
+
+    def call(self, query="", body=None):
+        """Returns the response, or None if the call fails."""
+        url = f"https://{HOST}:{self.port}/api/v1/namespaces/default/configmaps{query}"
+        headers = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
+        request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
+        with suppress(OSError), urllib.request.urlopen(request, context=self.tls, timeout=10) as response:
+            return json.load(response)
+
+    def write(self, values):
+        for name in values:
+            create = {"metadata": {"name": name}}
+            self.host.until(f"{name} exists", lambda: self.call(body=create) or self.call(f"/{name}"))
+        self.existing |= set(values)
+
+    def listed(self, query):
+        found = self.call(query)
+        return found and {item["metadata"]["name"] for item in found["items"]}
+
+    def check(self):
+        listed = self.host.until("kube-apiserver lists", lambda: self.listed(""))
+        assert listed == self.existing, f"kube-apiserver is wrong about {listed ^ self.existing}"
+        self.host.until("its cache agrees", lambda: self.listed("?resourceVersion=0") == self.existing)
+
+
+class Clients:
+    def __init__(self, host, cluster):
+        self.host = host
+        self.consumers, self.watch, self.api = Consumers(host, cluster), Watch(host, cluster), ApiServer(host, cluster)
+        self.consumers.await_commits()
+
+    def see(self, values):
+        for client in self.consumers, self.watch, self.api:
+            client.write(values)
+        self.consumers.await_values(values)
+        self.host.until("the watch has all", lambda: self.watch.has(values))
+        self.api.check()
+
+    def signal(self, number):
+        for process in [*self.host.processes.values(), self.watch.process]:
+            process.send_signal(number)
+
+    @contextmanager
+    def across(self, event, lost=()):
+        """The body replaces the cluster by one that lacks the values `lost`."""
+        self.signal(signal.SIGSTOP)
+        yield
+        new = names(event, NEW)
+        self.consumers.write(new)
+        self.watch.write(new)
+        self.signal(signal.SIGCONT)
+
+        began = time.monotonic()
+        self.api.existing -= set(lost)
+        self.api.check()
+        self.api.write(new)
+        self.api.check()
+        api_seconds = time.monotonic() - began
+        self.consumers.await_values(new)
+        seconds = time.monotonic() - began
+        print(f"ok: {event}: kube-apiserver is right after {api_seconds:.1f} s, and all consumers have all after {seconds:.1f} s")
+        error = self.watch.await_values_or_error(new)
+        # etcdctl also gives up if it reconnects to a member that has no leader at that moment.
+        assert "no leader" in (error or "") or ("compacted" in (error or "") if lost else not error), error
+        print(f"    the watch ends with: {error}" if error else "    the watch has all")
+        self.watch.begin()
+
+
+def await_cut(cluster, clients):
+    """Returns the time of a cut that has all writes so far."""
+    now_ms = time.time() * 1000 + 100
+
+    def later_cut():
+        clients.watch.put("tick")
+        status = triune(cluster, "status", "--json", f"--endpoints={cluster.addresses('etcd')[0]}")
+        cut_ms = status and json.loads(status)["archive"]["last_cut_ms"]
+        return cut_ms and cut_ms > now_ms and cut_ms
+
+    at = datetime.fromtimestamp(cluster.until("a later cut is archived", later_cut) / 1000, timezone.utc)
+    return f"{at:%FT%T.%f}Z"
+
+
+def members(cluster):
+    return [f"m{member}" for member in cluster.founders]
+
+
+def start_standby(standby, primary, url):
+    for own, other in zip(standby.ports, primary.ports):
+        own.update(etcd=other["etcd"], kafka=other["kafka"])
+    standby.flags += [f"--standby={url}", f"--archive={url}"]
+    for member in standby.founders:
+        standby.start(member)
+    standby.until("it follows", lambda: triune(standby, "archive", "list", url).count("s behind") == len(standby.founders))
+
+
+def restore(cluster, clients, url):
+    at = await_cut(cluster, clients)
+    clients.see(lost := names("deleted", LOST))
+    with clients.across("restore", lost):
+        cluster.stop(*members(cluster))
+        for name in members(cluster):
+            shutil.rmtree(cluster.directory / name)
+            assert triune(cluster, "restore", url, f"--at={at}", f"--data-dir={cluster.directory / name}")
+        cluster.start_all()
+
+
+def lose_region(primary, standby, clients, url):
+    await_cut(primary, clients)
+    start_standby(standby, primary, url)
+    hidden = url.rename(url.with_name("unmounted"))
+    clients.see(lost := names("unarchived", LOST))
+    with clients.across("promotion", lost):
+        primary.stop(*members(primary))
+        hidden.rename(url)
+        assert triune(standby, "promote", url)
+        standby.await_service()
+
+
+def switch(primary, standby, clients, url):
+    await_cut(primary, clients)
+    start_standby(standby, primary, url)
+    with clients.across("switch"):
+        # On one machine, the standby can open its ports only when the primary has closed them.
+        for name in members(standby):
+            standby.processes[name].send_signal(signal.SIGSTOP)
+        assert "nothing is lost" in triune(standby, "promote", url, "--drain")
+        for name in members(primary):
+            primary.processes.pop(name).wait(PATIENCE_SECONDS)
+        for name in members(standby):
+            standby.processes[name].send_signal(signal.SIGCONT)
+        standby.await_service()
+
+
+def main():
+    with Cluster(size=0) as host, Cluster(FLAGS, False) as first, Cluster(FLAGS, False) as second, Cluster(FLAGS, False) as third:
+        (url := host.directory / "archive").mkdir()
+        first.flags.append(f"--archive={url}")
+        first.start_all()
+        clients = Clients(host, first)
+        try:
+            restore(first, clients, url)
+            lose_region(first, second, clients, url)
+            switch(second, third, clients, url)
+        finally:
+            clients.watch.process.kill()
+
+
+main()

@@ -27,6 +27,8 @@ mod commit;
 mod config;
 #[cfg(feature = "all-stores")]
 mod encryption;
+#[cfg_attr(not(feature = "all-stores"), expect(dead_code, reason = "only the admin API changes the level"))]
+mod log_level;
 mod progress;
 #[cfg(feature = "all-stores")]
 mod read_through;

@@ -31,6 +31,8 @@ mod dev_copy;
 mod group;
 #[cfg(feature = "mq")]
 mod listing;
+#[cfg(feature = "all-stores")]
+mod log_level;
 #[cfg(feature = "kv")]
 mod member;
 #[cfg(feature = "all-stores")]
@@ -111,6 +113,8 @@ pub fn main() -> ExitCode {
         Action::User(action) => client::run(user::run(action)),
         #[cfg(feature = "all-stores")]
         Action::ClusterName(options) => client::run(cluster_name::run(options)),
+        #[cfg(feature = "all-stores")]
+        Action::LogLevel(options) => client::run(log_level::run(options)),
         #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
         #[cfg(feature = "all-stores")]
@@ -194,6 +198,9 @@ enum Action {
     /// Print or set the cluster's name
     #[cfg(feature = "all-stores")]
     ClusterName(cluster_name::Options),
+    /// Print or change what running members log
+    #[cfg(feature = "all-stores")]
+    LogLevel(log_level::Options),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

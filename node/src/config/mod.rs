@@ -37,6 +37,8 @@ pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;
 pub(crate) use warnings::memory_warnings;
 // These serve `triune member`.
+#[cfg(feature = "all-stores")]
+pub(crate) use sections::log_level as parse_log_level;
 #[cfg(feature = "kv")]
 pub(crate) use {
     listener::{connectable, parse_bind},

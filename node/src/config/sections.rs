@@ -172,7 +172,7 @@ pub(crate) fn parse_name(text: &str) -> Parsed<String> {
 
 /// Validates a level or comma-separated `target=level` pairs. `tracing_subscriber` would take a misspelled level for
 /// the name of a target and log nothing.
-fn log_level(text: &str) -> Parsed<String> {
+pub(crate) fn log_level(text: &str) -> Parsed<String> {
     let known = |level: &str| ["error", "warn", "info", "debug", "trace", "off"].contains(&level);
     let parts = text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level));
     if parts.into_iter().all(known) {

@@ -1,9 +1,7 @@
 //! Sets up logging to stderr, as text or JSON, and writes the log's first lines.
 
 use std::io::{self, IsTerminal as _, Write};
-use std::str::FromStr;
 
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt};
@@ -11,6 +9,7 @@ use triune_member::host::{available_memory, member_name};
 use triune_transport::NodeId;
 
 use crate::config::{LogFormat, Origin, Resolved, memory_warnings, variables};
+use crate::log_level::LogLevel;
 use crate::stderr;
 
 /// Starts logging.
@@ -19,7 +18,7 @@ use crate::stderr;
 /// When the level does not parse, or the thread that writes the log cannot start.
 pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     let node = &config.node;
-    let targets = Targets::from_str(&node.log_level)
+    let filter = LogLevel::install(&node.log_level)
         .map_err(|error| anyhow::anyhow!("node.log_level = {:?}: {error}", node.log_level))?;
     stderr::start()?;
     let lines = fmt::layer().with_writer(|| Stderr).with_thread_names(true).with_target(false);
@@ -27,7 +26,7 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
-    let _already = tracing_subscriber::registry().with(layer.with_filter(targets)).try_init();
+    let _already = tracing_subscriber::registry().with(layer.with_filter(filter)).try_init();
 
     let chosen = config.settings().iter().filter(|setting| setting.origin != Origin::Default);
     let settings = Vec::from_iter(chosen.map(|setting| format!("{}={}", setting.key, setting.value))).join(" ");

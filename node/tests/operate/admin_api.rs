@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, Server, triune, until};
 
 const JSON: &str = "Content-Type: application/json\r\n";
-const READS: [&str; 6] = ["status", "cluster-name", "upgrade", "groups", "slots", "sources"];
-const CHANGES: [&str; 13] = [
+const READS: [&str; 7] = ["status", "log-level", "cluster-name", "upgrade", "groups", "slots", "sources"];
+const CHANGES: [&str; 14] = [
+    "log-level",
     "cluster-name",
     "upgrade/finish",
     "groups/grow",
@@ -102,6 +103,24 @@ fn every_request_needs_the_role_root() {
     let status = |user: &str| triune(&[&"status", &"--endpoints", etcd, &"--user", &user]);
     assert!(status("watcher:eyes").unwrap_err().contains("needs the role root"));
     assert!(status("root:secret").unwrap().contains("is led by m0"));
+}
+
+#[test]
+fn the_log_level_changes_without_a_restart_and_without_a_leader() {
+    let mut cluster = Cluster::start(SERVER);
+    cluster.kill(1);
+    cluster.kill(2);
+    let admin = &cluster.admin_addrs()[0];
+    assert!(!cluster.log_text(0).contains("DEBUG"));
+    assert!(triune(&[&"log-level", &"loud", &"--endpoints", admin]).unwrap_err().contains("expected error, warn"));
+
+    let with_a_dead_member = format!("{},{admin}", cluster.admin_addrs()[1]);
+    let error = triune(&[&"log-level", &"info,triune_consensus=debug", &"--endpoints", &with_a_dead_member]);
+    assert!(error.unwrap_err().contains("cannot connect"));
+    cluster.await_log(0, "DEBUG");
+    let printed = triune(&[&"log-level", &"--endpoints", admin]).unwrap();
+    assert!(printed.contains("info,triune_consensus=debug (the settings have info)"), "{printed}");
+    assert!(triune(&[&"log-level", &"--reset", &"--endpoints", admin]).unwrap().trim_end().ends_with("  info"));
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod access;
 mod cluster;
 mod error;
 mod groups;
+mod log;
 mod members;
 mod slots;
 mod sources;
@@ -54,6 +55,7 @@ impl AdminApi {
             .route(path::LOCATION, get(locate_on_admin_port))
             .route(path::STATUS, get(cluster::status))
             .route(path::CLUSTER_NAME, get(cluster::name).post(cluster::set_name))
+            .route(path::LOG_LEVEL, get(log::level).post(log::set_level))
             .route(path::UPGRADE, get(cluster::upgrade))
             .route(path::UPGRADE_FINISH, post(cluster::finish_upgrade))
             .route(path::GROUPS, get(groups::list))

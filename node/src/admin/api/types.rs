@@ -17,6 +17,7 @@ pub(crate) mod path {
     pub(crate) const LOCATION: &str = "/api";
     pub(crate) const STATUS: &str = "/api/status";
     pub(crate) const CLUSTER_NAME: &str = "/api/cluster-name";
+    pub(crate) const LOG_LEVEL: &str = "/api/log-level";
     pub(crate) const UPGRADE: &str = "/api/upgrade";
     pub(crate) const UPGRADE_FINISH: &str = "/api/upgrade/finish";
     pub(crate) const GROUPS: &str = "/api/groups";
@@ -44,6 +45,23 @@ pub(crate) struct ErrorBody {
     pub(crate) error: String,
     /// Whether the change may have taken effect, or still may. If false, nothing was changed.
     pub(crate) is_outcome_unknown: bool,
+}
+
+/// The log level of the member that answers.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Levels {
+    /// What it logs now.
+    pub(crate) level: String,
+    /// What its settings say. A restart returns to it.
+    pub(crate) configured: String,
+}
+
+/// A change of the log level.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewLevel {
+    /// As for `--log-level`. `None` returns to the settings.
+    pub(crate) level: Option<String>,
 }
 
 /// Where a member's admin API is. The etcd port and the admin port both answer with it, without a login.

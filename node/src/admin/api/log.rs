@@ -1,0 +1,29 @@
+//! The admin API's handlers for the log level. Unlike the others, they concern only the member that is asked.
+//!
+//! They need no leader, because an operator raises the level to learn why there is none.
+
+use super::access::{Body, Root};
+use super::error::{Answer, ApiError, Json};
+use super::types::{Levels, NewLevel};
+use crate::config::parse_log_level;
+use crate::log_level::LogLevel;
+
+pub(super) async fn level(_: Root) -> Answer<Levels> {
+    Ok(describe(installed()?))
+}
+
+pub(super) async fn set_level(_: Root, Body(request): Body<NewLevel>) -> Answer<Levels> {
+    let log = installed()?;
+    let level = parse_log_level(request.level.as_ref().unwrap_or(&log.configured));
+    let level = level.map_err(|expected| ApiError::bad_request(format!("invalid level; expected {expected}")))?;
+    log.set(&level).map_err(|error| ApiError::bad_request(format!("invalid level: {error}")))?;
+    Ok(describe(log))
+}
+
+fn installed() -> Result<&'static LogLevel, ApiError> {
+    LogLevel::installed().ok_or_else(|| ApiError::unavailable("this process has no log"))
+}
+
+fn describe(log: &LogLevel) -> Json<Levels> {
+    Json(Levels { level: log.current(), configured: log.configured.clone() })
+}

@@ -1,0 +1,48 @@
+//! `triune log-level`: prints or changes what running members log.
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::admin::AdminClient;
+use super::client::Target;
+use super::output::print_line;
+use crate::admin::api::types::{Levels, NewLevel, path};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "It acts on each member in --endpoints, and needs no leader. A change lasts until the member restarts."
+)]
+pub(super) struct Options {
+    /// error, warn, info, debug or trace, or comma-separated target=level pairs
+    level: Option<String>,
+    /// Return to the level of the member's settings
+    #[arg(long, conflicts_with = "level")]
+    reset: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Goes on after a member that fails, because the others may be needed to explain just that.
+pub(super) async fn run(Options { level, reset, target }: Options) -> anyhow::Result<ExitCode> {
+    let change = (reset || level.is_some()).then_some(NewLevel { level });
+    let mut code = ExitCode::SUCCESS;
+    for endpoint in target.endpoints() {
+        let mut admin = AdminClient::new(&target.with_endpoints(vec![endpoint.clone()]));
+        let answer = match &change {
+            Some(change) => admin.post(path::LOG_LEVEL, change).await,
+            None => admin.get(path::LOG_LEVEL).await,
+        };
+        match answer {
+            Ok(Levels { level, configured }) if level == configured => print_line(&format!("{endpoint}  {level}")),
+            Ok(Levels { level, configured }) => {
+                print_line(&format!("{endpoint}  {level} (the settings have {configured})"))
+            }
+            Err(error) => {
+                eprintln!("triune: {error:#}");
+                code = ExitCode::FAILURE;
+            }
+        }
+    }
+    Ok(code)
+}

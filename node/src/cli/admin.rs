@@ -117,7 +117,8 @@ impl HttpPort {
         let endpoint = &self.addr;
         let mut connection = self.connect().await?;
         let location = connection.locate().await?;
-        let location = location.with_context(|| format!("{endpoint} is not Triune with all three stores"))?;
+        let location =
+            location.with_context(|| format!("{endpoint} is not Triune with all three stores, or is a standby"))?;
         if location.is_admin_port {
             return Ok(self);
         }

@@ -7,17 +7,16 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 use std::ops::Range;
 
 use anyhow::Context as _;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
-use serde_json::{Value, json};
 use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, CommittedFilter, Record};
 
 use super::client::{
     Brokers, Client, Partition, READ_COMMITTED, Refused, check, may_succeed_elsewhere, select_partitions,
 };
+use super::json;
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -278,7 +277,7 @@ impl Printer {
         }
         self.bar.inc(1);
         if self.layout.json {
-            return writeln!(self.output, "{}", to_json(name, record));
+            return writeln!(self.output, "{}", json::encode(name, record));
         }
         if self.layout.headers {
             let headers = record.headers.iter().map(|(name, value)| match value {
@@ -295,24 +294,6 @@ impl Printer {
         self.output.write_all(record.value.as_deref().unwrap_or_default())?;
         self.output.write_all(b"\n")
     }
-}
-
-/// Describes a record for `--json`. Bytes that are not UTF-8 become `{"base64": "..."}`.
-fn to_json((topic, partition): &(String, i32), record: &Record) -> Value {
-    let text = |bytes: &[u8]| {
-        str::from_utf8(bytes).map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from)
-    };
-    let headers = record.headers.iter();
-    let headers = headers.map(|(name, value)| json!({ "name": text(name), "value": value.as_deref().map(text) }));
-    json!({
-        "topic": topic,
-        "partition": partition,
-        "offset": record.offset,
-        "timestamp_ms": record.timestamp_ms,
-        "key": record.key.as_deref().map(text),
-        "value": record.value.as_deref().map(text),
-        "headers": Value::from_iter(headers),
-    })
 }
 
 /// The most bytes to fetch ahead, for all partitions together. Each may exceed its part by one batch.

@@ -3,6 +3,7 @@
 mod client;
 pub(super) mod consume;
 pub(super) mod consumer_group;
+mod json;
 pub(super) mod produce;
 pub(super) mod topic;
 

@@ -14,6 +14,7 @@ use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData, Pr
 use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
 
 use super::client::{Brokers, Client, Partition, Refused, check, select_partitions};
+use super::json;
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -29,6 +30,9 @@ pub(crate) struct Options {
     /// Give each record this header. Without "=", its value is null. Can be repeated
     #[arg(short = 'H', long, value_name = "NAME=VALUE", value_parser = NonEmptyStringValueParser::new())]
     header: Vec<String>,
+    /// Read each line as `triune consume --json` prints it. The record keeps its partition, time, key and headers
+    #[arg(long, conflicts_with_all = ["partition", "key_separator", "header"])]
+    json: bool,
     #[command(flatten)]
     brokers: Brokers,
 }
@@ -71,14 +75,19 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         pending_bytes: 0,
         bar: if interactive { ProgressBar::hidden() } else { progress::bar("producing", Unit::Count("records"), None) },
     };
-    let result = producer.send_lines(options.key_separator.as_deref(), &options.header);
+    let headers = Vec::from_iter(options.header.iter().map(|header| to_header(header)));
+    let result = producer.send_lines(|line| {
+        if options.json {
+            return json::decode(&line, now_ms());
+        }
+        Ok((Record { headers: headers.clone(), ..to_record(line, options.key_separator.as_deref()) }, None))
+    });
     result.with_context(|| format!("stopped after {} acknowledged records", producer.bar.position()))
 }
 
 impl Producer {
-    fn send_lines(&mut self, separator: Option<&str>, headers: &[String]) -> anyhow::Result<()> {
-        let header_bytes: usize = headers.iter().map(|header| header.len() + HEADER_OVERHEAD_BYTES).sum();
-        let headers = Vec::from_iter(headers.iter().map(|header| to_header(header)));
+    /// `parse` returns the record of a line, and its partition if the line names one.
+    fn send_lines(&mut self, parse: impl Fn(Bytes) -> anyhow::Result<(Record, Option<i32>)>) -> anyhow::Result<()> {
         let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, io::stdin());
         loop {
             // The next read may block, and the lines so far must not wait for it.
@@ -91,21 +100,28 @@ impl Producer {
             }
             line.pop_if(|last| *last == b'\n');
             ensure!(line.len() <= BATCH_BYTES_MAX, "a line is longer than {BATCH_BYTES_MAX} bytes");
-            if self.pending_bytes + line.len() + header_bytes > REQUEST_BYTES_MAX {
+            let (record, partition) = parse(line.into())?;
+            let partition = partition.unwrap_or_else(|| self.choose_partition(&record));
+            ensure!(
+                self.partitions.contains(&partition),
+                "the topic has no partition {partition}; create it with more"
+            );
+            let bytes = encoded_bytes_max(&record);
+            if self.pending_bytes + bytes > REQUEST_BYTES_MAX {
                 self.flush()?;
             }
-            self.pending_bytes += line.len() + header_bytes + RECORD_OVERHEAD_BYTES;
-            self.push(Record { headers: headers.clone(), ..to_record(line.into(), separator) });
+            self.pending_bytes += bytes;
+            self.pending.entry(partition).or_default().push(record);
         }
     }
 
-    fn push(&mut self, record: Record) {
+    fn choose_partition(&mut self, record: &Record) -> i32 {
         let count = self.partitions.end - self.partitions.start;
         let choice = record.key.as_ref().map_or(self.turn, |key| partition_for_key(key, count));
         if record.key.is_none() {
             self.turn = (self.turn + 1) % count;
         }
-        self.pending.entry(self.partitions.start + choice).or_default().push(record);
+        self.partitions.start + choice
     }
 
     /// Sends the pending records, and waits until all are acknowledged.
@@ -160,8 +176,17 @@ fn to_record(line: Bytes, separator: Option<&str>) -> Record {
         Some((line.slice(..at), line.slice(at + separator.len()..)))
     });
     let (key, value) = parts.unzip();
-    let timestamp_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
-    Record { timestamp_ms, key, value: value.or(Some(line)), ..Record::default() }
+    Record { timestamp_ms: now_ms(), key, value: value.or(Some(line)), ..Record::default() }
+}
+
+fn now_ms() -> i64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64)
+}
+
+fn encoded_bytes_max(record: &Record) -> usize {
+    let len = |bytes: Option<&Bytes>| bytes.map_or(0, Bytes::len);
+    let headers = record.headers.iter().map(|(name, value)| name.len() + len(value.as_ref()) + HEADER_OVERHEAD_BYTES);
+    len(record.key.as_ref()) + len(record.value.as_ref()) + headers.sum::<usize>() + RECORD_OVERHEAD_BYTES
 }
 
 fn to_header(text: &str) -> (Bytes, Option<Bytes>) {

@@ -234,6 +234,13 @@ def promote(primary, standby, url, writer):
     print(f"promoted in {seconds:.1f} s; the last {killed - min(lost, default=killed):.1f} s of writes are lost")
 
 
+def check_refusal(cluster):
+    """rclone answers a request for a range with the status 200, which the S3 client refuses."""
+    cluster.start(0)
+    assert cluster.processes.pop("m0").wait(PATIENCE_SECONDS) and "cannot use --archive" in cluster.log("m0")
+    print("ok: refused at the start")
+
+
 def main(kind, faults, outage_seconds):
     with Cluster(FLAGS) as primary, Cluster(FLAGS, proxied=False, size=5) as standby:
         server, url = None, Path(os.environ["SMALL_DISK"]) / "archive"
@@ -245,6 +252,8 @@ def main(kind, faults, outage_seconds):
             primary.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
             primary.env |= {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
         primary.flags.append(f"--archive={url}")
+        if kind == "rclone":
+            return check_refusal(primary)
         primary.start_all()
         triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
         standby.env = primary.env
@@ -265,7 +274,7 @@ def main(kind, faults, outage_seconds):
             with full(server, url):
                 write_through(primary, writer, "full", 5)
             await_cut(primary, url)
-        [first] = re.findall(r"cluster-\w+", triune(primary, "archive", "list", url))
+        [first] = re.findall(r"^cluster-\w+", triune(primary, "archive", "list", url), re.MULTILINE)
         promote(primary, standby, url, writer)
         switch(standby, url)
 

@@ -113,8 +113,12 @@ impl ObjectStore for S3 {
     }
 
     fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
-        let offset = Path::from(format!("{}{}", self.prefix, after.max(folder)));
-        let listing = async |path: &Path| self.store.list_with_offset(Some(path), &offset).try_collect().await;
+        // SeaweedFS 4.18 lists nothing if the listing starts after the name of the folder itself.
+        let offset = (after > folder).then(|| Path::from(format!("{}{after}", self.prefix)));
+        let listing = async |path: &Path| match &offset {
+            Some(offset) => self.store.list_with_offset(Some(path), offset).try_collect().await,
+            None => self.store.list(Some(path)).try_collect().await,
+        };
         let objects: Vec<_> = self.request(folder, PUT_TIMEOUT, listing)?;
         let keys = objects.iter().filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix));
         let mut keys = Vec::from_iter(keys.filter(|key| *key > after).map(str::to_owned));

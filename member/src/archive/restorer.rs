@@ -85,9 +85,12 @@ impl Restorer {
         self.reached.is_none_or(|reached| self.own_groups(target).all(|group| group.gap_ms <= reached.log_ms))
     }
 
-    /// Whether blank rows would reach `target` without the object that has caused this error.
+    /// Whether blank rows may reach `target` without this error.
     pub fn can_avoid(error: &ArchiveError, target: &Manifest) -> bool {
-        error.bad_object_ms().is_some_and(|log_ms| log_ms <= target.horizon_ms())
+        // If the clocks go back while all members are down, a late manifest can sort after a cut that has more entries.
+        // Rows that follow the archive then pass their target, or miss entries. A restore from the bases does neither.
+        matches!(error, ArchiveError::Diverged { .. })
+            || error.bad_object_ms().is_some_and(|log_ms| log_ms <= target.horizon_ms())
     }
 
     /// Brings all groups to `target`, which is restorable. Call [`Self::flush`] to write the rows.

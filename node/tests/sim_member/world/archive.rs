@@ -199,6 +199,11 @@ impl Archiver {
         base.map(|base| chain.on_base(group, base)).is_ok()
     }
 
+    /// Whether a cut has an earlier log time than the one before it. That takes a restart with a clock that has gone back.
+    fn has_reversed_cuts(&self) -> bool {
+        !self.cuts.is_sorted_by_key(|cut| cut.time.log_ms)
+    }
+
     /// Restores the cut `first` into blank rows, and follows the archive through `later`, as far as no gap is between.
     fn restore(&self, first: CutKey, later: &[CutKey]) -> Result<(), ArchiveError> {
         let files = Files::default();
@@ -209,7 +214,13 @@ impl Archiver {
             if !restorer.can_reach(&manifest) {
                 break;
             }
-            restorer.advance(&manifest, &mut open, &mut |_| true)?;
+            match restorer.advance(&manifest, &mut open, &mut |_| true) {
+                // A standby then starts again from the bases. Any other difference is a bug that this would hide.
+                Err(ArchiveError::Diverged { .. }) if n > 0 && self.has_reversed_cuts() => {
+                    return self.restore(*cut, &[]);
+                }
+                result => result?,
+            }
             // As a standby that restarts, which checks the rows too.
             if n % 8 == 0 {
                 restorer.flush()?;

@@ -181,9 +181,11 @@ def check_dashboard(prometheus):
     assert prometheus.get(f"label/{label}/values", **{"match[]": metric}) == ["triune", "triune-shop"]
     targets = [(panel["title"], target) for panel in dashboard["panels"] for target in panel.get("targets", [])]
     for title, target in targets:
-        expression = target["expr"].replace("$job", "triune").replace("$__rate_interval", f"{HEALTHY_SECONDS}s")
+        # Only the second cluster has an archive.
+        job = "triune-shop" if "triune_archive_" in target["expr"] else "triune"
+        expression = target["expr"].replace("$job", job).replace("$__rate_interval", f"{HEALTHY_SECONDS}s")
         for selector in selectors(expression):
-            assert "{job='triune'" in selector, f"{title}: {selector} mixes the clusters"
+            assert f"{{job='{job}'" in selector, f"{title}: {selector} mixes the clusters"
             assert prometheus.query(selector), f"{title}: {selector} has no data"
         found = prometheus.query(expression)
         assert found, f"{title}: {expression} has no data"

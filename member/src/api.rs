@@ -25,6 +25,7 @@ pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
 use crate::system::MemberRecord;
 pub use crate::time::{ClusterClock, Time};
+pub use crate::timeline::Timeline;
 
 /// A message to the member from its own process.
 #[derive(Debug)]
@@ -219,7 +220,7 @@ pub enum AlarmAction {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Output {
     /// Answers a [`Request::Call`].
-    Reply { id: RequestId, header: Header, result: Result<Reply, Refusal> },
+    Reply { id: RequestId, header: Header, result: Result<Reply, Refusal>, timeline: Timeline },
     /// Remove the writes whose clients have gone, and send the rest back as [`Request::Resend`].
     Resend(Resend),
     /// A one-way message from a store.

@@ -50,6 +50,7 @@ pub mod system;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod time;
+mod timeline;
 pub mod users;
 mod value;
 mod version;
@@ -58,8 +59,8 @@ pub use triune_storage as storage;
 pub use triune_transport as transport;
 
 pub use handle::{
-    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Pulse, Topology,
-    View, Watchdog, clock,
+    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Pulse, Stages,
+    Stopwatch, Topology, View, Watchdog, clock,
 };
 pub use list::{StoreList, StoredState};
 #[cfg(feature = "mutants")]

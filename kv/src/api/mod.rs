@@ -332,7 +332,12 @@ mod tests {
         fn request(&self, request: api::Request) -> Result<(), PortError> {
             if let api::Request::Call { id, .. } = request {
                 let result = Err(self.refusal.clone());
-                self.bridge.upgrade().unwrap().deliver(Output::Reply { id, header: Header::default(), result });
+                self.bridge.upgrade().unwrap().deliver(Output::Reply {
+                    id,
+                    header: Header::default(),
+                    result,
+                    timeline: Default::default(),
+                });
             }
             Ok(())
         }

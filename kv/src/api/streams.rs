@@ -133,7 +133,12 @@ mod tests {
                 let lease =
                     if let Call::Ask { request, .. } = call { request.get::<kv::KvStore>().unwrap().id } else { 0 };
                 let result = Ok(Reply::of(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 1 }));
-                etcd.bridge.deliver(Output::Reply { id: *id, header: Header::default(), result });
+                etcd.bridge.deliver(Output::Reply {
+                    id: *id,
+                    header: Header::default(),
+                    result,
+                    timeline: Default::default(),
+                });
             }
         }
         requests

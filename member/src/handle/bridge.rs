@@ -25,12 +25,13 @@ use triune_storage::{StateFile, StoreError};
 use triune_transport::{GroupId, Nanos, NodeId, Transport};
 
 use super::catch_up::CatchUp;
-use super::clock::SharedClock;
+use super::clock::{SharedClock, boot_time};
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::presence::{Client, Presence};
+use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
-use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status};
+use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
@@ -100,7 +101,13 @@ impl From<Refusal> for CallError {
     }
 }
 
-type CallResult = (Header, Result<Reply, Refusal>);
+/// The member's reply to a call, on its way to the waiter.
+struct CallResult {
+    header: Header,
+    result: Result<Reply, Refusal>,
+    timeline: Timeline,
+    replied_at: Nanos,
+}
 
 /// The cluster as this member sees it. It is blank until the member runs.
 #[derive(Clone, Debug, Default)]
@@ -392,7 +399,8 @@ impl Bridge {
             let answer = waiter.await;
             // The sender was removed from the table, so there is nothing to cancel.
             std::mem::forget(guard);
-            let (header, result) = answer.map_err(|_| Refusal::Unknown)?;
+            let CallResult { header, result, timeline, replied_at } = answer.map_err(|_| Refusal::Unknown)?;
+            Stopwatch::add_to_current(timeline, replied_at);
             result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
         };
         (RequestId(id), result)
@@ -401,9 +409,9 @@ impl Bridge {
     /// Delivers an output to its caller or to the observers. Returns it if it is meant for the host.
     pub fn deliver(&self, output: Output) -> Option<Output> {
         match output {
-            Output::Reply { id, header, result } => {
+            Output::Reply { id, header, result, timeline } => {
                 if let Some((waiter, _)) = self.calls.lock().remove(&id.0) {
-                    let _ = waiter.send((header, result));
+                    let _ = waiter.send(CallResult { header, result, timeline, replied_at: boot_time() });
                 }
             }
             Output::Resend(resend) => self.confirm(resend),

@@ -1,8 +1,8 @@
 //! How the tasks of a process call its member, and what they learn from it.
 //!
 //! The [`Bridge`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
-//! the bridge: the cluster's time, the use of limits, the presence of clients, the access to the state files, and the
-//! watchdog of the health checks.
+//! the bridge: the cluster's time, the use of limits, the presence of clients, the stages of requests, the access to the
+//! state files, and the watchdog of the health checks.
 
 mod bridge;
 mod catch_up;
@@ -10,6 +10,7 @@ pub mod clock;
 mod files;
 mod gauges;
 mod presence;
+mod stopwatch;
 mod typed;
 mod watchdog;
 
@@ -18,5 +19,6 @@ pub use self::files::View;
 pub(crate) use self::files::{FileJob, FileJobs};
 pub use self::gauges::Gauges;
 pub use self::presence::{ClientStream, Presence};
+pub use self::stopwatch::{Stages, Stopwatch};
 pub use self::typed::{Handle, PlainHandle};
 pub use self::watchdog::{Pulse, Watchdog};

@@ -514,7 +514,11 @@ mod tests {
         fn request(&self, request: MemberRequest) -> Result<(), PortError> {
             if let (MemberRequest::Call { id, .. }, Some(bridge)) = (request, self.0.upgrade()) {
                 let result = Err(self.1.clone());
-                assert!(bridge.deliver(Output::Reply { id, header: Header::default(), result }).is_none());
+                assert!(
+                    bridge
+                        .deliver(Output::Reply { id, header: Header::default(), result, timeline: Default::default() })
+                        .is_none()
+                );
             }
             Ok(())
         }

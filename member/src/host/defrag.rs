@@ -24,7 +24,7 @@ pub(super) struct Caller {
 
 impl Caller {
     fn answer(self, result: Result<Reply, Refusal>) {
-        self.bridge.deliver(Output::Reply { id: self.id, header: self.header, result });
+        self.bridge.deliver(Output::Reply { id: self.id, header: self.header, result, timeline: Default::default() });
     }
 }
 

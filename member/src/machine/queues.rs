@@ -35,7 +35,7 @@ use super::data_log::Owner;
 use super::forward::{self, CutFrame, Forward, HealthReport, LeaderGossip, MemberGossip, Rejection};
 use crate::accounts::Principal;
 use crate::api::{
-    Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
+    Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile, Timeline,
 };
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
@@ -85,8 +85,19 @@ impl Turn<'_> {
         self.out.push(MachineEffect::Output(output));
     }
 
+    /// Answers a call that has reached neither a log nor a store.
     pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, Refusal>) {
-        self.output(Output::Reply { id, header, result });
+        self.reply_timed(id, header, result, Timeline::default());
+    }
+
+    pub(super) fn reply_timed(
+        &mut self,
+        id: RequestId,
+        header: Header,
+        result: Result<Reply, Refusal>,
+        timeline: Timeline,
+    ) {
+        self.output(Output::Reply { id, header, result, timeline });
     }
 
     pub(super) fn send(&mut self, to: NodeId, group: GroupId, message: &Forward) {
@@ -300,8 +311,8 @@ pub(super) enum ToState {
 pub(super) enum ToGroup {
     /// The role of the local replica has changed.
     Role(RoleState),
-    /// Committed entries, in order.
-    Apply(Vec<Entry>),
+    /// Committed entries, in order, with the times of their sync and their commit.
+    Apply(Vec<Entry>, Timeline),
     /// Answer `reads` once `index` is applied.
     Read {
         index: Index,
@@ -438,6 +449,8 @@ pub(super) enum ToLane {
         id: CommandId,
         header: Header,
         result: Result<Reply, Refusal>,
+        /// The lane adds when the command was sent.
+        timeline: Timeline,
     },
     /// The command is applied and must not be sent again. `Answered` follows later.
     Deferred(CommandId),
@@ -495,6 +508,7 @@ pub(super) struct Read {
     pub(super) ticket: Ticket,
     pub(super) kind: ReadKind,
     pub(super) deadline: Nanos,
+    pub(super) timeline: Timeline,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -813,7 +813,7 @@ mod tests {
     }
 
     fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, Refusal>) {
-        kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result });
+        kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result, timeline: Default::default() });
     }
 
     /// The member's reply to a Produce that it has applied.

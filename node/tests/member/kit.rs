@@ -404,7 +404,7 @@ impl Cluster {
     fn output(&mut self, n: usize, output: Output, inputs: &mut Vec<MachineInput<Request>>) {
         let node = &mut self.nodes[n];
         match output {
-            Output::Reply { id, header, result } => {
+            Output::Reply { id, header, result, .. } => {
                 assert!(
                     node.answers.insert(id, (header, result.map(Reply::from))).is_none(),
                     "a call is answered once"

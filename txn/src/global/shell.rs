@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use triune_member::api::Refusal;
 use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
-use triune_member::{Bridge, Presence};
+use triune_member::{Bridge, Presence, Stopwatch};
 
 use super::coordinator::{Coordinator, Next, Now};
 use super::{Committed, Error, Options, Transaction};
@@ -46,20 +46,23 @@ impl Transaction {
         if has_groups {
             // The coordinator must outlive this future, to release its locks. `Presence` ties its calls to the client's
             // connection, so that the member does not send a decision again after the client has hung up.
-            tokio::spawn(Presence::current().scope(run));
+            let mut stopwatch = Stopwatch::current();
+            tokio::spawn(Presence::current().scope(async move { stopwatch.time(pin!(run)).await }));
         } else {
             run.await;
         }
-        result.await.unwrap_or(Err(Error::Unknown(Refusal::Ended)))
+        let (result, stopwatch) = result.await.map_err(|_| Error::Unknown(Refusal::Ended))?;
+        stopwatch.make_current();
+        result
     }
 }
 
-/// Steps the coordinator until it is done, and sends the result to `client`.
+/// Steps the coordinator until it is done, and sends the result to `client`, with the time of its calls.
 async fn run(
     mut coordinator: Coordinator,
     bridge: Arc<Bridge>,
     needs_leader: bool,
-    mut client: oneshot::Sender<Result<Committed, Error>>,
+    mut client: oneshot::Sender<(Result<Committed, Error>, Stopwatch)>,
 ) {
     let began = Instant::now();
     let mut answers = Vec::new();
@@ -70,7 +73,7 @@ async fn run(
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
             Next::Done(result) => {
                 // The client may have gone.
-                let _ = client.send(result);
+                let _ = client.send((result, Stopwatch::current()));
                 return;
             }
         };

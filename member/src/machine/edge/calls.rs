@@ -17,7 +17,7 @@ use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Edge, EdgeConfig};
 use crate::accounts::Principal;
-use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
+use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline};
 use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
@@ -385,6 +385,7 @@ impl Edge {
             self.lane(group).reads.push(read);
         } else {
             // Index 0 is always applied, so the read is answered at once.
+            let read = Read { timeline: Timeline::local(turn.now), ..read };
             turn.push_group(group, ToGroup::Read { index: Index::ZERO, reads: vec![read] });
         }
         Ok(())
@@ -443,7 +444,8 @@ impl Edge {
     }
 
     fn new_read(&self, now: Nanos, caller: Caller, wait_max: Nanos, kind: ReadKind) -> Read {
-        Read { ticket: Ticket::Call(caller.id), kind, deadline: self.deadline(now, caller, wait_max) }
+        let deadline = self.deadline(now, caller, wait_max);
+        Read { ticket: Ticket::Call(caller.id), kind, deadline, timeline: Timeline::default() }
     }
 
     fn new_probe(&self, now: Nanos, caller: Caller) -> Pending {

@@ -29,7 +29,7 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK};
 use super::window::{Duty, Pending, Waiter, Window};
-use crate::api::{FIRST_GROUP, Header, Output, Refusal, Reply, Resend};
+use crate::api::{FIRST_GROUP, Header, Output, Refusal, Resend, Timeline};
 use crate::format::command::{Command, ControlOp, Envelope, OpenSession};
 use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
 use crate::machine::forward::{Rejection, put_command};
@@ -76,9 +76,11 @@ pub(super) struct Lane {
 
 /// A client that waits for a command.
 #[derive(Clone, Copy, Debug)]
-struct WaitingCall {
-    id: RequestId,
+pub(super) struct WaitingCall {
+    pub(super) id: RequestId,
     deadline: Nanos,
+    /// See [`Timeline::sent_at`].
+    pub(super) sent_at: Option<Nanos>,
 }
 
 impl Lane {
@@ -251,21 +253,14 @@ impl Lane {
         self.refuse_reads(turn, all, &Refusal::Stopped);
     }
 
-    /// Passes the result of an applied command to its client.
-    pub(super) fn on_answer(
-        &mut self,
-        turn: &mut Turn<'_>,
-        id: CommandId,
-        header: Header,
-        result: Result<Reply, Refusal>,
-    ) {
+    /// Removes a command that has its result. Returns its call, if a client waits for it.
+    pub(super) fn take_answered(&mut self, id: CommandId) -> Option<WaitingCall> {
         if !self.is_own(id) {
-            return;
+            return None;
         }
-        if let Some(call) = self.take_applied(id.seq) {
-            turn.reply(call.id, header, result);
-        } else if let Some(call) = self.deferred.remove(&id.seq) {
-            turn.reply(call.id, header, result);
+        match self.take_applied(id.seq) {
+            Some(call) => Some(call),
+            None => self.deferred.remove(&id.seq),
         }
     }
 
@@ -396,9 +391,9 @@ impl Lane {
 
     /// Removes a command from the window. Returns its call, if a client waits for it.
     fn take(&mut self, seq: u64) -> Option<WaitingCall> {
-        let Pending { waiter, deadline, .. } = self.window.take(seq)?;
+        let Pending { waiter, deadline, first_sent, .. } = self.window.take(seq)?;
         match waiter {
-            Waiter::Call(id) => return Some(WaitingCall { id, deadline }),
+            Waiter::Call(id) => return Some(WaitingCall { id, deadline, sent_at: first_sent.map(|(_, at)| at) }),
             Waiter::Duty(duty) => {
                 self.duties.remove(&duty);
             }
@@ -440,9 +435,9 @@ impl Lane {
         let mut next = Some(first);
         while let Some(seq) = next {
             next = self.successor_of(seq);
-            if let Some(WaitingCall { id, .. }) = self.take(seq) {
+            if let Some(WaitingCall { id, sent_at, .. }) = self.take(seq) {
                 self.failed += 1;
-                turn.reply(id, self.header, Err(refusal.clone()));
+                turn.reply_timed(id, self.header, Err(refusal.clone()), Timeline { sent_at, ..Timeline::default() });
             }
         }
     }
@@ -506,6 +501,10 @@ impl Lane {
                 }
             }
             pending.sent_at = turn.now;
+            // A slow leader gets further copies, but it has had the command since the first.
+            if pending.first_sent.is_none_or(|(epoch, _)| epoch != self.role.epoch) {
+                pending.first_sent = Some((self.role.epoch, turn.now));
+            }
             pending.tries += 1;
             pending.needs_retry = false;
             let id = CommandId { session: session.0, seq };

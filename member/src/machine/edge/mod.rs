@@ -42,7 +42,7 @@ use super::forward::Forward;
 use super::queues::{
     Follower, Progress, Read, ReadKind, RoleState, Shortage, ToEdge, ToLane, ToReplica, ToState, Turn,
 };
-use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
+use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room, Timeline};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
@@ -290,7 +290,11 @@ impl Edge {
         let is_read_only = self.config.limits.is_read_only;
         let lane = self.lane(group);
         match message {
-            ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),
+            ToLane::Answered { id, header, result, timeline } => {
+                if let Some(call) = lane.take_answered(id) {
+                    turn.reply_timed(call.id, header, result, Timeline { sent_at: call.sent_at, ..timeline });
+                }
+            }
             ToLane::Deferred(id) => lane.on_deferred(turn, id),
             ToLane::Reading(id) => lane.on_reading(turn, id),
             ToLane::Rejected(commands) => {
@@ -354,7 +358,8 @@ impl Edge {
         }
         let ticket = Ticket::Peer { node, req };
         let deadline = turn.now.after(PEER_WAIT_MAX);
-        self.lane(group).reads.push(Read { ticket, kind: ReadKind::Question(question), deadline });
+        let read = Read { ticket, kind: ReadKind::Question(question), deadline, timeline: Timeline::default() };
+        self.lane(group).reads.push(read);
     }
 
     /// Follows a change of role or leader in group 0.

@@ -19,7 +19,7 @@ use triune_consensus::{Index, ReadError, ReadId};
 use triune_transport::{GroupId, Nanos};
 
 use super::timing::{RESEND_FIRST, TICK};
-use crate::api::Header;
+use crate::api::{Header, Timeline};
 use crate::ids::Ticket;
 use crate::list::StoreList;
 use crate::machine::forward::Forward;
@@ -75,6 +75,9 @@ impl Reads {
     /// Asks for the read index of this turn's batch, and sends the questions that are due.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         if !self.batch.is_empty() {
+            for read in &mut self.batch {
+                read.timeline = Timeline { sent_at: Some(turn.now), ..Timeline::default() };
+            }
             self.last_read += 1;
             self.confirming_len += self.batch.len();
             self.confirming.insert(ReadId(self.last_read), std::mem::take(&mut self.batch));
@@ -94,16 +97,22 @@ impl Reads {
                 && *send_at <= turn.now
             {
                 *send_at = turn.now.after(RESEND_FIRST);
+                read.timeline = Timeline { sent_at: Some(turn.now), ..Timeline::default() };
                 turn.send(leader, self.group, &Forward::Question { req: *req, question: question.clone() });
             }
         }
     }
 
     pub(super) fn on_read_index(&mut self, turn: &mut Turn<'_>, id: ReadId, outcome: Result<Index, ReadError>) {
-        let Some(reads) = self.confirming.remove(&id) else { return };
+        let Some(mut reads) = self.confirming.remove(&id) else { return };
         self.confirming_len -= reads.len();
         match outcome {
-            Ok(index) => turn.push_group(self.group, ToGroup::Read { index, reads }),
+            Ok(index) => {
+                for read in &mut reads {
+                    read.timeline.committed_at = Some(turn.now);
+                }
+                turn.push_group(self.group, ToGroup::Read { index, reads });
+            }
             Err(_) => self.failed.extend(reads),
         }
     }
@@ -126,8 +135,8 @@ impl Reads {
             return;
         };
         let Some((read, _)) = self.remote.remove(&req) else { return };
-        if let Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), .. } = read {
-            turn.reply(id, header, stores.reply(&question, response));
+        if let Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), timeline, .. } = read {
+            turn.reply_timed(id, header, stores.reply(&question, response), timeline);
         }
     }
 

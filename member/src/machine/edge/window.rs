@@ -32,6 +32,8 @@ pub(super) struct Pending {
     pub(super) deadline: Nanos,
     /// When the last copy was sent.
     pub(super) sent_at: Nanos,
+    /// The epoch of the last copy, and when the first copy in that epoch was sent.
+    pub(super) first_sent: Option<(Epoch, Nanos)>,
     /// The number of copies sent.
     pub(super) tries: u32,
     /// The next tick must try again. Either the leader has rejected the last copy, or the lane holds the command back
@@ -58,6 +60,7 @@ impl Pending {
             store: 0,
             deadline,
             sent_at: Nanos::ZERO,
+            first_sent: None,
             tries: 0,
             needs_retry: false,
             confirmed_in: None,

@@ -20,6 +20,7 @@
 //! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
+//! | `sync_times` | how long the entries of a request took to sync |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
 
 mod clock;
@@ -32,6 +33,7 @@ mod placement;
 mod propose;
 mod retention;
 mod space;
+mod sync_times;
 mod timekeeping;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +49,7 @@ use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId}
 
 use super::forward::Rejection;
 use super::queues::{GossipUpdate, RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
-use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
+use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status, Timeline};
 use crate::ids::{CommandId, is_data_group};
 use crate::placement::Transferred;
 use crate::replica::Replica;
@@ -62,6 +64,7 @@ use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
 use retention::Retention;
 use space::Space;
+use sync_times::SyncTimes;
 
 pub(super) struct Order {
     node: NodeId,
@@ -126,6 +129,7 @@ struct ReplicaSlot {
     written: IoSeq,
     /// The replica's last write that is durable.
     synced: IoSeq,
+    sync_times: SyncTimes,
     /// The commit index when `placement` last found that another member should lead. That member must reach it first.
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
@@ -296,6 +300,7 @@ impl Order {
             table_index_min: Index::ZERO,
             written,
             synced: written,
+            sync_times: SyncTimes::default(),
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
             give_way_at: None,
@@ -343,6 +348,7 @@ impl Order {
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
             ToReplica::Persisted(seq) => {
                 slot.synced = slot.synced.max(seq);
+                slot.sync_times.complete(turn.now, seq);
                 self.health.writes.complete(turn.now, group, seq.0);
                 // A write has completed, so the log is not stuck on a full disk.
                 self.space.waiting_since = None;
@@ -496,6 +502,9 @@ impl Order {
                 Effect::Persist(mut batch) => {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.written = batch.seq;
+                        if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
+                            slot.sync_times.begin(turn.now, batch.seq, first.position.index, last.position.index);
+                        }
                         self.health.writes.begin(turn.now, group, batch.seq.0);
                         // The log of a data group also records which replica wrote it, so that a start can tell whether
                         // it is still wanted.
@@ -512,15 +521,19 @@ impl Order {
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
                 Effect::Apply { entries, after: _ } => {
+                    let mut timeline = Timeline { committed_at: Some(turn.now), ..Timeline::default() };
                     if let Some(last) = entries.last() {
                         self.health.applies.begin(turn.now, group, last.position.index.0);
+                        if let Some(slot) = self.slots.get_mut(&group) {
+                            timeline.sync = slot.sync_times.commit(turn.now, last.position.index);
+                        }
                     }
                     // A replica bounds its own log, unless other groups share the segments or an archive holds it back.
                     if self.slots.len() > 1 || self.retention.has_archive() {
                         self.retention
                             .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
                     }
-                    turn.push_group(group, ToGroup::Apply(entries));
+                    turn.push_group(group, ToGroup::Apply(entries, timeline));
                 }
                 Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
                 Effect::Read { id, outcome } if Cuts::owns(id) => self.on_cut_read(turn, group, id, outcome.is_ok()),

@@ -122,7 +122,7 @@ impl State {
         }
         // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox, or
         // the process did not run. The stores must hear of it before their timers fire.
-        if !matches!(message, ToState::Group(_, ToGroup::Apply(_))) {
+        if !matches!(message, ToState::Group(_, ToGroup::Apply(..))) {
             let since = std::mem::replace(&mut self.served_at, turn.now);
             if turn.now.since(since) >= STALL_MIN {
                 self.report_stall(turn, since);
@@ -325,7 +325,7 @@ impl State {
             return;
         }
         match message {
-            ToGroup::Apply(_) => {
+            ToGroup::Apply(..) => {
                 self.advance(turn, id, |group, turn| group.step(turn, message));
                 self.report_applied(turn, id);
             }

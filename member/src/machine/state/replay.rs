@@ -71,7 +71,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, id: GroupId, entries: Vec<Entry>) -> Result<(), Fatal> {
         self.unflushed_bytes += entries.iter().map(Entry::payload_bytes).sum::<usize>();
         let group = &mut self.groups.get_mut(&id).expect("the caller has opened it").group;
-        let mut next = Some(ToGroup::Apply(entries));
+        let mut next = Some(ToGroup::Apply(entries, Default::default()));
         while let Some(message) = next {
             let mut queues = run(group, |group, turn| group.step(turn, message))?;
             while group.is_mid_entry() {

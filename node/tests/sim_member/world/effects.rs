@@ -180,7 +180,7 @@ impl World {
         self.queue.transactional.observe(n, &output);
         let Some(output) = self.observe(n, output) else { return Ok(()) };
         match output {
-            Output::Reply { id, header, result } => self.reply(n, id, header, result.map(Reply::from))?,
+            Output::Reply { id, header, result, .. } => self.reply(n, id, header, result.map(Reply::from))?,
             Output::Store { event, .. } if event.get::<kv::KvStore>().is_some() => match event.take::<kv::KvStore>() {
                 Some(kv::Event::Responses { stream, responses }) => {
                     let bytes = responses.bytes();

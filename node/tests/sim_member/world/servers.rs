@@ -87,7 +87,7 @@ impl World {
             Output::Reply { id, result, .. } if self.server_calls.contains_key(&id) => {
                 self.durable_answered(id, result)
             }
-            Output::Reply { id, header, result } if self.spanning.as_ref().is_some_and(|it| it.waits_for(id)) => {
+            Output::Reply { id, header, result, .. } if self.spanning.as_ref().is_some_and(|it| it.waits_for(id)) => {
                 self.coordinator_answered(id, result.map(|reply| (header, reply)))
             }
             Output::Lease { .. } => {

@@ -73,7 +73,8 @@ impl Group {
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
                 if entries.len() > 0 {
-                    turn.queues.state.push_front(ToState::Group(self.id, ToGroup::Apply(entries.collect())));
+                    let rest = ToGroup::Apply(entries.collect(), self.timeline);
+                    turn.queues.state.push_front(ToState::Group(self.id, rest));
                 }
                 return Ok(());
             }
@@ -274,9 +275,9 @@ impl Group {
         let is_refused = matches!(result, Some(Err(_)));
         self.conclude(command, !is_refused);
         match (ticket, result) {
-            (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
+            (Some(ticket), Some(result)) => self.answer_timed(turn, ticket, result, self.timeline),
             (Some(ticket), None) => {
-                self.deferred.insert(ticket);
+                self.deferred.insert(ticket, self.timeline);
                 // The *lane* holds this member's calls to the group. It must not send the command again, and it lets a
                 // long read run without a deadline.
                 turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });

@@ -32,14 +32,14 @@ mod rewind;
 mod rows;
 mod time;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use triune_consensus::Index;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::api::{Fatal, Header, Output, Refusal};
+use crate::api::{Fatal, Header, Output, Refusal, Timeline};
 use crate::format::mark::Mark;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
@@ -103,7 +103,9 @@ pub(crate) struct Group {
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
     /// The receivers of the answers that stores have promised to give later.
-    deferred: BTreeSet<Ticket>,
+    deferred: BTreeMap<Ticket, Timeline>,
+    /// When the entries that are being applied were synced and committed.
+    timeline: Timeline,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
     /// When the leader next proposes its own replicated limits. `None` unless the group has logged other values.
@@ -137,7 +139,8 @@ impl Group {
             time_reported: (0, false),
             paused: None,
             reads: BTreeMap::new(),
-            deferred: BTreeSet::new(),
+            deferred: BTreeMap::new(),
+            timeline: Timeline::default(),
             sweep_at: None,
             limits_at: None,
             preparations: BTreeMap::new(),
@@ -166,7 +169,10 @@ impl Group {
 
     pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToGroup) -> Result<(), Fatal> {
         match message {
-            ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
+            ToGroup::Apply(entries, timeline) => {
+                self.timeline = timeline;
+                self.apply_entries(turn, entries)?;
+            }
             ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
             ToGroup::Input(input) => self.on_input(input),
             ToGroup::ReportStateAt(index) => {
@@ -227,7 +233,7 @@ impl Group {
     /// Ends all streams and refuses all reads. The edge answers the commands.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>, refusal: &Refusal) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
-        for ticket in waiting.chain(std::mem::take(&mut self.deferred)) {
+        for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
             self.answer(turn, ticket, Err(refusal.clone()));
         }
         self.notice(Notice::Stopping);
@@ -275,8 +281,8 @@ impl Group {
             match effect {
                 // A deferred answer is dropped if its client has left, which removes the ticket.
                 Effect::Answer(ticket, result) => {
-                    if self.deferred.remove(&ticket) {
-                        self.answer(turn, ticket, result);
+                    if let Some(timeline) = self.deferred.remove(&ticket) {
+                        self.answer_timed(turn, ticket, result, timeline);
                     }
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),

@@ -14,7 +14,7 @@ use triune_consensus::Index;
 use triune_transport::Nanos;
 
 use super::Group;
-use crate::api::{Fatal, Refusal, Reply};
+use crate::api::{Fatal, Refusal, Reply, Timeline};
 use crate::ids::{CommandId, Ticket};
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
@@ -57,13 +57,24 @@ impl Group {
         Ok(())
     }
 
-    /// Sends a result to its receiver. That of a command goes through its lane, which knows the call.
+    /// Sends the result of a call that no store has served.
     pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, Refusal>) {
+        self.answer_timed(turn, ticket, result, Timeline::default());
+    }
+
+    /// Sends a result to its receiver. That of a command goes through its lane, which knows the call.
+    pub(super) fn answer_timed(
+        &self,
+        turn: &mut Turn<'_>,
+        ticket: Ticket,
+        result: Result<Reply, Refusal>,
+        timeline: Timeline,
+    ) {
         match (ticket, self.own_session) {
-            (Ticket::Call(id), _) => turn.reply(id, self.header(), result),
+            (Ticket::Call(id), _) => turn.reply_timed(id, self.header(), result, timeline),
             (Ticket::Command(seq), Some(session)) => {
                 let id = CommandId { session: session.0, seq };
-                turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result });
+                turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result, timeline });
             }
             // Without a session, the lane no longer waits for this answer. A peer repeats its question by itself.
             (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
@@ -75,7 +86,7 @@ impl Group {
         match (read.ticket, &read.kind, response) {
             (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
             (ticket, ReadKind::Question(question), Some(response)) => {
-                self.answer(turn, ticket, self.local.stores.reply(question, response))
+                self.answer_timed(turn, ticket, self.local.stores.reply(question, response), read.timeline)
             }
             _ => turn.push_lane(self.id, ToLane::Retry(read)),
         }
@@ -112,7 +123,7 @@ impl Group {
 
     /// Drops the deferred answers of commands, which the edge has given up.
     pub(super) fn cancel_commands(&mut self) {
-        let commands = self.deferred.iter().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect();
+        let commands = self.deferred.keys().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect();
         self.cancel(&commands);
     }
 
@@ -122,7 +133,7 @@ impl Group {
             expired.extend(reads.extract_if(.., |read| read.deadline <= turn.now));
         }
         for read in expired {
-            self.answer(turn, read.ticket, Err(Refusal::TimedOut));
+            self.answer_timed(turn, read.ticket, Err(Refusal::TimedOut), read.timeline);
         }
         self.reads.retain(|_, reads| !reads.is_empty());
         self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
@@ -130,11 +141,11 @@ impl Group {
 
     /// Passes a read whose index is applied to its store.
     fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
-        let ticket = read.ticket;
+        let Read { ticket, timeline, .. } = read;
         if let ReadKind::Query(query, Some(principal)) = &read.kind
             && let Err(refusal) = self.stores.authorize_query(principal, query)
         {
-            self.answer(turn, ticket, Err(refusal));
+            self.answer_timed(turn, ticket, Err(refusal), timeline);
             return Ok(());
         }
         match read.kind {
@@ -146,11 +157,11 @@ impl Group {
             // A lease must not be renewed here while it runs out in the successor.
             ReadKind::Question(_) if self.mark.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
-                Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
+                Ok(Some(reply)) => self.answer_timed(turn, ticket, Ok(reply), timeline),
                 Ok(None) => {
-                    self.deferred.insert(ticket);
+                    self.deferred.insert(ticket, timeline);
                 }
-                Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),
+                Err(Failure::Refused(refusal)) => self.answer_timed(turn, ticket, Err(refusal), timeline),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },
             ReadKind::Question(_) if !self.established => self.respond(turn, read, None),
@@ -158,8 +169,8 @@ impl Group {
                 LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
                 LeaderReply::Retry => self.respond(turn, read, None),
             },
-            ReadKind::Health => self.answer(turn, ticket, Ok(Reply::Health)),
-            ReadKind::Digest => self.answer(turn, ticket, Ok(Reply::Digest(self.digest()))),
+            ReadKind::Health => self.answer_timed(turn, ticket, Ok(Reply::Health), timeline),
+            ReadKind::Digest => self.answer_timed(turn, ticket, Ok(Reply::Digest(self.digest())), timeline),
         }
         Ok(())
     }

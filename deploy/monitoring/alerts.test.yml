@@ -270,6 +270,22 @@ tests:
           - {value: 1, labels: '{alertname="TriuneClockSkew", job="triune", instance="b"}'}
           - {value: 1, labels: '{alertname="TriuneCertificateUnusable", job="triune", instance="c"}'}
 
+  - name: a certificate is about to expire
+    interval: 1m
+    input_series:
+      # Ten days are left of a year; a third of a day; and a year of ten.
+      - {series: 'triune_tls_not_before_seconds{job="triune", instance="a", file="cert"}', values: -30672000x10}
+      - {series: 'triune_tls_not_after_seconds{job="triune", instance="a", file="cert"}', values: 864000x10}
+      - {series: 'triune_tls_not_before_seconds{job="triune", instance="b", file="cert"}', values: -57600x10}
+      - {series: 'triune_tls_not_after_seconds{job="triune", instance="b", file="cert"}', values: 28800x10}
+      - {series: 'triune_tls_not_before_seconds{job="triune", instance="c", file="cert"}', values: -283824000x10}
+      - {series: 'triune_tls_not_after_seconds{job="triune", instance="c", file="cert"}', values: 31536000x10}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneCertificateExpiring", job="triune", instance="a", file="cert"}'}
+
   - name: one bucket keeps failing and has lost an object, and another has failed once
     interval: 1m
     input_series:

@@ -248,3 +248,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its new TLS files, and could not restart."
           runbook: docs/operating/monitoring.md#triunecertificateunusable
+
+      # The second condition keeps a short-lived certificate quiet while it is renewed in time.
+      - alert: TriuneCertificateExpiring
+        expr: |
+          triune_tls_not_after_seconds - time() < 14 * 86400
+          and triune_tls_not_after_seconds - time() < (triune_tls_not_after_seconds - triune_tls_not_before_seconds) / 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in tls.{{ $labels.file }} of {{ $labels.instance }} of {{ $labels.job }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/operating/monitoring.md#triunecertificateexpiring

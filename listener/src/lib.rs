@@ -1,4 +1,5 @@
-//! What the client ports of a member share: accepting connections within limits, TLS, logins and protected pages.
+//! What the client ports of a member share: accepting connections within limits, TLS, logins, protected pages, and
+//! the records of requests.
 //!
 //! A store's crate supplies the protocol. It binds its port through [`Listeners`], and gets each connection together
 //! with its [`Client`].
@@ -22,6 +23,7 @@ mod listeners;
 pub mod login;
 pub mod metrics;
 mod protocol;
+pub mod requests;
 pub mod tls;
 
 pub use accept::{Acceptor, Connection};

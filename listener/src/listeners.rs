@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::net::TcpListener;
@@ -17,6 +18,7 @@ use crate::connections::{ConnectionLimit, Connections};
 use crate::login::{AuthSettings, Logins};
 use crate::metrics::Collectors;
 use crate::protocol::Protocol;
+use crate::requests::Requests;
 use crate::tls::Certificates;
 
 /// The settings of all client ports. The default has no TLS, and requires no login.
@@ -28,11 +30,18 @@ pub struct Settings {
     pub certificates: Arc<Certificates>,
     /// The most connections on all ports together. Keep it well below the limit on open files. Default 500.
     pub connections_max: usize,
+    /// The time from which a request is kept as slow. Default 100 ms.
+    pub slow_after: Duration,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { auth: AuthSettings::default(), certificates: Arc::default(), connections_max: 500 }
+        Self {
+            auth: AuthSettings::default(),
+            certificates: Arc::default(),
+            connections_max: 500,
+            slow_after: Requests::SLOW_AFTER,
+        }
     }
 }
 
@@ -42,12 +51,13 @@ pub struct Listeners {
     logins: Logins,
     connections: Connections,
     collectors: Collectors,
+    requests: Requests,
     certificates: Arc<Certificates>,
 }
 
 impl Listeners {
     /// Adds the logins and the reloading of certificates to `host`.
-    pub fn new(host: &mut Host, Settings { auth, certificates, connections_max }: Settings) -> Self {
+    pub fn new(host: &mut Host, Settings { auth, certificates, connections_max, slow_after }: Settings) -> Self {
         let logins = Logins::new(Arc::clone(host.bridge()), auth);
         let connections = Connections::new(connections_max);
         let measured = connections.clone();
@@ -71,7 +81,11 @@ impl Listeners {
             let _ended = closing.wait_for(|closing| *closing).await.is_err();
             watched.watch().await;
         });
-        Self { logins, connections, collectors: Collectors::default(), certificates }
+
+        let requests = Requests::new(slow_after);
+        let collectors = Collectors::default();
+        collectors.add(Arc::new(requests.clone()));
+        Self { logins, connections, collectors, requests, certificates }
     }
 
     /// Returns the way to check passwords and rights.
@@ -82,6 +96,11 @@ impl Listeners {
     /// Returns the metrics of the stores and ports that were added so far.
     pub const fn collectors(&self) -> &Collectors {
         &self.collectors
+    }
+
+    /// Returns the records of the requests on all ports.
+    pub const fn requests(&self) -> &Requests {
+        &self.requests
     }
 
     /// Returns `https` if the ports use TLS, and otherwise `http`.

@@ -17,7 +17,7 @@ use triune_listener::Listeners;
 use triune_member::api::{Call, Header, Refusal};
 use triune_member::host::Host;
 
-use crate::admin::api::AdminApi;
+use crate::admin::api::{AdminApi, RequestPoll};
 use crate::admin::metrics::placement::PlacementMetrics;
 use crate::backup::serve::{self, Backups};
 use crate::commit::Commits;
@@ -43,7 +43,9 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
         bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
         txn_ops_max: config.kv.txn_ops_max,
         sources: sources::add_store(host, &config.sources),
+        metrics: Arc::default(),
     });
+    listeners.collectors().add(commits.metrics.clone());
     if !config.sources.is_empty() {
         sources::start(host, listeners, &commits, &config.source_history);
     }
@@ -57,6 +59,7 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     let admin = AdminApi {
         logins: listeners.logins().clone(),
         console,
+        requests: RequestPoll::add(host, listeners),
         sources: commits.sources.clone(),
         addr: config.port(Listener::Admin).map(|port| port.addr),
         etcd_addr: config.port(Listener::Etcd).map(|port| port.addr),

@@ -30,6 +30,7 @@ mod lease;
 mod maintenance;
 mod metrics;
 mod port;
+mod recording;
 mod router;
 mod streams;
 mod watch;
@@ -44,6 +45,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Request;
 use triune_listener::login::Logins;
+use triune_listener::requests::Recorder;
 use triune_listener::{HostPort, Listeners};
 use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::clock::boot_time;
@@ -172,6 +174,7 @@ pub struct EtcdApi {
     encoder: Arc<large::Encoder>,
     watches: Arc<Watches>,
     extension: Option<Arc<dyn Extension>>,
+    recorder: Recorder,
 }
 
 impl EtcdApi {
@@ -190,6 +193,7 @@ impl EtcdApi {
             encoder: Arc::default(),
             watches,
             extension: None,
+            recorder: Recorder::default(),
         }
     }
 

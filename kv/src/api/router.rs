@@ -7,6 +7,7 @@
 //! *guest*: its open calls are limited for each address, and its messages must be small.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -16,10 +17,13 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use triune_listener::http::{Audience, remote_ip};
 use triune_listener::login::{Guest, Logins};
+use triune_listener::requests::{Name, Record};
 use triune_member::api::Refusal;
+use triune_member::users::Principal;
 
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, streaming_large, unary};
+use super::recording::{self, note_key};
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
@@ -49,7 +53,9 @@ impl Service<Request<Body>> for Router {
         let message_bytes_max = etcd.config.request_bytes_max + SLACK_BYTES;
         let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
         Box::pin(async move {
-            let result = serve(&etcd, head.uri.path(), incoming).await;
+            let mut open = recording::open(&etcd.recorder, head.uri.path(), &incoming);
+            let result = open.stopwatch.time(pin!(serve(&etcd, head.uri.path(), incoming, &mut open.record))).await;
+            recording::note_result(&etcd.recorder, &mut open.record, &result);
             Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
         })
     }
@@ -87,13 +93,21 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
 }
 
 /// Admits the caller and the call, runs the handler, and counts its response against the limits.
-async fn serve(etcd: &EtcdApi, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
+async fn serve(
+    etcd: &EtcdApi,
+    path: &str,
+    mut incoming: Incoming,
+    record: &mut Record,
+) -> Result<Response<Body>, Status> {
     let owner = incoming.owner();
     let audience = audience_of(path);
     // A guest counts against its limit until the handler has returned.
     let _guest = admit(&etcd.logins, audience, &mut incoming).await.map_err(status)?;
+    if let Some(principal) = incoming.extensions.get::<Principal>() {
+        record.caller.user = Name::new(&principal.name);
+    }
     let call = etcd.calls.admit(owner, path)?;
-    let mut response = dispatch(etcd, path, audience, incoming).await?;
+    let mut response = dispatch(etcd, path, audience, incoming, record).await?;
     if let Some(call) = call {
         call.until_end_of(response.body_mut());
     }
@@ -107,6 +121,7 @@ async fn dispatch(
     path: &str,
     audience: Audience,
     mut incoming: Incoming,
+    record: &mut Record,
 ) -> Result<Response<Body>, Status> {
     let logins = &etcd.logins;
     gateway::translate_body(&mut incoming);
@@ -117,6 +132,7 @@ async fn dispatch(
         "/etcdserverpb.Lease/LeaseKeepAlive" => return etcd.lease_keep_alive(incoming.stream()?).await.map(streaming),
         _ => incoming.message(&etcd.buffers).await?,
     };
+    record.bytes = request.get_ref().len() as u64;
     // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
     // service needs no second check, because the member makes one for keys and leases. `authorize` always accepts
     // `root`, and asks the closure about any other user.
@@ -130,11 +146,11 @@ async fn dispatch(
         return Box::pin(etcd.auth(method, request)).await;
     }
     match path {
-        "/etcdserverpb.KV/Range" => etcd.range(decode(request)?).await.and_then(unary),
-        "/etcdserverpb.KV/RangeStream" => etcd.range_stream(decode(request)?).await.map(streaming),
-        "/etcdserverpb.KV/Put" => etcd.put(decode(request)?).await.and_then(unary),
-        "/etcdserverpb.KV/DeleteRange" => etcd.delete_range(decode(request)?).await.and_then(unary),
-        "/etcdserverpb.KV/Txn" => etcd.txn(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/Range" => etcd.range(note_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/RangeStream" => etcd.range_stream(note_key(record, decode(request)?)).await.map(streaming),
+        "/etcdserverpb.KV/Put" => etcd.put(note_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/DeleteRange" => etcd.delete_range(note_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/Txn" => etcd.txn(note_key(record, decode(request)?)).await.and_then(unary),
         "/etcdserverpb.KV/Compact" => etcd.compact(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Lease/LeaseGrant" => etcd.lease_grant(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Lease/LeaseRevoke" => etcd.lease_revoke(decode(request)?).await.and_then(unary),

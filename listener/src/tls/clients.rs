@@ -17,6 +17,7 @@ use triune_transport::tcp::Stream;
 use super::pem::{Files, provider, server_config};
 use super::reload::{Reloading, Source};
 use super::settings::{ClientAuth, ClientTls};
+use super::subject::Validity;
 use crate::protocol::Protocol;
 
 /// Performs the handshakes of one client port.
@@ -90,6 +91,14 @@ impl Source for Settings {
             ClientAuth::Required { ca } => signed_by(ca)?.build()?,
         };
         Ok(server_config(files.identity(cert, key)?, verifier)?)
+    }
+
+    fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2] {
+        let ca = match &self.0.client_auth {
+            ClientAuth::Off => None,
+            ClientAuth::Optional { ca } | ClientAuth::Required { ca } => files.ca_validity(ca),
+        };
+        [("cert", files.chain_validity(&self.0.cert)), ("ca", ca)]
     }
 }
 

@@ -24,8 +24,8 @@ use self::pem::Files;
 pub use self::pem::read_client_config;
 use self::reload::Reloading;
 pub use self::settings::{ClientAuth, ClientTls, PeerTls};
-pub use self::subject::common_name;
 pub(crate) use self::subject::public_key;
+pub use self::subject::{Validity, common_name};
 use crate::host_port::HostPort;
 use crate::protocol::Protocol;
 
@@ -70,6 +70,13 @@ impl Certificates {
     pub fn is_stale(&self) -> bool {
         self.clients.as_deref().is_some_and(Reloading::is_stale)
             || self.peers.as_deref().is_some_and(Reloading::is_stale)
+    }
+
+    /// Returns the dates of the certificates in use, each with the name of its setting in the section `tls`.
+    pub fn validities(&self) -> Vec<(&'static str, Validity)> {
+        let clients = self.clients.iter().flat_map(|clients| clients.validities());
+        let peers = self.peers.iter().flat_map(|peers| peers.validities());
+        clients.chain(peers).filter_map(|(setting, validity)| Some((setting, validity?))).collect()
     }
 
     /// Reloads changed files until the future is dropped. Without TLS, it returns at once.

@@ -17,6 +17,7 @@ use triune_transport::tcp::{PeerTls, server_name};
 use super::pem::{Files, client_config, provider, server_config};
 use super::reload::{Reloading, Source};
 use super::settings;
+use super::subject::Validity;
 use crate::host_port::HostPort;
 
 pub(super) struct Settings {
@@ -62,6 +63,10 @@ impl Source for Settings {
             client: Arc::new(client_config(roots, Some(identity))?),
             name: name.clone(),
         })
+    }
+
+    fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2] {
+        [("peer_cert", files.chain_validity(&self.tls.cert)), ("peer_ca", files.ca_validity(&self.tls.ca))]
     }
 }
 

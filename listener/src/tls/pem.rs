@@ -14,6 +14,8 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig};
 
+use super::subject::{Validity, validity};
+
 /// The contents of some files at one moment.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
@@ -48,6 +50,20 @@ impl Files {
         };
         check_dates(identity.end_entity_cert()?).with_context(|| format!("cannot use {cert}"))?;
         Ok(Arc::new(identity))
+    }
+
+    /// Returns the dates of the certificate in the chain `cert` that expires first. The chain is useless from then on.
+    pub(super) fn chain_validity(&self, cert: &Path) -> Option<Validity> {
+        self.validities(cert).min_by_key(|validity| validity.not_after_s)
+    }
+
+    /// Returns the dates of the certificate in `ca` that expires last. An older one may be left over from a change of CA.
+    pub(super) fn ca_validity(&self, ca: &Path) -> Option<Validity> {
+        self.validities(ca).max_by_key(|validity| validity.not_after_s)
+    }
+
+    fn validities(&self, path: &Path) -> impl Iterator<Item = Validity> {
+        self.certificates(path).into_iter().flatten().filter_map(|certificate| validity(&certificate))
     }
 
     fn certificates(&self, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {

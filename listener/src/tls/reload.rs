@@ -11,6 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Files;
+use super::subject::Validity;
 
 /// Describes a configuration that is built from files.
 pub(super) trait Source {
@@ -20,6 +21,8 @@ pub(super) trait Source {
 
     fn paths(&self) -> Vec<&Path>;
     fn build(&self, files: &Files) -> anyhow::Result<Self::Config>;
+    /// Returns the dates in the files of the certificate and of the CA, each with a label for the metrics.
+    fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2];
 }
 
 /// A configuration that follows its files. Someone must call [`Self::poll`] regularly.
@@ -46,6 +49,11 @@ impl<S: Source> Reloading<S> {
 
     pub(super) fn current(&self) -> Arc<S::Config> {
         Arc::clone(&self.current.lock())
+    }
+
+    /// Returns the dates of the certificates that are in use, whatever their files have now.
+    pub(super) fn validities(&self) -> [(&'static str, Option<Validity>); 2] {
+        self.source.validities(&self.state.lock().in_use)
     }
 
     pub(super) fn is_stale(&self) -> bool {

@@ -15,6 +15,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
+use triune_listener::requests::Caller;
 use triune_listener::{Client, Place};
 use triune_member::Presence;
 use triune_transport::NodeId;
@@ -37,7 +39,7 @@ use super::run_order::{Line, RunOrder};
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, request_stamp};
+use super::{KafkaApi, recording, request_stamp};
 use crate::store::limits;
 use crate::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
@@ -75,6 +77,7 @@ struct Run {
     /// The size of their records.
     bytes: usize,
     rights: Rights,
+    caller: Caller,
     client: Presence,
     throttle_time_ms: i32,
     order: RunOrder,
@@ -191,8 +194,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             self.output.writer.raw_token(&token);
             return Ok(());
         }
+        let bytes = frame.len();
         match self.decode(frame) {
-            Ok((header, request)) => self.handle_decoded(header, request).await,
+            // Each run has a record of its own.
+            Ok((header, request @ Request::Produce(_))) => self.handle_decoded(header, request).await,
+            Ok((header, request)) => {
+                let caller = recording::caller(&self.session, &header);
+                let mut open = recording::open(&self.kafka.recorder, header.key, caller, bytes);
+                let outcome = recording::serve(&mut open, pin!(self.handle_decoded(header, request))).await;
+                open.record.bytes += self.output.writer.output_bytes() as u64;
+                outcome
+            }
             // A client opens with its newest version and expects the error in version 0 (KIP-511).
             Err(DecodeError::Unsupported { key, correlation_id, .. }) if key == ApiKey::ApiVersions as i16 => {
                 let header =
@@ -273,8 +285,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 Ok(())
             }
             request => {
-                let may_wait_long =
-                    matches!(header.key, ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                let may_wait_long = recording::may_wait_long(header.key);
                 tokio::select! {
                     biased;
                     outcome = dispatch(self.kafka, &mut self.session, &header, request, &mut self.output) => outcome,
@@ -368,6 +379,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     ) -> Result<Run, Closed> {
         let rights = authorize(&mut self.session, ApiKey::Produce)?;
         let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
+        let caller = recording::caller(&self.session, &first.0);
         let mut requests = vec![first];
         // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && requests.len() < RUN_REQUESTS_MAX {
@@ -394,7 +406,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             return Err(Closed::ByClient);
         }
         let bytes = requests.iter().map(|(_, request)| record_bytes(request)).sum();
-        Ok(Run { requests, bytes, rights, client, throttle_time_ms, order: self.runs.join() })
+        Ok(Run { requests, bytes, rights, caller, client, throttle_time_ms, order: self.runs.join() })
     }
 
     /// Takes the next request if it is a Produce and has arrived completely.
@@ -425,11 +437,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
 impl Run {
     async fn serve(self, kafka: &KafkaApi) -> ServedRun {
-        let Self { requests, bytes, rights, client, throttle_time_ms, order } = self;
+        let Self { requests, bytes, rights, caller, client, throttle_time_ms, order } = self;
         let began = Instant::now();
         let count = requests.len();
         let mut responses = Writer::default();
-        let outcome = client.scope(kafka.produce(&rights, (requests, &order), throttle_time_ms, &mut responses)).await;
+        let mut open = recording::open(&kafka.recorder, ApiKey::Produce, caller, bytes);
+        open.record.count = count as u64;
+        open.record.outcome_count = count as u64;
+        let outcome = recording::serve(
+            &mut open,
+            pin!(client.scope(kafka.produce(&rights, (requests, &order), throttle_time_ms, &mut responses))),
+        )
+        .await;
         kafka.metrics.served(ApiKey::Produce, count, began);
         ServedRun { responses, outcome, bytes, order }
     }
@@ -676,6 +695,12 @@ async fn fetch<'a>(
     let mut response = kafka.without_revoked(&rights, response);
     if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
         Box::pin(kafka.fetch_commits(&rights, view, &mut response)).await;
+    }
+    for topic in &response.responses {
+        let bytes = topic.partitions.iter().flat_map(|partition| &partition.records.0).map(Bytes::len).sum();
+        if bytes > 0 {
+            recording::note_topic(&kafka.recorder, &topic.topic, bytes);
+        }
     }
     ids.restore_fetched(&mut response);
 

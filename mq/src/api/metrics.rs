@@ -12,6 +12,7 @@ use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Status};
 use triune_member::host::{Timer, Totals};
 
+use super::recording;
 use crate::wire::{ApiKey, ErrorCode};
 
 /// The figures of one member's Kafka port.
@@ -47,6 +48,7 @@ impl KafkaMetrics {
     pub(super) fn count(&self, code: ErrorCode) -> ErrorCode {
         if code != ErrorCode::NONE {
             self.errors.lock().entry(code).or_default().inc();
+            recording::note_error(code);
         }
         code
     }

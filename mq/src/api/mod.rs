@@ -45,6 +45,7 @@ mod produce;
 mod progress;
 mod queue_metrics;
 mod quotas;
+mod recording;
 mod replicas;
 mod request_stamp;
 mod rights;
@@ -70,6 +71,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use triune_listener::login::Logins;
+use triune_listener::requests::Recorder;
 use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
 use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
@@ -137,7 +139,8 @@ pub async fn listen(
 ///
 /// This is not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
 fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
-    let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka });
+    let recorder = listeners.requests().add_port("kafka");
+    let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), recorder, ..kafka });
     let closing = host.closing();
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
     host.route(progress::SERVICE, kafka.replica_progress.clone());
@@ -168,6 +171,7 @@ struct KafkaApi {
     /// The data directory, for DescribeLogDirs. It is weak because the disk keeps the directory locked.
     disk: Option<Weak<dyn Disk>>,
     metrics: Arc<KafkaMetrics>,
+    recorder: Recorder,
     /// The memory that all connections share for large requests. A permit is a byte.
     large_frames: Semaphore,
     /// The shared memory for large Fetch requests while they wait.
@@ -205,6 +209,7 @@ impl KafkaApi {
             topic_settings,
             disk: None,
             metrics: Arc::default(),
+            recorder: Recorder::default(),
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),

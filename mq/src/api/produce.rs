@@ -18,7 +18,7 @@ use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::run_order::RunOrder;
 use super::topic_ids::unnamed;
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, recording, unexpected};
 use crate::store::{Op, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::transaction::Sender;
@@ -50,6 +50,10 @@ impl KafkaApi {
             run.iter_mut().flat_map(|(_, request)| &mut request.topic_data).map(|it| (it.topic_id, &mut it.name)),
         );
         let ids = self.name_topics(by_id).await;
+        for topic in run.iter().flat_map(|(_, request)| &request.topic_data) {
+            let bytes = topic.partition_data.iter().map(|partition| partition.records.len()).sum();
+            recording::note_topic(&self.recorder, &topic.name, bytes);
+        }
         let mut results = Vec::with_capacity(run.len());
         // An entry names one sender, and the version tells which transaction protocol that sender uses.
         let is_same_sender = |(a, first): &(RequestHeader, ProduceRequest),

@@ -8,7 +8,7 @@
 //! 2. A connection gets one attempt. It has no rights during the attempt, and is closed if that fails.
 //! 3. The rights are looked up again only when the user table has changed.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -26,6 +26,8 @@ use crate::wire::{ErrorCode, SaslHandshakeResponse};
 /// What the port knows about the client of one connection.
 pub(super) struct Session<'a> {
     pub(super) address: IpAddr,
+    /// `address` with the TCP port.
+    pub(super) remote: SocketAddr,
     pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
     /// Whether the client has named itself as librdkafka in ApiVersions.
@@ -69,6 +71,7 @@ impl<'a> Session<'a> {
         accounts.mark_changed();
         Self {
             address,
+            remote: client.remote,
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,

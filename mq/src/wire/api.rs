@@ -39,6 +39,13 @@ macro_rules! apis {
             /// All supported APIs, in the order of their keys.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
+            /// Returns the name in Kafka's protocol guide.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => stringify!($name),)*
+                }
+            }
+
             /// Returns the versions that this codec reads and writes.
             pub const fn versions(self) -> RangeInclusive<i16> {
                 match self {

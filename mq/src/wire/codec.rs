@@ -162,6 +162,12 @@ impl Writer {
         slices
     }
 
+    /// Returns the size of the output.
+    #[cfg(feature = "server")]
+    pub(crate) const fn output_bytes(&self) -> usize {
+        self.buffer.len() + self.shared_bytes
+    }
+
     /// Copies the output into one buffer.
     pub fn to_bytes(&self) -> Bytes {
         self.slices().concat().into()

@@ -3,7 +3,7 @@
 //! | commands | work through |
 //! |---|---|
 //! | `start`, `dev` | the module `run`; they run members |
-//! | `status`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
+//! | `status`, `slow`, `top`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
 //! | `member`, `user`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
 //! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
 //! | `import`, `export` | the Redis port |
@@ -44,6 +44,8 @@ mod part_file;
 mod ports;
 #[cfg(feature = "mq")]
 mod queue;
+#[cfg(feature = "all-stores")]
+mod requests;
 mod settings;
 #[cfg(feature = "sim")]
 mod sim;
@@ -103,6 +105,10 @@ pub fn main() -> ExitCode {
         },
         #[cfg(feature = "all-stores")]
         Action::Status(options) => client::run(status::run(options)),
+        #[cfg(feature = "all-stores")]
+        Action::Slow(options) => client::run(requests::slow(options)),
+        #[cfg(feature = "all-stores")]
+        Action::Top(options) => client::run(requests::top(options)),
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
         #[cfg(feature = "all-stores")]
@@ -179,6 +185,12 @@ enum Action {
     /// Show the whole cluster: its problems, and each member's version, role, lag and disk
     #[cfg(feature = "all-stores")]
     Status(status::Options),
+    /// Show the latest slow requests of all members and ports, and where their time went
+    #[cfg(feature = "all-stores")]
+    Slow(requests::SlowOptions),
+    /// Show the clients, keys and topics that make the most load now
+    #[cfg(feature = "all-stores")]
+    Top(requests::TopOptions),
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     #[cfg(feature = "kv")]

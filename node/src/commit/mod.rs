@@ -13,6 +13,7 @@
 
 mod etcd;
 mod keys;
+mod metrics;
 mod redis;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,8 @@ use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
 use triune_txn::source::Sources;
 
+pub(crate) use self::metrics::CommitMetrics;
+use self::metrics::{Attempt, Outcome};
 use crate::read_through::BoundKeys;
 
 /// Commits the transactions of all clients and sources.
@@ -44,6 +47,14 @@ pub(crate) struct Commits {
     pub(crate) txn_ops_max: usize,
     /// The SQL sources, for the command `SOURCE.WAIT`.
     pub(crate) sources: Sources,
+    pub(crate) metrics: Arc<CommitMetrics>,
+}
+
+/// Who has sent the Redis commands of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Origin {
+    Client,
+    Source,
 }
 
 /// Why commands have no replies. A text is a Redis error, which begins with its code.
@@ -66,6 +77,7 @@ impl Commits {
         txn: TxnOp,
     ) -> Result<(Header, TxnResult), Status> {
         let start = Instant::now();
+        let attempt = self.metrics.etcd.begin();
         let max = self.txn_ops_max;
         if [txn.compares.len(), txn.success.len(), txn.failure.len()].into_iter().any(|len| len > max) {
             return Err(status(KvError::TooManyOps { max }));
@@ -74,7 +86,8 @@ impl Commits {
         let (transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
 
         let CallOptions { principal, within, needs_leader } = options.clone();
-        let result = self.commit(transaction, Options { principal: Some(principal), within, needs_leader }).await;
+        let result =
+            self.commit(transaction, Options { principal: Some(principal), within, needs_leader }, attempt).await;
         let (committed, records) = result.map_err(|error| match error.into() {
             refusal @ Refusal::Denied(_) => Status::permission_denied(format!("etcdserver: {refusal}")),
             refusal if refusal.as_own::<RetryReason>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),
@@ -89,11 +102,16 @@ impl Commits {
         &self,
         mut transaction: Transaction,
         exec: Exec,
+        origin: Origin,
     ) -> Result<Option<Vec<Bytes>>, CommitError> {
+        let attempt = match origin {
+            Origin::Client => self.metrics.redis.begin(),
+            Origin::Source => self.metrics.source.begin(),
+        };
         // A client without a login is anonymous. `None` would give it all rights.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
         let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
-        let (committed, records) = self.commit(transaction, options).await?;
+        let (committed, records) = self.commit(transaction, options, attempt).await?;
         match committed.branch {
             Branch::Success => layout.replies(committed, records).map(Some).ok_or(CommitError::Unknown),
             Branch::Failure => Ok(None),
@@ -105,6 +123,7 @@ impl Commits {
         &self,
         mut transaction: Transaction,
         options: Options,
+        mut attempt: Attempt<'_>,
     ) -> Result<(Committed, Vec<Published>), Error> {
         // The client must not be answered while the cache can still return the old value of a bound key.
         let needs_sync = self.bound_keys.are_written_in(&transaction)?;
@@ -119,7 +138,15 @@ impl Commits {
             triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
         }
 
-        let mut committed = transaction.commit_with(&self.bridge, options).await?;
+        attempt.outcome = Outcome::Unknown;
+        let result = transaction.commit_with(&self.bridge, options).await;
+        attempt.outcome = match &result {
+            Ok(Committed { branch: Branch::Success, .. }) => Outcome::Committed,
+            Ok(_) => Outcome::GuardFailed,
+            Err(Error::Refused(_)) => Outcome::Refused,
+            Err(_) => Outcome::Unknown,
+        };
+        let mut committed = result?;
         // The transaction is committed, so whatever fails from here on must not look like a refusal. `delivered` waits
         // until the logs of its partitions have appended the records.
         let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();
@@ -141,7 +168,7 @@ impl cache_service::Commits for Commits {
         {
             return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Refused);
         }
-        self.run_commands(Transaction::default(), exec).await.map_err(|error| match error {
+        self.run_commands(Transaction::default(), exec, Origin::Client).await.map_err(|error| match error {
             CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Refused(text),
             CommitError::Unknown => ExecError::Unknown,
         })

@@ -52,6 +52,8 @@ settings! {
         log: LogFormat = log_format, local("node.log", "log", "text").named("FORMAT");
         /// error, warn, info, debug or trace, or comma-separated target=level pairs [default: info; dev: warn]
         log_level: String = log_level, local("node.log_level", "log-level", "").named("LEVEL");
+        /// Requests that take at least this long are kept for `triune slow`; 0 keeps any request
+        slow_request_ms: u32 = number, shared("node.slow_request_ms", "slow-request-ms", "100");
     }
 }
 

@@ -25,7 +25,7 @@ use triune_mq::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
 use triune_txn::source::{Call, Outcome, Sink};
 
-use crate::commit::{CommitError, Commits};
+use crate::commit::{CommitError, Commits, Origin};
 
 pub(super) struct StoreSink {
     pub(super) commits: Arc<Commits>,
@@ -54,7 +54,7 @@ impl Sink for StoreSink {
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let scripts = Some(Box::new(Scripts::unattended(rules_of_source(&accounts, source))));
         let exec = Exec { principal: Some(principal), commands, scripts, ..Exec::default() };
-        match self.commits.run_commands(transaction, exec).await {
+        match self.commits.run_commands(transaction, exec, Origin::Source).await {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
             Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),

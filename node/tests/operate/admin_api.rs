@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, Server, triune, until};
 
 const JSON: &str = "Content-Type: application/json\r\n";
-const READS: [&str; 7] = ["status", "log-level", "cluster-name", "upgrade", "groups", "slots", "sources"];
+const READS: [&str; 9] =
+    ["log-level", "status", "cluster-name", "upgrade", "groups", "slots", "sources", "requests/slow", "requests/top"];
 const CHANGES: [&str; 14] = [
     "log-level",
     "cluster-name",
@@ -182,6 +183,13 @@ fn ready_alone(mut cluster: Cluster) -> Cluster {
 
 fn post(addr: &str, path: &str, body: &str) -> (u16, Value) {
     request(addr, &format!("POST /api/{path}"), JSON, body)
+}
+
+/// Returns the response to a `GET` with the login `name:password`.
+pub fn page_as(addr: &str, path: &str, login: &str) -> String {
+    let mut stream = TcpStream::connect(addr).unwrap();
+    write!(stream, "GET {path} HTTP/1.0\r\nAuthorization: Basic {}\r\n\r\n", BASE64_STANDARD.encode(login)).unwrap();
+    std::io::read_to_string(stream).unwrap()
 }
 
 /// Returns the status, and the body if it is JSON.

@@ -42,6 +42,7 @@ mod postgres;
 mod probes;
 mod ranges;
 mod read_through;
+mod records;
 mod redis;
 mod redis_memory;
 mod redis_scripts;

@@ -242,7 +242,7 @@ impl Clients {
 }
 
 /// The file that controls `--disk slow`.
-const DELAY_FILE: &str = "sync-delay-ms";
+pub const DELAY_FILE: &str = "sync-delay-ms";
 /// Bad links need not move the leader, so there is no condition to wait for.
 const LINKS_SICK_FOR: Duration = Duration::from_secs(10);
 const OUTAGE_MAX: Duration = Duration::from_secs(3);

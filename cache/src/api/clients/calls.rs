@@ -435,6 +435,7 @@ impl Clients {
         // paused reading during this call, so the silence counts from now.
         conn.active_at = self.router.time.now;
         let start = conn.output.len();
+        let earlier_output_bytes = conn.output_bytes();
         if reply.status() == Status::Refused {
             for _ in &sizes {
                 conn.reply().error(&reply.bytes);
@@ -449,8 +450,10 @@ impl Clients {
         }
 
         self.record_pipeline(conn, sizes.len(), reply);
+        let input_bytes: usize = sizes.iter().sum();
+        self.end_batch(conn, self.router.time.now, input_bytes + conn.output_bytes() - earlier_output_bytes);
         conn.obey_reply_mode(start);
-        conn.input.advance(sizes.iter().sum());
+        conn.input.advance(input_bytes);
         self.counters.commands += sizes.len() as u64;
         self.finish_command(conn);
     }

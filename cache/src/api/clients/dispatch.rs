@@ -67,6 +67,8 @@ impl Clients {
                 consumed = self.run_next(clock, conn, &mut parser, &input);
             }
             if consumed == 0 {
+                // A transaction may wait after its commands are recorded. They must not join another client's batch.
+                self.end_batch(conn, self.router.time.now, 0);
                 conn.pending.overdue = false;
                 break;
             }
@@ -117,6 +119,8 @@ impl Clients {
         let mut consumed = 0;
         let mut writes = false;
         let output_start = conn.output.len();
+        let earlier_output_bytes = conn.output_bytes();
+        let began_at = self.router.time.now;
         let mut chosen = None;
         let mut prefetched = 0;
         // A *quick* command is a short string command. It is only counted, not timed by itself. With 0, none is quick.
@@ -152,6 +156,7 @@ impl Clients {
             let error = error_at(&conn.output, start);
             if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
                 self.activity.statistics.count_untimed(command);
+                self.activity.batches.add(conn.db, command, &request, Nanos::ZERO);
             } else {
                 let duration = lap(&mut self.router.time, clock);
                 self.record(conn, Answered { command, args: &request, error, duration });
@@ -164,6 +169,7 @@ impl Clients {
 
         let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
         self.activity.statistics.share_time(lap(&mut self.router.time, clock));
+        self.end_batch(conn, began_at, consumed + conn.output_bytes() - earlier_output_bytes);
         if self.router.by_group[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             return consumed;
         }
@@ -223,6 +229,7 @@ impl Clients {
             self.router.time = clock.read();
         }
         self.record_reply(conn, &request, start, self.router.time.now.since(began));
+        self.end_batch(conn, began, request.consumed + conn.output.len().saturating_sub(start));
         conn.obey_reply_mode(start);
         self.counters.commands += 1;
         request.consumed

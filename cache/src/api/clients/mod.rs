@@ -44,6 +44,7 @@ use std::mem;
 use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
+pub use self::activity::{CommandSink, ServedBatch};
 use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
 use self::login::Login;
@@ -343,6 +344,7 @@ impl Clients {
 
     /// Stops all work for the connection.
     fn close(&mut self, conn: &mut Connection, flow: Flow) {
+        self.activity.batches.abandon(conn, self.router.time.now);
         self.abandon_call(conn);
         self.finish_command(conn);
         self.unsubscribe_all(conn);

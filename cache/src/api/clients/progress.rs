@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use crate::memory::messages::{Reply, Report, UserResult};
+use crate::memory::messages::{LogTimes, Reply, Report, UserResult};
 use crate::{Batch, Class, Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.
@@ -78,6 +78,8 @@ pub(crate) struct PendingCommand {
     pub(super) from_users: Option<UserResult>,
     /// When the first call began.
     pub(super) started_at: Option<Nanos>,
+    /// The time that its calls have spent in the log.
+    pub(super) log_times: LogTimes,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
     pub(super) waiting_since: Option<Nanos>,
     /// Whether the command has waited for too long, so that its next attempt is refused.

@@ -128,11 +128,14 @@ impl Clients {
         conn.active_at = now;
         let duration = Nanos(now.since(conn.pending.started_at.unwrap_or(now)).0 / results.len() as u64);
         let mut input = mem::take(&mut conn.input);
+        let mut bytes = 0;
         for (unit, replies) in units.iter().zip(&results) {
             write_replies(conn, *unit, replies);
             self.record_unit(conn, input.split_at(unit.input_bytes).0, replies, duration);
             input.advance(unit.input_bytes);
+            bytes += unit.input_bytes + replies.bytes.len();
         }
+        self.end_batch(conn, now, bytes);
         conn.input = input;
         self.finish_command(conn);
     }

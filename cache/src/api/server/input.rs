@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
-use crate::memory::messages::{ConnectionId, DurableResult, Member, SourceEvent, TxnId, UserResult};
+use crate::memory::messages::{ConnectionId, DurableResult, LogTimes, Member, SourceEvent, TxnId, UserResult};
 use crate::memory::owner::{Round, ScriptHost};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
@@ -54,6 +54,8 @@ pub enum Input {
     /// The result of the [`Effect::Durable`](crate::api::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
+    /// Like `Durable`, from an embedder that has measured the stages of the request.
+    TimedDurable(u64, DurableResult, LogTimes),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<ReadyKey>>),
     /// A transaction has released durable keys in this group, for which requests may wait.

@@ -29,11 +29,12 @@ use triune_transport::Nanos;
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
+pub use crate::api::clients::{CommandSink, ServedBatch};
 pub(crate) use crate::memory::messages::Departure;
 use crate::memory::messages::TICK;
 pub use crate::memory::messages::{
     Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
-    Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
+    LogTimes, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
 use crate::memory::owner::Owner;
 pub use crate::memory::owner::{Effect, LeaseKind, Question, Round, ScriptHost};
@@ -59,6 +60,11 @@ impl Server {
         let time = clock.read();
         let transfers = Transfers::new(settings.groups);
         Self { clients: Clients::new(Router::new(settings, time)), transfers, next_tick: time.now }
+    }
+
+    /// Reports all further commands to `sink`.
+    pub fn set_command_sink(&mut self, sink: Box<dyn CommandSink>) {
+        self.clients.set_command_sink(sink);
     }
 
     /// Adds a connection. It exists until [`Input::Closed`].
@@ -161,6 +167,10 @@ impl Server {
             }
             Input::DurableReleased(group) => self.on_released(group),
             Input::Durable(call, result) => self.on_durable_result(call, result),
+            Input::TimedDurable(call, result, times) => {
+                self.clients.add_log_times(call, times);
+                self.on_durable_result(call, result);
+            }
             Input::DurableReady(keys) => self.clients.on_durable_ready(keys),
             Input::DurableInstalled => self.clients.on_durable_installed(),
             Input::DurableChanges(keys) => self.clients.on_durable_changes(keys),

@@ -20,6 +20,7 @@ use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_listener::ConnectionLimit;
 use triune_listener::login::Logins;
+use triune_listener::requests::Recorder;
 use triune_member::Bridge;
 use triune_member::api::Request;
 use triune_storage::Disk;
@@ -30,7 +31,7 @@ use super::connection::{self, Redis};
 use super::handle::{Figures, Inbox, Message, Port};
 use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
-use super::{Source, durable, saved};
+use super::{Source, durable, recording, saved};
 use crate::api::hosting::{self, SERVICE};
 use crate::api::server::{Effect, Input, Settings};
 use crate::memory::messages::{Mode, SourceEvent};
@@ -58,10 +59,17 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(settings: Settings, inbox: Inbox, logins: Logins, source: Option<Arc<dyn Source>>) -> Self {
+    pub(super) fn new(
+        settings: Settings,
+        inbox: Inbox,
+        logins: Logins,
+        source: Option<Arc<dyn Source>>,
+        recorder: Recorder,
+    ) -> Self {
         let bridge = Arc::clone(logins.bridge());
         let users = UserFeed::new(logins.clone());
         let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, bridge.topology()));
+        redis.server.borrow_mut().set_command_sink(Box::new(recorder));
         let (ask, questions) = mpsc::unbounded_channel();
         Self {
             redis,
@@ -201,7 +209,7 @@ impl EventLoop {
     }
 
     fn step(&mut self, input: Input) {
-        if let Input::Durable(call, _) | Input::User(call, _) = &input {
+        if let Input::TimedDurable(call, ..) | Input::User(call, _) = &input {
             self.calls.remove(call);
         }
         self.redis.current_server().step(&*self.inbox.shared, input);
@@ -219,12 +227,12 @@ impl EventLoop {
                 // `presence_of` lets the member see whether the client has hung up. It then stops repeating the write.
                 let result = durable::call(Arc::clone(&self.bridge), group, request);
                 let result = self.redis.presence_of(call).scope(result);
-                let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
+                let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
                 self.calls.insert(call, task);
             }
             Effect::Commit(call, request) => {
                 let result = self.redis.presence_of(call).scope(commits::call(self.commits.clone(), request));
-                let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
+                let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
                 self.calls.insert(call, task);
             }
             Effect::User(call, request) => {

@@ -299,11 +299,15 @@ impl Service for CacheService {
 impl Collector for CacheService {
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
         self.figures().export(page);
-        let Some(crate::store::Report { prepared, votes }) = member.map(|(_, status)| status.reports.get()) else {
+        let Some(crate::store::Report { prepared, votes, hits, misses }) =
+            member.map(|(_, status)| status.reports.get())
+        else {
             return;
         };
         page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", prepared);
         page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
+        page.counter("triune_cache_durable_hits", "Reads of durable databases here that found their key", hits);
+        page.counter("triune_cache_durable_misses", "Reads of durable databases here that did not", misses);
     }
 
     fn requests(&self) -> Option<(&'static str, Totals)> {

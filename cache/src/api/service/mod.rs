@@ -17,6 +17,7 @@ mod durable;
 mod event_loop;
 mod handle;
 mod machine;
+mod recording;
 mod saved;
 mod scripts;
 mod users;
@@ -89,6 +90,7 @@ pub fn add_store(
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
     let server = server_settings(host, settings, maxmemory);
     let logins = listeners.logins().clone();
+    let recorder = listeners.requests().add_port(PROTOCOL.name);
 
     let run = move || {
         let runtime = Builder::new_current_thread()
@@ -97,7 +99,7 @@ pub fn add_store(
             .thread_stack_size(Round::STACK_BYTES)
             .build_local(LocalOptions::default())?;
         // Waking a task is cheaper than waking the future of `block_on`.
-        runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source).run()))?
+        runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source, recorder).run()))?
     };
     let thread = thread::Builder::new().name("cache".into()).spawn(run).context("cannot start the cache's thread")?;
 

@@ -117,6 +117,10 @@ pub struct Report {
     pub prepared: u64,
     /// The votes since the cluster was formed.
     pub votes: u64,
+    /// The reads on this member's replicas that have found their key.
+    pub hits: u64,
+    /// The reads that have not.
+    pub misses: u64,
 }
 
 /// This member's settings.

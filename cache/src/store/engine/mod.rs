@@ -440,10 +440,14 @@ impl Engine for CacheStore {
     }
 
     fn report(&self, status: &mut Status) {
-        self.prepared.report(status.reports.entry());
+        let stats = self.durable.stats();
+        let report: &mut Report = status.reports.entry();
+        self.prepared.report(report);
+        report.hits += stats.hits;
+        report.misses += stats.misses;
         status.usage.record(limits::WORK.setting, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
-            status.usage.record("cache.maxmemory", self.durable.stats().used_bytes, self.evictor.bytes_max);
+            status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }
     }
 

@@ -43,7 +43,8 @@ pub async fn listen(
 fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &EtcdApi, pages: axum::Router) {
     let metrics = Arc::new(GrpcMetrics::default());
     listeners.collectors().add(metrics.clone());
-    let routes = Measured::new(pages::beside(etcd, pages, Arc::clone(&metrics)), metrics);
+    let etcd = EtcdApi { recorder: listeners.requests().add_port(PROTOCOL.name), ..etcd.clone() };
+    let routes = Measured::new(pages::beside(&etcd, pages, Arc::clone(&metrics)), metrics);
     host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), host.closing()));
 }
 

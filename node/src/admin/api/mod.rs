@@ -1,5 +1,5 @@
-//! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `group`, `slots`, `upgrade`,
-//! `cluster-name` and `source` are its clients. `docs/operating/admin-api.md` describes each request.
+//! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `slow`, `top`, `group`, `slots`,
+//! `upgrade`, `cluster-name` and `source` are its clients. `docs/operating/admin-api.md` describes each request.
 //!
 //! ```text
 //! request ─ access: path, browser, role root ─ body, at most 16 KiB ─ handler ─ calls to the member ─ JSON
@@ -15,6 +15,7 @@ mod error;
 mod groups;
 mod log;
 mod members;
+mod requests;
 mod slots;
 mod sources;
 pub(crate) mod types;
@@ -32,6 +33,7 @@ use triune_listener::login::Logins;
 use triune_txn::source::Sources;
 
 use self::error::{ApiError, Json};
+pub(crate) use self::requests::RequestPoll;
 use self::types::{Location, path};
 
 /// One member's admin API. A clone shares it.
@@ -39,6 +41,7 @@ use self::types::{Location, path};
 pub(crate) struct AdminApi {
     pub(crate) logins: Logins,
     pub(crate) console: Console,
+    pub(crate) requests: Arc<RequestPoll>,
     pub(crate) sources: Sources,
     /// The address of the admin port, or `None` if `--listeners` leaves it out.
     pub(crate) addr: Option<SocketAddr>,
@@ -65,6 +68,8 @@ impl AdminApi {
             .route(path::GROUPS_RECOVER, post(groups::recover))
             .route(path::MEMBERS_REMOVE, post(members::remove))
             .route(path::MEMBERS_KEEP, post(members::keep))
+            .route(path::REQUESTS_SLOW, get(requests::slow))
+            .route(path::REQUESTS_TOP, get(requests::top))
             .route(path::SLOTS, get(slots::list))
             .route(path::SLOTS_MOVE, post(slots::begin_move))
             .route(path::SLOTS_REBALANCE, post(slots::rebalance))

@@ -25,7 +25,7 @@ use triune_listener::Listeners;
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
 use triune_listener::metrics::{Collectors, Page};
-use triune_listener::tls::Certificates;
+use triune_listener::tls::{Certificates, Validity};
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmKind, Header, Status};
 use triune_member::host::{ArchiveStatus, Host, Metrics};
@@ -178,6 +178,12 @@ fn export_space(page: &mut Page, status: &Status) {
 fn export_tls(page: &mut Page, tls: &Certificates) {
     page.counter("triune_tls_handshake_failures", "Failed handshakes on the client ports", tls.failed_handshakes.get());
     page.gauge("triune_tls_reload_failed", "Whether changed certificate files are unusable", u64::from(tls.is_stale()));
+    let validities = tls.validities();
+    let series = |seconds: fn(&Validity) -> u64| {
+        validities.iter().map(move |(setting, dates)| ([("file", *setting)], ConstGauge::new(seconds(dates))))
+    };
+    page.family("triune_tls_not_before_seconds", "When a certificate became valid", series(|it| it.not_before_s));
+    page.family("triune_tls_not_after_seconds", "When a certificate expires", series(|it| it.not_after_s));
 }
 
 fn export_driver(page: &mut Page, stats: &DriverStats) {

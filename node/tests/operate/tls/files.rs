@@ -39,13 +39,16 @@ async fn changed_files_are_used_once_they_are_valid_and_connections_stay_open() 
         assert!(presents(ca, &old), "{warning}");
     }
     assert_contains(metrics(ca), "triune_tls_reload_failed 1");
+    // The year 3000 of the certificate in use, not the date in the file.
+    assert_contains(metrics(ca), r#"triune_tls_not_after_seconds{file="cert"} 32503680000"#);
 
     let new_ca = Ca::new("next");
-    let new = new_ca.member();
+    let new = new_ca.issue(&["127.0.0.1", "triune-member"], 2100);
     member.write("ca", &new_ca.0.pem());
     member.install("member", &new);
     until_async("the new certificate is in use", || async { presents(&new_ca, &new).then_some(()) }).await;
     assert_contains(metrics(&new_ca), "triune_tls_reload_failed 0");
+    assert_contains(metrics(&new_ca), r#"triune_tls_not_after_seconds{file="peer_cert"} 4102444800"#);
     assert!(new_ca.connect(redis, Some(&client), &[]).ask(PING).is_err(), "the old CA is still trusted");
     assert_contains(open.ask(PING).unwrap(), "PONG");
 }

@@ -1,4 +1,4 @@
-//! Records the commands of this member's clients: for `INFO`, `LATENCY`, `SLOWLOG` and `MONITOR`.
+//! Records the commands of this member's clients: for `INFO`, `LATENCY`, `SLOWLOG`, `MONITOR` and the embedder.
 //!
 //! A command is recorded once, when it has its reply. Its duration includes the time at another member or in the log.
 //! Blocking and paused commands do not count their wait.
@@ -7,6 +7,7 @@
 //! clock before and after a run of commands anyway, to check its lease. Short string commands, called *quick*, are only
 //! counted, and then share the time between those two readings.
 
+mod batches;
 mod latency;
 mod monitor;
 mod slowlog;
@@ -16,13 +17,15 @@ use std::collections::BTreeSet;
 
 use triune_transport::Nanos;
 
+use self::batches::Batches;
+pub use self::batches::{CommandSink, ServedBatch};
 use self::latency::Spikes;
 use self::slowlog::Slowlog;
 use self::statistics::Statistics;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stage;
-use crate::memory::messages::{ConnectionId, Reply, Status};
+use crate::memory::messages::{ConnectionId, LogTimes, Reply, Status};
 use crate::{Command, Parser, Protocol};
 
 /// What this member has recorded about commands.
@@ -30,6 +33,7 @@ use crate::{Command, Parser, Protocol};
 pub(crate) struct Activity {
     pub(super) statistics: Statistics,
     pub(super) monitors: BTreeSet<ConnectionId>,
+    pub(super) batches: Batches,
     slowlog: Slowlog,
     spikes: Spikes,
 }
@@ -45,6 +49,24 @@ pub(crate) struct Answered<'a> {
 }
 
 impl Clients {
+    pub(crate) fn set_command_sink(&mut self, sink: Box<dyn CommandSink>) {
+        self.activity.batches.set_sink(sink);
+    }
+
+    /// Adds the stages of a request to the log to all commands that wait for it.
+    pub(crate) fn add_log_times(&mut self, request: u64, times: LogTimes) {
+        for id in self.sharing.calls_in(request).filter_map(|call| self.calls.get(&call)) {
+            if let Some(Some(conn)) = self.connections.get_mut(id) {
+                conn.pending.log_times = conn.pending.log_times.plus(times);
+            }
+        }
+    }
+
+    /// Reports the commands that were recorded since the last call. Unless they have waited, they began at `began_at`.
+    pub(super) fn end_batch(&mut self, conn: &Connection, began_at: Nanos, bytes: usize) {
+        self.activity.batches.end(conn, began_at, self.router.time.now, bytes);
+    }
+
     /// Whether even short string commands must be recorded one by one.
     #[inline]
     pub(super) fn records_each_command(&self) -> bool {
@@ -54,6 +76,10 @@ impl Clients {
     /// Counts a command. Unless it was refused, it also goes to the slow log, the latency monitor and `MONITOR`.
     pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
         let Answered { command, args, error, duration } = answered;
+        self.activity.batches.add(conn.db, command, args, duration);
+        if let Some(error) = error {
+            self.activity.batches.add_error(error);
+        }
         let has_run = self.activity.statistics.count(command, error, duration);
         if !has_run {
             return;
@@ -71,7 +97,11 @@ impl Clients {
                 let args = if command.name == "txn.exec" { args.split_at(1).0 } else { args };
                 self.record(conn, Answered { command, args, error, duration });
             }
-            (Stage::Received, Some(error)) => self.activity.statistics.reject(Command::lookup(args).ok(), error),
+            (Stage::Received, Some(error)) => {
+                let command = Command::lookup(args).ok();
+                self.activity.statistics.reject(command, error);
+                self.activity.batches.add_rejected(command, error);
+            }
             _ => {}
         }
     }

@@ -1,0 +1,188 @@
+//! Reports the commands of this member's clients to the embedder, for its record of the requests on all ports.
+//!
+//! A report for each command would slow a pipeline down. So the commands that are answered together share one
+//! [`ServedBatch`], and only a random sample of the keys is reported. Most commands cost two additions here.
+
+use std::fmt;
+
+use triune_transport::Nanos;
+
+use crate::Command;
+use crate::api::clients::connection::Connection;
+use crate::memory::messages::LogTimes;
+
+/// Takes a server's reports about its commands. It runs between commands, so it must be quick.
+pub trait CommandSink: fmt::Debug + Send {
+    /// Takes the commands of one connection that have ended together.
+    fn served(&mut self, batch: &ServedBatch<'_>);
+
+    /// Takes the first key of a random command, which stands for this many commands.
+    fn sampled(&mut self, db: u8, key: &[u8], commands: u64);
+}
+
+/// Commands of one connection that have ended together. It has no argument of theirs but one key.
+#[derive(Clone, Copy, Debug)]
+pub struct ServedBatch<'a> {
+    /// The name of the slowest command, or of the first if they were not timed one by one.
+    pub command: &'static str,
+    /// The database and the beginning of that command's first key. If it has none, as `EXEC`, that of an earlier one.
+    pub key: Option<(u8, &'a [u8])>,
+    /// The user, if the client has shown a password or a certificate.
+    pub user: Option<&'a str>,
+    /// The client's `host:port`.
+    pub remote: &'a str,
+    /// The name from `CLIENT SETNAME`, or else that of the client's library.
+    pub client_name: &'a str,
+    /// The number of commands.
+    pub count: u64,
+    /// How many of them have an error as their reply.
+    pub errors: u64,
+    /// Whether one of the errors is about a login or a right.
+    pub is_denied: bool,
+    /// False if the connection was closed while the commands waited.
+    pub is_answered: bool,
+    /// Whether the command waits as long as its client wants, as `BLPOP` does.
+    pub is_blocking: bool,
+    /// The size of the commands and their replies.
+    pub bytes: u64,
+    /// When the first command began.
+    pub began_at: Nanos,
+    /// The time from then until all had their replies.
+    pub duration: Nanos,
+    /// The parts of that time. Commands that have waited for nothing have spent all of it applying.
+    pub times: LogTimes,
+}
+
+/// The batch that is being answered. It is empty between the steps of the server.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    sink: Option<Box<dyn CommandSink>>,
+    count: u64,
+    errors: u64,
+    is_denied: bool,
+    /// The command that stands for the batch, and its duration.
+    slowest: (&'static str, Nanos),
+    /// The database of `key`, or `None` if no command had a key.
+    key_db: Option<u8>,
+    key: Vec<u8>,
+    /// The commands to skip before the next sample.
+    skip: u64,
+    /// The state of the generator of `skip`. A fixed step would meet the same command of a repeated pipeline.
+    random: u64,
+}
+
+impl Batches {
+    pub(crate) fn set_sink(&mut self, sink: Box<dyn CommandSink>) {
+        self.sink = Some(sink);
+        self.key.reserve(KEY_BYTES_MAX);
+    }
+
+    /// Adds a command that has run or failed in the database `db`. [`Self::end`] must follow.
+    #[inline]
+    pub(crate) fn add(&mut self, db: u8, command: &'static Command, args: &[&[u8]], duration: Nanos) {
+        self.count += 1;
+        if self.count == 1 || duration > self.slowest.1 {
+            self.slowest = (command.name, duration);
+            self.keep_key(db, command, args);
+        }
+        match self.skip.checked_sub(1) {
+            Some(skip) => self.skip = skip,
+            None => self.sample(db, command, args),
+        }
+    }
+
+    /// Adds a command that has not passed its checks. Its arguments may be anything, so none of them counts as a key.
+    pub(crate) fn add_rejected(&mut self, command: Option<&'static Command>, error: &[u8]) {
+        self.count += 1;
+        self.slowest = (command.map_or("unknown", |command| command.name), Nanos::ZERO);
+        self.add_error(error);
+    }
+
+    /// Notes that the reply to the last command is this error, without the leading `-`.
+    pub(crate) fn add_error(&mut self, error: &[u8]) {
+        self.errors += 1;
+        self.is_denied |= ["NOAUTH ", "NOPERM ", "WRONGPASS "].iter().any(|code| error.starts_with(code.as_bytes()));
+    }
+
+    /// Reports the commands that were added, if any. Unless they have waited, they began at `began_at`.
+    pub(crate) fn end(&mut self, conn: &Connection, began_at: Nanos, now: Nanos, bytes: usize) {
+        if self.count == 0 {
+            return;
+        }
+        if let Some(sink) = &mut self.sink {
+            sink.served(&ServedBatch {
+                command: self.slowest.0,
+                key: self.key_db.map(|db| (db, self.key.as_slice())),
+                count: self.count,
+                errors: self.errors,
+                is_denied: self.is_denied,
+                bytes: bytes as u64,
+                ..ServedBatch::of(conn, began_at, now)
+            });
+        }
+        self.count = 0;
+        self.errors = 0;
+        self.is_denied = false;
+        self.key_db = None;
+    }
+
+    /// Reports the waiting commands, if any, of a connection that is being closed.
+    pub(crate) fn abandon(&mut self, conn: &Connection, now: Nanos) {
+        if let Some(sink) = &mut self.sink
+            && conn.pending.started_at.is_some()
+        {
+            let count = conn.pending.pipeline.len().max(1) as u64;
+            sink.served(&ServedBatch { count, is_answered: false, ..ServedBatch::of(conn, now, now) });
+        }
+    }
+
+    fn keep_key(&mut self, db: u8, command: &Command, args: &[&[u8]]) {
+        if let Some(key) = command.keys(args).next() {
+            self.key_db = Some(db);
+            self.key.clear();
+            self.key.extend_from_slice(key.get(..KEY_BYTES_MAX).unwrap_or(key));
+        }
+    }
+
+    fn sample(&mut self, db: u8, command: &Command, args: &[&[u8]]) {
+        // Knuth's linear congruential generator, whose high bits are the good ones.
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.skip = (self.random >> 32) % (2 * SAMPLE_EVERY - 1);
+        if let Some(sink) = &mut self.sink
+            && let Some(key) = command.keys(args).next()
+        {
+            sink.sampled(db, key, SAMPLE_EVERY);
+        }
+    }
+}
+
+impl<'a> ServedBatch<'a> {
+    /// Describes the connection's current command as a success.
+    fn of(conn: &'a Connection, began_at: Nanos, now: Nanos) -> Self {
+        let pending = &conn.pending;
+        let (began_at, times) = match pending.started_at {
+            Some(started_at) => (started_at, pending.log_times),
+            None => (began_at, LogTimes { applying: now.since(began_at), ..LogTimes::default() }),
+        };
+        Self {
+            command: conn.last_command,
+            key: None,
+            user: conn.login.as_ref().filter(|login| login.proven).map(|login| login.user.name.as_str()),
+            remote: &conn.client.remote,
+            client_name: if conn.name.is_empty() { &conn.library } else { &conn.name },
+            count: 1,
+            errors: 0,
+            is_denied: false,
+            is_answered: true,
+            is_blocking: pending.is_blocking(),
+            bytes: 0,
+            began_at,
+            duration: now.since(began_at),
+            times,
+        }
+    }
+}
+
+/// On average, one of this many commands is sampled.
+const SAMPLE_EVERY: u64 = 32;
+const KEY_BYTES_MAX: usize = 128;

@@ -1,0 +1,54 @@
+//! Connects the server to the member's [record of requests](triune_listener::requests).
+//!
+//! The server is a state machine, and knows only when a command began and ended. So the tasks that call the log for it
+//! measure the stages, and pass them to the server with the result.
+
+use std::pin::Pin;
+
+use triune_listener::requests::{Caller, Load, Name, Outcome, Record, Recorder, Subject};
+use triune_member::{Stages, Stopwatch};
+
+use crate::api::server::{CommandSink, DurableResult, Input, LogTimes, ServedBatch};
+
+impl CommandSink for Recorder {
+    fn served(&mut self, batch: &ServedBatch<'_>) {
+        let caller = Caller {
+            user: Name::new(batch.user.unwrap_or_default().as_bytes()),
+            addr: batch.remote.parse().unwrap_or_else(|_| Caller::default().addr),
+            name: Name::new(batch.client_name.as_bytes()),
+        };
+        let (outcome, outcome_count) = match batch.errors {
+            _ if !batch.is_answered => (Outcome::Unanswered, batch.count),
+            0 => (Outcome::Ok, batch.count),
+            errors if batch.is_denied => (Outcome::Denied, errors),
+            errors => (Outcome::Failed, errors),
+        };
+        let LogTimes { replicating, syncing, applying } = batch.times;
+        self.record(&Record {
+            operation: batch.command,
+            caller,
+            subject: batch.key.map(|(db, key)| Subject::Key(Some(db), Name::new(key))),
+            count: batch.count,
+            outcome_count,
+            outcome,
+            bytes: batch.bytes,
+            began_at: batch.began_at,
+            duration: batch.duration,
+            stages: Stages { replicating, syncing, applying },
+            is_long_poll: batch.is_blocking,
+        });
+    }
+
+    fn sampled(&mut self, db: u8, key: &[u8], commands: u64) {
+        // The replies of a batch are not measured one by one.
+        self.count_use(&Subject::Key(Some(db), Name::new(key)), Load { requests: commands, bytes: 0 });
+    }
+}
+
+/// Waits for the result of the server's `call`, and returns it with its stages.
+pub(super) async fn timed(call: u64, result: Pin<&mut impl Future<Output = DurableResult>>) -> Input {
+    let mut stopwatch = Stopwatch::default();
+    let result = stopwatch.time(result).await;
+    let Stages { replicating, syncing, applying } = stopwatch.stages();
+    Input::TimedDurable(call, result, LogTimes { replicating, syncing, applying })
+}

@@ -1,0 +1,267 @@
+//! One record for each request, on all ports, and what a member keeps of those records.
+//!
+//! ```text
+//!                                       ┌─▶ totals by user and by stage ─▶ /metrics
+//! port ─ Record ─▶ Recorder::record ────┼─▶ the latest slow requests ──┐
+//!                                       └─▶ the hottest clients ───────┼─▶ Requests::report
+//! port ─ Subject ─▶ Recorder::count_use ──▶ the hottest keys, topics ──┘
+//! ```
+//! A port gets its [`Recorder`] from [`Requests::add_port`]. An asynchronous handler runs under an [`OpenRequest`], which
+//! measures its stages and records it even if it is cancelled. A port with a state machine fills the [`Record`] itself.
+//!
+//! 1. A record has names, sizes and times. It never has a value or a password.
+//! 2. All memory is allocated when a port is added. Recording takes one lock of that port, and makes no allocation,
+//!    system call or wake-up unless the lock is contended. A slow request may also write a line to the log.
+//! 3. Nothing happens between requests, so an idle member stays idle.
+//! 4. A report has the names of users and keys. Its reader must check who may see them.
+//!
+//! Every record passes through [`Recorder::record`], with its start and its stages. That is the place for a further
+//! consumer, such as an exporter of traces.
+
+mod hottest;
+mod record;
+mod totals;
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use triune_member::Stopwatch;
+use triune_member::api::{Header, Status};
+use triune_member::clock::boot_time;
+use triune_transport::Nanos;
+
+use self::hottest::Hottest;
+pub use self::hottest::Load;
+pub use self::record::{Caller, Name, Outcome, Record, Subject};
+use self::totals::Totals;
+use crate::metrics::{Collector, Page};
+
+/// The records of all ports of one member. A clone shares them.
+#[derive(Clone, Debug)]
+pub struct Requests {
+    slow_after: Nanos,
+    ports: Arc<Mutex<Vec<Recorder>>>,
+}
+
+/// What a member has kept of one port's requests.
+#[derive(Debug)]
+pub struct PortReport {
+    /// The name that the port was added with.
+    pub port: &'static str,
+    /// The latest slow requests, oldest first.
+    pub slow: Vec<Record>,
+    /// The recent time that `subjects` and `clients` cover: 10 to 20 seconds.
+    pub period: Duration,
+    /// The keys or topics with the most requests, in no order. A load may be too low, but not too high.
+    pub subjects: Vec<(Subject, Load)>,
+    /// The clients with the most requests, likewise. Connections with the same user, IP address and name are one
+    /// client, which has the address of the last one that was used.
+    pub clients: Vec<(Caller, Load)>,
+}
+
+impl Requests {
+    /// The usual time from which a request is slow.
+    pub const SLOW_AFTER: Duration = Duration::from_millis(100);
+
+    /// Starts without a port. A request is slow if it takes at least `slow_after`.
+    pub fn new(slow_after: Duration) -> Self {
+        Self { slow_after: slow_after.into(), ports: Arc::default() }
+    }
+
+    /// Returns the recorder for a port. It takes about 300 KiB.
+    pub fn add_port(&self, port: &'static str) -> Recorder {
+        let state = State {
+            totals: Totals::new(),
+            slow: VecDeque::with_capacity(SLOW_RECORDS_MAX),
+            next_log_at: Nanos::ZERO,
+            subjects: Hottest::new(),
+            clients: Hottest::new(),
+        };
+        let recorder = Recorder(Some(Arc::new(Port { name: port, slow_after: self.slow_after, state: state.into() })));
+        self.ports.lock().push(recorder.clone());
+        recorder
+    }
+
+    /// Returns the slow requests and the hottest keys, topics and clients of each port.
+    pub fn report(&self) -> Vec<PortReport> {
+        self.each_port(Port::report)
+    }
+
+    fn each_port<T>(&self, read: impl Fn(&Port) -> T) -> Vec<T> {
+        self.ports.lock().iter().filter_map(|recorder| recorder.0.as_deref()).map(read).collect()
+    }
+}
+
+#[async_trait]
+impl Collector for Requests {
+    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+        totals::export(page, &self.each_port(|port| (port.name, port.state.lock().totals.clone())));
+    }
+}
+
+/// Takes the records of one port. A clone shares them. The default belongs to no port, and drops all records.
+#[derive(Clone, Debug, Default)]
+pub struct Recorder(Option<Arc<Port>>);
+
+impl Recorder {
+    /// Begins the record of a request. Its outcome is [`Outcome::Unanswered`] until the port sets another.
+    pub fn open(&self, operation: &'static str, caller: Caller) -> OpenRequest<'_> {
+        let record = Record { outcome: Outcome::Unanswered, ..Record::new(operation, caller, boot_time()) };
+        OpenRequest { record, stopwatch: Stopwatch::default(), recorder: self }
+    }
+
+    /// Takes the record of a request that has ended.
+    pub fn record(&self, record: &Record) {
+        if let Some(port) = &self.0 {
+            port.record(record);
+        }
+    }
+
+    /// Counts requests for a key or a topic. This is separate from [`Self::record`], because one record can stand for
+    /// many subjects. The port may then count only a sample.
+    pub fn count_use(&self, subject: &Subject, load: Load) {
+        if let Some(port) = &self.0 {
+            let now = boot_time();
+            port.state.lock().subjects.add(now, subject, (), load);
+        }
+    }
+}
+
+/// A request that is being served. It is recorded when this is dropped.
+#[derive(Debug)]
+pub struct OpenRequest<'a> {
+    /// The port fills in what it learns. The duration and the stages are set at the end.
+    pub record: Record,
+    /// Run the handler under this.
+    pub stopwatch: Stopwatch,
+    recorder: &'a Recorder,
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        self.record.duration = boot_time().since(self.record.began_at);
+        self.record.stages = self.stopwatch.stages();
+        self.recorder.record(&self.record);
+    }
+}
+
+#[derive(Debug)]
+struct Port {
+    name: &'static str,
+    slow_after: Nanos,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    totals: Totals,
+    /// Oldest first.
+    slow: VecDeque<Record>,
+    /// The time from which another slow request is logged.
+    next_log_at: Nanos,
+    subjects: Hottest<Subject, ()>,
+    /// Each with the TCP port of its last request.
+    clients: Hottest<ClientId, u16>,
+}
+
+/// What the connections of one program have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct ClientId {
+    ip: IpAddr,
+    user: Name,
+    name: Name,
+}
+
+impl Port {
+    fn record(&self, record: &Record) {
+        let now = record.began_at.after(record.duration);
+        let Caller { user, addr, name } = record.caller;
+        let load = Load { requests: record.count, bytes: record.bytes };
+
+        let mut state = self.state.lock();
+        state.totals.add(record);
+        state.clients.add(now, &ClientId { ip: addr.ip(), user, name }, addr.port(), load);
+        if record.is_long_poll || record.duration < self.slow_after {
+            return;
+        }
+
+        state.totals.slow += record.count;
+        if state.slow.len() == SLOW_RECORDS_MAX {
+            state.slow.pop_front();
+        }
+        state.slow.push_back(*record);
+        if now >= state.next_log_at {
+            state.next_log_at = now.after(LOG_INTERVAL);
+            drop(state);
+            self.log_slow(record);
+        }
+    }
+
+    /// Names neither the user nor the key, because the readers of the log may lack the right to see them.
+    fn log_slow(&self, record: &Record) {
+        tracing::info!(
+            port = self.name,
+            operation = record.operation,
+            outcome = record.outcome.name(),
+            ms = record.duration.as_millis(),
+            waiting_ms = record.waiting().as_millis(),
+            replicating_ms = record.stages.replicating.as_millis(),
+            syncing_ms = record.stages.syncing.as_millis(),
+            applying_ms = record.stages.applying.as_millis(),
+            "slow request"
+        );
+    }
+
+    fn report(&self) -> PortReport {
+        let now = boot_time();
+        let mut state = self.state.lock();
+        let caller = |ClientId { ip, user, name }, port| Caller { user, addr: SocketAddr::new(ip, port), name };
+        PortReport {
+            port: self.name,
+            slow: state.slow.iter().copied().collect(),
+            period: hottest::period(now).into(),
+            subjects: state.subjects.items(now).into_iter().map(|(subject, (), load)| (subject, load)).collect(),
+            clients: state.clients.items(now).into_iter().map(|(id, port, load)| (caller(id, port), load)).collect(),
+        }
+    }
+}
+
+/// The slow requests that each port keeps.
+const SLOW_RECORDS_MAX: usize = 128;
+/// Each port logs at most one slow request in this time.
+const LOG_INTERVAL: Nanos = Nanos::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_slow_requests_are_kept_and_no_long_poll() {
+        let requests = Requests::new(Duration::from_nanos(1000));
+        let recorder = requests.add_port("etcd");
+        let lasting = |nanos| Record { duration: Nanos(nanos), ..Record::new("Put", Caller::default(), Nanos::ZERO) };
+        for nanos in (0..2000).chain([999]) {
+            recorder.record(&lasting(nanos));
+        }
+        recorder.record(&Record { is_long_poll: true, ..lasting(5000) });
+        let kept = Vec::from_iter(requests.report()[0].slow.iter().map(|record| record.duration.0));
+        assert_eq!(kept, Vec::from_iter(2000 - SLOW_RECORDS_MAX as u64..2000));
+    }
+
+    #[test]
+    fn a_cancelled_request_is_recorded_and_a_pool_of_connections_is_one_client() {
+        let requests = Requests::new(Duration::ZERO);
+        let recorder = requests.add_port("etcd");
+        for port in [5000, 5001] {
+            drop(recorder.open("Put", Caller { addr: ([192, 0, 2, 1], port).into(), ..Caller::default() }));
+        }
+        let report = requests.report().remove(0);
+        assert_eq!(report.slow[0].outcome, Outcome::Unanswered);
+        let [(caller, load)] = report.clients[..] else { panic!("{:?}", report.clients) };
+        assert_eq!((caller.addr.port(), load.requests), (5001, 2));
+    }
+}

@@ -1,0 +1,93 @@
+//! Fills in the [record](triune_listener::requests) of a request, or of a *run* of Produce requests that are served
+//! together.
+//!
+//! Kafka has no status for a whole request: each topic or partition has an error code of its own. So a handler leaves
+//! *notes* in its task while it runs, and [`serve`] turns them into the record's outcome and subject.
+
+use std::cell::RefCell;
+use std::pin::{Pin, pin};
+
+use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Recorder, Subject};
+
+use super::frames::Closed;
+use super::session::Session;
+use crate::wire::{ApiKey, ErrorCode, RequestHeader};
+
+/// What a handler has reported about its request.
+#[derive(Default)]
+struct Notes {
+    /// The error codes in the response.
+    errors: u64,
+    is_denied: bool,
+    first_topic: Option<Subject>,
+}
+
+tokio::task_local! {
+    static NOTES: RefCell<Notes>;
+}
+
+/// Describes the sender of a request.
+pub(super) fn caller(session: &Session<'_>, header: &RequestHeader) -> Caller {
+    Caller { user: Name::new(&session.principal.name), addr: session.remote, name: Name::new(&header.client_id) }
+}
+
+/// Begins the record of a request that has this size.
+pub(super) fn open(recorder: &Recorder, api: ApiKey, caller: Caller, bytes: usize) -> OpenRequest<'_> {
+    let mut request = recorder.open(api.name(), caller);
+    request.record.bytes = bytes as u64;
+    request.record.is_long_poll = may_wait_long(api);
+    request
+}
+
+/// Runs the handler of a request, and gives the record its outcome.
+pub(super) async fn serve(
+    request: &mut OpenRequest<'_>,
+    handler: Pin<&mut impl Future<Output = Result<(), Closed>>>,
+) -> Result<(), Closed> {
+    let noting = NOTES.scope(RefCell::default(), async { (handler.await, NOTES.with(RefCell::take)) });
+    let (result, notes) = request.stopwatch.time(pin!(noting)).await;
+
+    let record = &mut request.record;
+    record.subject = notes.first_topic;
+    record.outcome = match &result {
+        Err(Closed::Unauthorized(_) | Closed::LoginFailed(_)) => Outcome::Denied,
+        Ok(()) | Err(Closed::UnacknowledgedFailure) if notes.is_denied => Outcome::Denied,
+        Ok(()) | Err(Closed::UnacknowledgedFailure) if notes.errors > 0 => Outcome::Failed,
+        Ok(()) => Outcome::Ok,
+        Err(_) => Outcome::Unanswered,
+    };
+    // The notes do not tell which requests of a run have the errors. This is exact if each request has one partition.
+    record.outcome_count = if result.is_ok() { notes.errors.min(record.count) } else { record.count };
+    result
+}
+
+/// Notes an error code in the response to the current request.
+pub(super) fn note_error(code: ErrorCode) {
+    let _outside_a_request = NOTES.try_with(|notes| {
+        let mut notes = notes.borrow_mut();
+        notes.errors += 1;
+        notes.is_denied |= DENIALS.contains(&code);
+    });
+}
+
+/// Counts that the current request writes or reads this many bytes of a topic's records.
+pub(super) fn note_topic(recorder: &Recorder, topic: &str, bytes: usize) {
+    let subject = Subject::Topic(Name::new(topic.as_bytes()));
+    recorder.count_use(&subject, Load { requests: 1, bytes: bytes as u64 });
+    let _outside_a_request = NOTES.try_with(|notes| {
+        notes.borrow_mut().first_topic.get_or_insert(subject);
+    });
+}
+
+/// Whether the request waits for records, or for the other members of its consumer group.
+pub(super) const fn may_wait_long(api: ApiKey) -> bool {
+    matches!(api, ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup)
+}
+
+const DENIALS: [ErrorCode; 5] = [
+    ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+    ErrorCode::GROUP_AUTHORIZATION_FAILED,
+    ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
+    ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    ErrorCode::SASL_AUTHENTICATION_FAILED,
+];

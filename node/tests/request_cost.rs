@@ -1,0 +1,214 @@
+//! What the record of a request costs, in counts that do not depend on the machine: no allocation, no system call and
+//! no wake-up.
+
+#![allow(unsafe_code, reason = "a counting allocator and a filter of system calls need it")]
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Wake, Waker};
+use std::thread;
+
+use triune_cache::partition::StepResult;
+use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
+use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject};
+use triune_member::api::{Call, Output, Reply, Request, Timeline};
+use triune_member::{Bridge, Port, PortError};
+use triune_transport::{GroupId, Nanos};
+
+#[test]
+fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
+    let bridge = Arc::new(Bridge::default());
+    bridge.connect(Box::new(AnswersAtOnce(Arc::downgrade(&bridge))));
+    // No request is slow, however busy this machine is.
+    let requests = Requests::new(Nanos::MAX.into());
+    let recorder = requests.add_port("etcd");
+    let plain = || cost_of(async { bridge.ask(Call::Health).await.unwrap() });
+    // The first call makes the bridge's table.
+    plain();
+
+    // More users, clients and keys than any table has room for.
+    for number in 0..2000 {
+        let recorded = cost_of(async {
+            let mut open = recorder.open("Put", caller(number));
+            open.stopwatch.time(pin!(bridge.ask(Call::Health))).await.unwrap();
+            assert_eq!(open.stopwatch.stages().syncing, SYNC);
+            recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);
+            open.record.outcome = Outcome::Ok;
+        });
+        assert_eq!(recorded, plain());
+    }
+    assert!(!requests.report().remove(0).clients.is_empty());
+}
+
+#[test]
+fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
+    let requests = Requests::new(Default::default());
+    let allocations = |recorder: Option<Recorder>| {
+        let mut server = owner();
+        if let Some(recorder) = recorder {
+            server.set_command_sink(Box::new(recorder));
+        }
+        let connection = server.connect(Client::default());
+        let pipeline = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$5\r\nvalue\r\n".repeat(16);
+        let mut before = 0;
+        for round in 0..100 {
+            // The first round makes the buffers.
+            if round == 1 {
+                before = ALLOCATIONS.get();
+            }
+            let mut output = Vec::new();
+            server.receive(&Fixed, connection, &pipeline);
+            server.take_output(connection, &mut output);
+            assert_eq!(output.len(), 16 * "+OK\r\n".len());
+        }
+        ALLOCATIONS.get() - before
+    };
+    assert_eq!(allocations(Some(requests.add_port("redis"))), allocations(None));
+
+    // Every record counts as slow here, so all are kept.
+    let records = requests.report().remove(0).slow;
+    assert_eq!(Vec::from_iter(records.iter().map(|record| (record.operation, record.count))), [("set", 16); 100]);
+}
+
+/// A system call ends the test's process with `SIGSYS`.
+#[test]
+fn recording_makes_no_system_call() {
+    static HAS_ENDED: AtomicBool = AtomicBool::new(false);
+    let recorder = Requests::new(Nanos::MAX.into()).add_port("etcd");
+    let record = move |number| {
+        let mut open = recorder.open("Put", caller(number));
+        recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);
+        open.record.outcome = Outcome::Ok;
+    };
+    thread::spawn(move || {
+        // The first reading of the clock looks for the kernel's code for it.
+        record(0);
+        forbid_system_calls();
+        (1..2000).for_each(&record);
+        HAS_ENDED.store(true, Ordering::Release);
+        // SAFETY: the thread holds no lock, and nobody joins it. Its usual end would make forbidden calls.
+        unsafe { libc::syscall(libc::SYS_exit, 0) };
+    });
+    let has_ended = (0..60_000).any(|_| {
+        thread::sleep(std::time::Duration::from_millis(1));
+        HAS_ENDED.load(Ordering::Acquire)
+    });
+    assert!(has_ended);
+}
+
+/// Leaves this thread only `exit`, and `clock_gettime`, which is a real call on a machine without a fast clock.
+fn forbid_system_calls() {
+    let step = |code: u32, jt, k| libc::sock_filter { code: code as u16, jt, jf: 0, k };
+    let mut filter = [
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        step(libc::BPF_JMP | libc::BPF_JEQ, 2, libc::SYS_exit as u32),
+        step(libc::BPF_JMP | libc::BPF_JEQ, 1, libc::SYS_clock_gettime as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_KILL_PROCESS),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+    // SAFETY: the kernel copies the program, which is valid during the call.
+    unsafe {
+        assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64), 0);
+        assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, u64::from(libc::SECCOMP_MODE_FILTER), &raw const program), 0);
+    }
+}
+
+fn caller(number: u32) -> Caller {
+    let name = Name::new(&number.to_be_bytes());
+    Caller { user: name, name, ..Caller::default() }
+}
+
+/// Runs a future that never waits, and returns its allocations and its wake-ups.
+fn cost_of(work: impl Future) -> (u64, u64) {
+    let wakes = Arc::new(Wakes::default());
+    let waker = Waker::from(Arc::clone(&wakes));
+    let before = ALLOCATIONS.get();
+    assert!(pin!(work).poll(&mut Context::from_waker(&waker)).is_ready());
+    (ALLOCATIONS.get() - before, wakes.0.load(Ordering::Relaxed))
+}
+
+#[derive(Default)]
+struct Wakes(AtomicU64);
+
+impl Wake for Wakes {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// A member whose calls have all taken [`SYNC`] to sync.
+struct AnswersAtOnce(Weak<Bridge>);
+
+impl Port for AnswersAtOnce {
+    fn request(&self, request: Request) -> Result<(), PortError> {
+        if let Request::Call { id, .. } = request {
+            let timeline = Timeline { sent_at: Some(Nanos::ZERO), committed_at: Some(SYNC), sync: SYNC };
+            let reply = Output::Reply { id, header: Default::default(), result: Ok(Reply::Health), timeline };
+            self.0.upgrade().unwrap().deliver(reply);
+        }
+        Ok(())
+    }
+
+    fn request_wait(&self, request: Request) -> Result<(), PortError> {
+        self.request(request)
+    }
+}
+
+/// Returns the Redis server of a member that holds the memory databases.
+fn owner() -> Server {
+    let settings = Settings::default();
+    let node = settings.node;
+    let mut server = Server::new(settings, &Fixed);
+    server.step(&Fixed, Input::Leader(GroupId(0), Some(node), 1));
+    server.step(&Fixed, Input::Begin(GroupId(0), 1));
+    let mut effects = Vec::new();
+    server.take_effects(&mut effects);
+    for effect in effects {
+        if let Effect::Durable(call, ..) = effect {
+            server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+        }
+    }
+    server
+}
+
+/// Time stands still, and the lease never ends.
+struct Fixed;
+
+impl Clock for Fixed {
+    fn read(&self) -> Reading {
+        let mut reading = Reading::default();
+        reading.leases[0] = Some(Lease { epoch: 1, until: Nanos::MAX });
+        reading
+    }
+}
+
+const ONE: Load = Load { requests: 1, bytes: 10 };
+const SYNC: Nanos = Nanos(7);
+
+thread_local! {
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+}
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: every call goes to the system allocator unchanged. The default `realloc` calls `alloc`, so it counts too.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller keeps the contract of `alloc`.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        // SAFETY: the caller keeps the contract of `dealloc`.
+        unsafe { System.dealloc(at, layout) }
+    }
+}

@@ -82,7 +82,7 @@ impl Listeners {
             watched.watch().await;
         });
 
-        let requests = Requests::new(slow_after);
+        let requests = Requests::new(slow_after, logins.audit_log().clone());
         let collectors = Collectors::default();
         collectors.add(Arc::new(requests.clone()));
         Self { logins, connections, collectors, requests, certificates }

@@ -54,7 +54,7 @@ pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
 pub(crate) use limits::{SharedLimits, UsageByFamily, family};
-pub use names::{OFFSETS_TOPIC, check_topic_name};
+pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name};
 pub use partitioner::partition_for_key;
 pub(crate) use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};

@@ -5,6 +5,14 @@ use crate::QueueError;
 /// The name of the read-only topic in which Kafka clients see the commits of consumer groups. It always exists.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
+/// The name of the read-only topic in which Kafka clients see the audit log. It always exists.
+pub const AUDIT_TOPIC: &str = "__triune_audit";
+
+/// Whether the topic is a read-only *view*, whose records are not in the queue.
+pub(crate) fn is_view(name: &str) -> bool {
+    name == OFFSETS_TOPIC || name == AUDIT_TOPIC
+}
+
 /// Applies Kafka's rules for topic names.
 ///
 /// # Errors

@@ -34,6 +34,7 @@ pub(crate) struct AllStores {
 
 pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved, cache: CacheService) -> AllStores {
     host.add_store::<triune_txn::global::Cursors>(());
+    listeners.logins().audit_log().start(host);
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
     }

@@ -17,6 +17,8 @@ pub(crate) fn list() -> StoreList {
     let list = list.with::<triune_cache::store::CacheDecisions>(());
     #[cfg(feature = "all-stores")]
     let list = list.with::<triune_txn::global::Cursors>(()).with::<triune_txn::source::SourceStore>(());
+    #[cfg(feature = "all-stores")]
+    let list = list.with::<triune_member::store::Plain<triune_listener::requests::AuditStore>>(());
     list
 }
 

@@ -9,6 +9,7 @@
 //! The *member* is this server's part of the cluster, and the `Bridge` carries calls to it. A `Host` collects the
 //! stores and ports of a member before it starts.
 
+mod auditing;
 mod auth;
 mod auto_compaction;
 mod buffers;

@@ -48,7 +48,7 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
         Err(status) if is_denial(status) => Outcome::Denied,
         Err(_) => Outcome::Failed,
     };
-    if let Some(subject) = &record.subject {
+    if let Some(subject @ Subject::Key(..)) = &record.subject {
         recorder.count_use(subject, Load { requests: 1, bytes: record.bytes });
     }
 }

@@ -18,9 +18,10 @@ use tonic::codegen::{BoxFuture, Service};
 use triune_listener::http::{Audience, remote_ip};
 use triune_listener::login::{Guest, Logins};
 use triune_listener::requests::{Name, Record};
-use triune_member::api::Refusal;
+use triune_member::api::{AuthError, Refusal};
 use triune_member::users::Principal;
 
+use super::auditing::{mark_change, mark_deletion, weigh_deletion};
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, streaming_large, unary};
 use super::recording::{self, note_key};
@@ -102,7 +103,14 @@ async fn serve(
     let owner = incoming.owner();
     let audience = audience_of(path);
     // A guest counts against its limit until the handler has returned.
-    let _guest = admit(&etcd.logins, audience, &mut incoming).await.map_err(status)?;
+    let admitted = admit(&etcd.logins, audience, &mut incoming).await;
+    // The login is valid, but the method needs `root`. The record of the refusal should name the user.
+    if matches!(admitted, Err(Refusal::Auth(AuthError::PermissionDenied)))
+        && let Ok(Some(principal)) = Audience::Users.admit(&etcd.logins, &incoming.headers, &incoming.extensions).await
+    {
+        record.caller.user = Name::new(&principal.name);
+    }
+    let _guest = admitted.map_err(status)?;
     if let Some(principal) = incoming.extensions.get::<Principal>() {
         record.caller.user = Name::new(&principal.name);
     }
@@ -133,6 +141,7 @@ async fn dispatch(
         _ => incoming.message(&etcd.buffers).await?,
     };
     record.bytes = request.get_ref().len() as u64;
+    mark_change(record, request.get_ref());
     // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
     // service needs no second check, because the member makes one for keys and leases. `authorize` always accepts
     // `root`, and asks the closure about any other user.
@@ -149,8 +158,16 @@ async fn dispatch(
         "/etcdserverpb.KV/Range" => etcd.range(note_key(record, decode(request)?)).await.and_then(unary),
         "/etcdserverpb.KV/RangeStream" => etcd.range_stream(note_key(record, decode(request)?)).await.map(streaming),
         "/etcdserverpb.KV/Put" => etcd.put(note_key(record, decode(request)?)).await.and_then(unary),
-        "/etcdserverpb.KV/DeleteRange" => etcd.delete_range(note_key(record, decode(request)?)).await.and_then(unary),
-        "/etcdserverpb.KV/Txn" => etcd.txn(note_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/DeleteRange" => {
+            let request = note_key(record, decode(request)?);
+            let result = etcd.delete_range(mark_deletion(record, request)).await;
+            weigh_deletion(record, result).and_then(unary)
+        }
+        "/etcdserverpb.KV/Txn" => {
+            let request = note_key(record, decode(request)?);
+            let result = etcd.txn(mark_deletion(record, request)).await;
+            weigh_deletion(record, result).and_then(unary)
+        }
         "/etcdserverpb.KV/Compact" => etcd.compact(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Lease/LeaseGrant" => etcd.lease_grant(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Lease/LeaseRevoke" => etcd.lease_revoke(decode(request)?).await.and_then(unary),

@@ -35,6 +35,7 @@ use triune_member::{Bridge, Observer};
 use triune_transport::Nanos;
 
 use crate::limits;
+use crate::requests::{AuditKind, AuditLog, Caller, Name, Outcome, Record, Subject};
 pub use guests::Guest;
 pub use jwt::JwtKey;
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, Verifiers, random};
@@ -89,6 +90,7 @@ struct State {
     failures: AtomicU64,
     /// The second in which a failed login was last logged. At most one is logged in each.
     warned_s: AtomicU64,
+    audit_log: AuditLog,
 }
 
 impl State {
@@ -105,6 +107,7 @@ impl State {
             caught_up: Mutex::default(),
             failures: AtomicU64::new(0),
             warned_s: AtomicU64::new(0),
+            audit_log: AuditLog::default(),
         };
         state.deliver(Event::Accounts(Arc::default()));
         state
@@ -171,6 +174,11 @@ impl Logins {
     /// Returns the member that these logins belong to.
     pub const fn bridge(&self) -> &Arc<Bridge> {
         &self.bridge
+    }
+
+    /// Returns the member's audit log, which gets the failed logins.
+    pub fn audit_log(&self) -> &AuditLog {
+        &self.state.audit_log
     }
 
     /// Subscribes to the users and roles.
@@ -282,6 +290,7 @@ impl Logins {
         };
         attempt.fail(guess);
         self.record_failure(from, name);
+        self.audit_failure(from, name);
         Err(AuthError::Failed)
     }
 
@@ -293,6 +302,13 @@ impl Logins {
             let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
             tracing::warn!(%from, user, total, "login failed");
         }
+    }
+
+    fn audit_failure(&self, from: IpAddr, name: &[u8]) {
+        // An unknown name may be a password that was typed into the wrong field.
+        let subject = self.accounts().user(name).map(|_| Subject::Text(Name::new(name)));
+        let record = Record::new("login", Caller { addr: (from, 0).into(), ..Caller::default() }, boot_time());
+        self.state.audit_log.add(AuditKind::Refusal, None, &Record { subject, outcome: Outcome::Denied, ..record });
     }
 
     /// Runs work on passwords, such as [`Verifiers::hash`], without blocking the runtime.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!                                       ┌─▶ totals by user and by stage ─▶ /metrics
+//!                                       ├─▶ the audit log, if it is denied or marked
 //! port ─ Record ─▶ Recorder::record ────┼─▶ the latest slow requests ──┐
 //!                                       └─▶ the hottest clients ───────┼─▶ Requests::report
 //! port ─ Subject ─▶ Recorder::count_use ──▶ the hottest keys, topics ──┘
@@ -11,13 +12,15 @@
 //!
 //! 1. A record has names, sizes and times. It never has a value or a password.
 //! 2. All memory is allocated when a port is added. Recording takes one lock of that port, and makes no allocation,
-//!    system call or wake-up unless the lock is contended. A slow request may also write a line to the log.
+//!    system call or wake-up unless the lock is contended. A slow request may also write a line to the log, and an
+//!    audited one wakes the writer of the [`AuditLog`].
 //! 3. Nothing happens between requests, so an idle member stays idle.
 //! 4. A report has the names of users and keys. Its reader must check who may see them.
 //!
 //! Every record passes through [`Recorder::record`], with its start and its stages. That is the place for a further
 //! consumer, such as an exporter of traces.
 
+mod audit;
 mod hottest;
 mod record;
 mod totals;
@@ -34,9 +37,10 @@ use triune_member::api::{Header, Status};
 use triune_member::clock::boot_time;
 use triune_transport::Nanos;
 
+pub use self::audit::{AuditBatch, AuditEntry, AuditFrom, AuditLog, AuditPage, AuditQuery, AuditStore};
 use self::hottest::Hottest;
 pub use self::hottest::Load;
-pub use self::record::{Caller, Name, Outcome, Record, Subject};
+pub use self::record::{AuditKind, Caller, Name, Outcome, Record, Subject};
 use self::totals::Totals;
 use crate::metrics::{Collector, Page};
 
@@ -44,6 +48,7 @@ use crate::metrics::{Collector, Page};
 #[derive(Clone, Debug)]
 pub struct Requests {
     slow_after: Nanos,
+    audit_log: AuditLog,
     ports: Arc<Mutex<Vec<Recorder>>>,
 }
 
@@ -68,8 +73,8 @@ impl Requests {
     pub const SLOW_AFTER: Duration = Duration::from_millis(100);
 
     /// Starts without a port. A request is slow if it takes at least `slow_after`.
-    pub fn new(slow_after: Duration) -> Self {
-        Self { slow_after: slow_after.into(), ports: Arc::default() }
+    pub fn new(slow_after: Duration, audit_log: AuditLog) -> Self {
+        Self { slow_after: slow_after.into(), audit_log, ports: Arc::default() }
     }
 
     /// Returns the recorder for a port. It takes about 300 KiB.
@@ -81,7 +86,9 @@ impl Requests {
             subjects: Hottest::new(),
             clients: Hottest::new(),
         };
-        let recorder = Recorder(Some(Arc::new(Port { name: port, slow_after: self.slow_after, state: state.into() })));
+        let port =
+            Port { name: port, slow_after: self.slow_after, audit_log: self.audit_log.clone(), state: state.into() };
+        let recorder = Recorder(Some(Arc::new(port)));
         self.ports.lock().push(recorder.clone());
         recorder
     }
@@ -100,6 +107,7 @@ impl Requests {
 impl Collector for Requests {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         totals::export(page, &self.each_port(|port| (port.name, port.state.lock().totals.clone())));
+        self.audit_log.export(page);
     }
 }
 
@@ -118,6 +126,16 @@ impl Recorder {
     pub fn record(&self, record: &Record) {
         if let Some(port) = &self.0 {
             port.record(record);
+        }
+        if let Some(kind) = if record.outcome == Outcome::Denied { Some(AuditKind::Refusal) } else { record.audit } {
+            self.audit(kind, record);
+        }
+    }
+
+    /// Only makes an entry in the audit log. This is for one of several changes that share a record.
+    pub fn audit(&self, kind: AuditKind, record: &Record) {
+        if let Some(port) = &self.0 {
+            port.audit_log.add(kind, Some(port.name), record);
         }
     }
 
@@ -138,7 +156,8 @@ pub struct OpenRequest<'a> {
     pub record: Record,
     /// Run the handler under this.
     pub stopwatch: Stopwatch,
-    recorder: &'a Recorder,
+    /// Where the record goes.
+    pub recorder: &'a Recorder,
 }
 
 impl Drop for OpenRequest<'_> {
@@ -153,6 +172,7 @@ impl Drop for OpenRequest<'_> {
 struct Port {
     name: &'static str,
     slow_after: Nanos,
+    audit_log: AuditLog,
     state: Mutex<State>,
 }
 
@@ -241,7 +261,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_slow_requests_are_kept_and_no_long_poll() {
-        let requests = Requests::new(Duration::from_nanos(1000));
+        let requests = Requests::new(Duration::from_nanos(1000), AuditLog::default());
         let recorder = requests.add_port("etcd");
         let lasting = |nanos| Record { duration: Nanos(nanos), ..Record::new("Put", Caller::default(), Nanos::ZERO) };
         for nanos in (0..2000).chain([999]) {
@@ -254,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_cancelled_request_is_recorded_and_a_pool_of_connections_is_one_client() {
-        let requests = Requests::new(Duration::ZERO);
+        let requests = Requests::new(Duration::ZERO, AuditLog::default());
         let recorder = requests.add_port("etcd");
         for port in [5000, 5001] {
             drop(recorder.open("Put", Caller { addr: ([192, 0, 2, 1], port).into(), ..Caller::default() }));

@@ -34,6 +34,8 @@ pub struct Record {
     pub stages: Stages,
     /// Whether the client has asked to wait, as for a lock or for new records. The duration then means nothing.
     pub is_long_poll: bool,
+    /// Set if the request goes into the audit log even if it is not denied.
+    pub audit: Option<AuditKind>,
 }
 
 impl Record {
@@ -51,6 +53,7 @@ impl Record {
             duration: Nanos::ZERO,
             stages: Stages::default(),
             is_long_poll: false,
+            audit: None,
         }
     }
 
@@ -89,6 +92,31 @@ impl Outcome {
     }
 }
 
+/// A kind of entry in the audit log. Its number is stored, and is its partition in the audit topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuditKind {
+    /// A change of users, rights, members, topics or settings.
+    Administration = 0,
+    /// A request that deletes much at once.
+    Deletion = 1,
+    /// A request that was [denied](Outcome::Denied).
+    Refusal = 2,
+}
+
+impl AuditKind {
+    /// All kinds, in the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Administration, Self::Deletion, Self::Refusal];
+
+    /// Returns the word that entries and commands use.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Administration => "administration",
+            Self::Deletion => "deletion",
+            Self::Refusal => "refusal",
+        }
+    }
+}
+
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
@@ -113,6 +141,16 @@ pub enum Subject {
     Key(Option<u8>, Name),
     /// A topic.
     Topic(Name),
+    /// What a change is about, in words.
+    Text(Name),
+}
+
+impl Subject {
+    /// Returns the key, the topic or the text.
+    pub const fn name(&self) -> &Name {
+        let (Self::Key(_, name) | Self::Topic(name) | Self::Text(name)) = self;
+        name
+    }
 }
 
 /// The first [`Name::BYTES_MAX`] bytes of a name. It is displayed as text that cannot control a terminal.

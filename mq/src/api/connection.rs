@@ -25,7 +25,7 @@ use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use triune_listener::requests::Caller;
+use triune_listener::requests::{Caller, Outcome};
 use triune_listener::{Client, Place};
 use triune_member::Presence;
 use triune_transport::NodeId;
@@ -39,7 +39,7 @@ use super::run_order::{Line, RunOrder};
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, recording, request_stamp};
+use super::{KafkaApi, auditing, recording, request_stamp};
 use crate::store::limits;
 use crate::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
@@ -201,7 +201,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             Ok((header, request)) => {
                 let caller = recording::caller(&self.session, &header);
                 let mut open = recording::open(&self.kafka.recorder, header.key, caller, bytes);
+                let changes = auditing::changes_of_request(&request);
                 let outcome = recording::serve(&mut open, pin!(self.handle_decoded(header, request))).await;
+                if open.record.outcome != Outcome::Denied {
+                    recording::audit(&open, changes);
+                }
                 open.record.bytes += self.output.writer.output_bytes() as u64;
                 outcome
             }
@@ -689,12 +693,16 @@ async fn fetch<'a>(
     }
 
     let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
-    let view = ViewFetch::take(&mut request);
+    let view = ViewFetch::take(&mut request, crate::OFFSETS_TOPIC);
+    let audit_view = ViewFetch::take(&mut request, crate::AUDIT_TOPIC);
     let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
     let rights = authorize(session, header.key)?;
     let mut response = kafka.without_revoked(&rights, response);
     if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
         Box::pin(kafka.fetch_commits(&rights, view, &mut response)).await;
+    }
+    if let Some(view) = audit_view.filter(|_| response.error_code == ErrorCode::NONE) {
+        Box::pin(kafka.fetch_audit(&rights, view, &mut response)).await;
     }
     for topic in &response.responses {
         let bytes = topic.partitions.iter().flat_map(|partition| &partition.records.0).map(Bytes::len).sum();

@@ -178,9 +178,9 @@ pub(super) fn lookup_name(topic: &str) -> &str {
     if crate::check_topic_name(topic).is_ok() { topic } else { "" }
 }
 
-/// Refuses to write to the view of the commits, or to change it.
+/// Refuses to write to a view, such as that of the commits, or to change it.
 pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
-    if topic == crate::OFFSETS_TOPIC {
+    if crate::names::is_view(topic) {
         return Err(Rejection::new(ErrorCode::INVALID_TOPIC_EXCEPTION, format!("the topic {topic} is read-only")));
     }
     Ok(())

@@ -142,13 +142,17 @@ impl KafkaApi {
             }
         }
 
-        // The queue does not know the view of the commits, so its results for that are replaced.
-        let of_view = queries.iter().enumerate().filter(|(_, query)| query.topic == OFFSETS_TOPIC);
-        let of_view: Vec<_> = of_view.map(|(place, query)| (place, query.partition, query.target)).collect();
+        // The queue does not know the views, so its results for those are replaced.
+        let of_view = queries.iter().enumerate().filter(|(_, query)| crate::names::is_view(&query.topic));
+        let of_view: Vec<_> = of_view.map(|(place, query)| (place, query.clone())).collect();
         let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
         let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
-        for (place, partition, target) in of_view {
-            *found.get_mut(place).expect("each query has a result") = self.find_commit(rights, partition, target).await;
+        for (place, OffsetQuery { topic, partition, target }) in of_view {
+            *found.get_mut(place).expect("each query has a result") = if topic == OFFSETS_TOPIC {
+                self.find_commit(rights, partition, target).await
+            } else {
+                self.find_audit_entry(partition, target).await
+            };
         }
 
         let mut results = merge(checks, found);

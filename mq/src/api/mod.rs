@@ -23,6 +23,8 @@
 mod acls;
 mod admission;
 mod assignments;
+mod audit_topic;
+mod auditing;
 mod branches;
 mod broker_configs;
 mod brokers;
@@ -310,8 +312,10 @@ impl KafkaApi {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }
+        let changes = auditing::changes_of_call(&call);
         let call = request_stamp::add(self, group, call);
         let result = call_patiently(&self.bridge, group, call, wait_max).await;
+        recording::note_changes(auditing::with_outcomes(changes, &result));
         if let Err(refusal) = &result {
             request_stamp::after_failure(refusal);
         }

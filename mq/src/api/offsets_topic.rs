@@ -19,18 +19,18 @@ use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
 use crate::{Batch, Fetched, FoundOffset, GLOBAL_GROUPS_MAX, OFFSETS_TOPIC, OffsetTarget, QueueError};
 
-/// The part of a Fetch that reads the view.
+/// The part of a Fetch that reads a view: this one, or that of the audit log.
 pub(super) struct ViewFetch {
-    topic: FetchTopic,
-    bytes_max: usize,
+    pub(super) topic: FetchTopic,
+    pub(super) bytes_max: usize,
     /// How long to wait if there is nothing new.
-    wait: Duration,
+    pub(super) wait: Duration,
 }
 
 impl ViewFetch {
-    /// Takes the view out of `request`. A commit wakes no waiting Fetch, so the request then waits only briefly.
-    pub(super) fn take(request: &mut FetchRequest) -> Option<Self> {
-        let mut all = request.topics.extract_if(.., |topic| topic.topic == OFFSETS_TOPIC);
+    /// Takes the view `name` out of `request`. A view wakes no waiting Fetch, so the request then waits only briefly.
+    pub(super) fn take(request: &mut FetchRequest, name: &str) -> Option<Self> {
+        let mut all = request.topics.extract_if(.., |topic| topic.topic == name);
         let mut topic = all.next()?;
         topic.partitions.extend(all.flat_map(|repeated| repeated.partitions));
         let mut seen = BTreeSet::new();
@@ -173,7 +173,7 @@ mod tests {
         let partitions = (0..1_000).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
         let topic = FetchTopic { topic: OFFSETS_TOPIC.into(), topic_id: 0, partitions };
         let mut request = FetchRequest { topics: vec![topic], ..Default::default() };
-        let view = ViewFetch::take(&mut request).unwrap();
+        let view = ViewFetch::take(&mut request, OFFSETS_TOPIC).unwrap();
         assert_eq!(view.topic.partitions.len(), GLOBAL_GROUPS_MAX as usize);
     }
 }

@@ -7,8 +7,9 @@
 use std::cell::RefCell;
 use std::pin::{Pin, pin};
 
-use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Recorder, Subject};
+use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject};
 
+use super::auditing::Change;
 use super::frames::Closed;
 use super::session::Session;
 use crate::wire::{ApiKey, ErrorCode, RequestHeader};
@@ -20,6 +21,7 @@ struct Notes {
     errors: u64,
     is_denied: bool,
     first_topic: Option<Subject>,
+    changes: Vec<Change>,
 }
 
 tokio::task_local! {
@@ -58,7 +60,25 @@ pub(super) async fn serve(
     };
     // The notes do not tell which requests of a run have the errors. This is exact if each request has one partition.
     record.outcome_count = if result.is_ok() { notes.errors.min(record.count) } else { record.count };
+    audit(request, notes.changes);
     result
+}
+
+/// Makes an entry in the audit log for each change of a request that has ended.
+pub(super) fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
+    for Change { kind, target, outcome } in changes {
+        // These changes were allowed, even if another part of the request was not.
+        let of_request =
+            if request.record.outcome == Outcome::Denied { Outcome::Failed } else { request.record.outcome };
+        let subject = Some(Subject::Text(Name::new(target.as_bytes())));
+        let record = Record { subject, outcome: outcome.unwrap_or(of_request), outcome_count: 1, ..request.record };
+        request.recorder.audit(kind, &record);
+    }
+}
+
+/// Notes changes that the current request has sent to the log.
+pub(super) fn note_changes(changes: impl Iterator<Item = Change>) {
+    let _outside_a_request = NOTES.try_with(|notes| notes.borrow_mut().changes.extend(changes));
 }
 
 /// Notes an error code in the response to the current request.

@@ -20,7 +20,9 @@ use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
-use crate::{NewTopic, OFFSETS_TOPIC, QueueError, Replication, Setting, TopicDescription, check_topic_name};
+use crate::{
+    AUDIT_TOPIC, NewTopic, OFFSETS_TOPIC, QueueError, Replication, Setting, TopicDescription, check_topic_name,
+};
 
 /// Describes topics with the state of the cluster at one moment.
 pub(super) struct Describer {
@@ -243,11 +245,15 @@ impl KafkaApi {
         results
     }
 
-    /// Like [`Self::all_topics`], with the view of the commits at the end.
+    /// Like [`Self::all_topics`], with the views at the end.
     pub(super) async fn all_topics_and_view(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.all_topics(rights).await?;
         if rights.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
             topics.push(TopicDescription::of_offsets(self.layout().count));
+        }
+        // Others with all rights must ask for it by name, so that a tool that copies every topic does not take it along.
+        if matches!(rights, Rights::Of(_)) && rights.topic(Need::Describe, AUDIT_TOPIC).is_ok() {
+            topics.push(TopicDescription::of_audit_log());
         }
         Ok(topics)
     }
@@ -298,7 +304,7 @@ impl Describer {
         MetadataResponseTopic {
             name: Some(topic.name.clone()),
             topic_id: u128::from_be_bytes(topic.id),
-            is_internal: topic.name == OFFSETS_TOPIC,
+            is_internal: crate::names::is_view(&topic.name),
             partitions: partitions.collect(),
             ..Default::default()
         }

@@ -319,20 +319,24 @@ impl Queue {
         self.topics.get(name).map(topics::Topic::describe)
     }
 
-    /// Like [`Queue::topic`], and also finds the view of the commits, whose records are not in the queue.
+    /// Like [`Queue::topic`], and also finds the views, whose records are not in the queue.
     #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {
-        if name == crate::OFFSETS_TOPIC {
-            Some(TopicDescription::of_offsets(self.layout().count))
-        } else {
-            self.topic(name)
+        match name {
+            crate::OFFSETS_TOPIC => Some(TopicDescription::of_offsets(self.layout().count)),
+            crate::AUDIT_TOPIC => Some(TopicDescription::of_audit_log()),
+            _ => self.topic(name),
         }
     }
 
-    /// Like [`Queue::topic_by_id`], and also finds the view of the commits.
+    /// Like [`Queue::topic_by_id`], and also finds the views.
     #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view_by_id(&self, id: u128) -> Option<TopicDescription> {
-        if id == topics::OFFSETS_TOPIC_ID { self.topic_or_view(crate::OFFSETS_TOPIC) } else { self.topic_by_id(id) }
+        match id {
+            topics::OFFSETS_TOPIC_ID => self.topic_or_view(crate::OFFSETS_TOPIC),
+            topics::AUDIT_TOPIC_ID => self.topic_or_view(crate::AUDIT_TOPIC),
+            _ => self.topic_by_id(id),
+        }
     }
 
     /// Looks up the topic with this [`TopicDescription::id`].

@@ -18,7 +18,9 @@ use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
-use crate::names::{OFFSETS_TOPIC, check_topic_name};
+#[cfg(feature = "replicated")]
+use crate::names::{AUDIT_TOPIC, OFFSETS_TOPIC};
+use crate::names::{check_topic_name, is_view};
 use crate::sizes::TOPIC_PARTITIONS_MAX;
 use crate::{
     Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily,
@@ -95,6 +97,19 @@ impl TopicDescription {
             settings: Settings::default().with(&[compact]),
             replication: Replication::default(),
             placement: Placement { first: 0, cycle: groups, base: 0 },
+        }
+    }
+
+    /// Describes [`AUDIT_TOPIC`], which has a partition for each kind of entry. All are in group 0.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn of_audit_log() -> Self {
+        Self {
+            name: AUDIT_TOPIC.into(),
+            id: AUDIT_TOPIC_ID.to_be_bytes(),
+            partitions: 3,
+            settings: Settings::default(),
+            replication: Replication::default(),
+            placement: Placement { first: 0, cycle: 0, base: 0 },
         }
     }
 
@@ -276,7 +291,7 @@ impl Topics {
 
     fn check_name(&self, name: &str) -> Result<(), QueueError> {
         check_topic_name(name)?;
-        if name == OFFSETS_TOPIC || self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
+        if is_view(name) || self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
     }
 
     fn check_room(&self, name: &str, added: i32) -> Result<(), QueueError> {
@@ -412,3 +427,6 @@ fn key(number: u64) -> Bytes {
 /// The id of [`OFFSETS_TOPIC`]. Its low half has a number that no other topic reaches (see `Topic::describe`).
 #[cfg(feature = "replicated")]
 pub(crate) const OFFSETS_TOPIC_ID: u128 = 0x0000_0000_0000_8000_bfff_ffff_ffff_ffff;
+/// The id of [`AUDIT_TOPIC`].
+#[cfg(feature = "replicated")]
+pub(crate) const AUDIT_TOPIC_ID: u128 = OFFSETS_TOPIC_ID - 1;

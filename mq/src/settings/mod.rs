@@ -121,6 +121,12 @@ impl Setting {
 }
 
 impl SettingEdit {
+    /// Returns the name of the setting that it changes, unless this release does not know that.
+    #[cfg(feature = "server")]
+    pub(crate) fn setting_name(&self) -> Option<&'static str> {
+        Setting::ALL.iter().find(|setting| **setting as u32 == self.setting).map(|setting| setting.name())
+    }
+
     /// Returns whether the edit sets `remote.storage.enable=true`.
     pub(crate) fn enables_tiering(&self) -> bool {
         (self.setting, self.value) == (Setting::RemoteStorageEnable as u32, Some(1))

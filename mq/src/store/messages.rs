@@ -28,7 +28,7 @@ use crate::{
 pub enum Query {
     /// Asks how the queue is spread over the groups.
     Layout,
-    /// Describes the named topics, or all but [`OFFSETS_TOPIC`](crate::OFFSETS_TOPIC).
+    /// Describes the named topics, or all but the views, such as [`OFFSETS_TOPIC`](crate::OFFSETS_TOPIC).
     Topics(Option<Vec<String>>),
     /// Describes the topics with these ids.
     TopicsById(Vec<u128>),

@@ -138,6 +138,10 @@ pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterat
 
 /// Whether the user may do the operation on this name, by either form of key.
 pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) -> bool {
+    // A right to all topics, which many programs have, must not include the audit log.
+    if target == Target::Topic && name == crate::AUDIT_TOPIC {
+        return account.has_role(AUDITOR_ROLE) && matches!(need, Need::Read | Need::Describe | Need::DescribeConfigs);
+    }
     let has = |access| target.namespace().is_some_and(|space| account.allows(access, Resource::Named(space, name)));
     target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))
 }
@@ -151,4 +155,6 @@ pub(super) fn require(account: &Account, need: Need, target: Target, name: &str)
     account.require(access, Resource::Named(target.namespace().unwrap_or_default(), name))
 }
 
+/// The role that may read the audit log.
+const AUDITOR_ROLE: &str = "auditor";
 pub(crate) const ACL_NAMESPACE: &str = "acl";

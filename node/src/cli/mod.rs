@@ -3,7 +3,7 @@
 //! | commands | work through |
 //! |---|---|
 //! | `start`, `dev` | the module `run`; they run members |
-//! | `status`, `slow`, `top`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
+//! | `status`, `slow`, `top`, `audit`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
 //! | `member`, `user`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
 //! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
 //! | `import`, `export` | the Redis port |
@@ -16,6 +16,8 @@
 mod admin;
 #[cfg(feature = "all-stores")]
 mod archive;
+#[cfg(feature = "all-stores")]
+mod audit;
 #[cfg(feature = "all-stores")]
 mod backup;
 #[cfg(feature = "kv")]
@@ -109,6 +111,8 @@ pub fn main() -> ExitCode {
         Action::Slow(options) => client::run(requests::slow(options)),
         #[cfg(feature = "all-stores")]
         Action::Top(options) => client::run(requests::top(options)),
+        #[cfg(feature = "all-stores")]
+        Action::Audit(options) => client::run(audit::run(options)),
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
         #[cfg(feature = "all-stores")]
@@ -191,6 +195,9 @@ enum Action {
     /// Show the clients, keys and topics that make the most load now
     #[cfg(feature = "all-stores")]
     Top(requests::TopOptions),
+    /// Show who was refused, who has changed the cluster, and who has deleted much at once
+    #[cfg(feature = "all-stores")]
+    Audit(audit::Options),
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     #[cfg(feature = "kv")]

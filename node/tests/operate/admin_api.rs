@@ -10,8 +10,18 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, Server, triune, until};
 
 const JSON: &str = "Content-Type: application/json\r\n";
-const READS: [&str; 9] =
-    ["log-level", "status", "cluster-name", "upgrade", "groups", "slots", "sources", "requests/slow", "requests/top"];
+const READS: [&str; 10] = [
+    "log-level",
+    "status",
+    "cluster-name",
+    "upgrade",
+    "groups",
+    "slots",
+    "sources",
+    "requests/slow",
+    "requests/top",
+    "audit",
+];
 const CHANGES: [&str; 14] = [
     "log-level",
     "cluster-name",
@@ -183,6 +193,16 @@ fn ready_alone(mut cluster: Cluster) -> Cluster {
 
 fn post(addr: &str, path: &str, body: &str) -> (u16, Value) {
     request(addr, &format!("POST /api/{path}"), JSON, body)
+}
+
+/// Makes a call of etcd's JSON gateway with the login `name:password`. It must succeed.
+pub fn etcd_call_as(addr: &str, path: &str, login: &str, body: &str) {
+    let (name, password) = login.split_once(':').unwrap();
+    let login = json!({ "name": name, "password": password }).to_string();
+    let (_, answer) = request(addr, "POST /v3/auth/authenticate", "", &login);
+    let token = format!("Authorization: {}\r\n", answer["token"].as_str().unwrap());
+    let (status, answer) = request(addr, &format!("POST /v3/{path}"), &token, body);
+    assert_eq!(status, 200, "{answer}");
 }
 
 /// Returns the response to a `GET` with the login `name:password`.

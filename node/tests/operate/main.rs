@@ -11,6 +11,7 @@
 
 mod admin_api;
 mod archive;
+mod audit;
 mod backup;
 mod backup_pipes;
 mod bad_bytes;

@@ -44,7 +44,7 @@ use std::mem;
 use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
-pub use self::activity::{CommandSink, ServedBatch};
+pub use self::activity::{ChangeKind, CommandSink, ServedBatch};
 use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
 use self::login::Login;
@@ -345,6 +345,7 @@ impl Clients {
     /// Stops all work for the connection.
     fn close(&mut self, conn: &mut Connection, flow: Flow) {
         self.activity.batches.abandon(conn, self.router.time.now);
+        self.audit_unanswered(conn);
         self.abandon_call(conn);
         self.finish_command(conn);
         self.unsubscribe_all(conn);

@@ -245,7 +245,11 @@ impl Clients {
     /// Records the commands that scripts have called. Call it after the record of the command that ran the scripts.
     pub(super) fn record_scripts(&mut self, conn: &Connection, report: Report) {
         for tally in &report.tallies {
-            self.activity.statistics.add_calls(Command::find_row(&tally.name), tally);
+            let command = Command::find_row(&tally.name);
+            self.activity.statistics.add_calls(command, tally);
+            if let Some(command) = command {
+                self.audit_script_calls(conn, command, tally);
+            }
         }
         for denied in report.denied {
             self.log_denied(conn, denied, "lua");

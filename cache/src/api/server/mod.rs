@@ -29,7 +29,7 @@ use triune_transport::Nanos;
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
-pub use crate::api::clients::{CommandSink, ServedBatch};
+pub use crate::api::clients::{ChangeKind, CommandSink, ServedBatch};
 pub(crate) use crate::memory::messages::Departure;
 use crate::memory::messages::TICK;
 pub use crate::memory::messages::{

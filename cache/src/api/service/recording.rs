@@ -5,43 +5,57 @@
 
 use std::pin::Pin;
 
-use triune_listener::requests::{Caller, Load, Name, Outcome, Record, Recorder, Subject};
+use triune_listener::requests::{AuditKind, Caller, Load, Name, Outcome, Record, Recorder, Subject};
 use triune_member::{Stages, Stopwatch};
 
-use crate::api::server::{CommandSink, DurableResult, Input, LogTimes, ServedBatch};
+use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, LogTimes, ServedBatch};
 
 impl CommandSink for Recorder {
     fn served(&mut self, batch: &ServedBatch<'_>) {
-        let caller = Caller {
-            user: Name::new(batch.user.unwrap_or_default().as_bytes()),
-            addr: batch.remote.parse().unwrap_or_else(|_| Caller::default().addr),
-            name: Name::new(batch.client_name.as_bytes()),
+        self.record(&record_of(batch));
+    }
+
+    fn changed(&mut self, command: &ServedBatch<'_>, kind: ChangeKind, target: &str) {
+        let kind = match kind {
+            ChangeKind::Administration => AuditKind::Administration,
+            ChangeKind::Deletion => AuditKind::Deletion,
         };
-        let (outcome, outcome_count) = match batch.errors {
-            _ if !batch.is_answered => (Outcome::Unanswered, batch.count),
-            0 => (Outcome::Ok, batch.count),
-            errors if batch.is_denied => (Outcome::Denied, errors),
-            errors => (Outcome::Failed, errors),
-        };
-        let LogTimes { replicating, syncing, applying } = batch.times;
-        self.record(&Record {
-            operation: batch.command,
-            caller,
-            subject: batch.key.map(|(db, key)| Subject::Key(Some(db), Name::new(key))),
-            count: batch.count,
-            outcome_count,
-            outcome,
-            bytes: batch.bytes,
-            began_at: batch.began_at,
-            duration: batch.duration,
-            stages: Stages { replicating, syncing, applying },
-            is_long_poll: batch.is_blocking,
-        });
+        let subject = (!target.is_empty()).then(|| Subject::Text(Name::new(target.as_bytes())));
+        self.audit(kind, &Record { subject, ..record_of(command) });
     }
 
     fn sampled(&mut self, db: u8, key: &[u8], commands: u64) {
         // The replies of a batch are not measured one by one.
         self.count_use(&Subject::Key(Some(db), Name::new(key)), Load { requests: commands, bytes: 0 });
+    }
+}
+
+fn record_of(batch: &ServedBatch<'_>) -> Record {
+    let caller = Caller {
+        user: Name::new(batch.user.unwrap_or_default().as_bytes()),
+        addr: batch.remote.parse().unwrap_or_else(|_| Caller::default().addr),
+        name: Name::new(batch.client_name.as_bytes()),
+    };
+    let (outcome, outcome_count) = match batch.errors {
+        _ if !batch.is_answered => (Outcome::Unanswered, batch.count),
+        0 => (Outcome::Ok, batch.count),
+        errors if batch.is_denied => (Outcome::Denied, errors),
+        errors => (Outcome::Failed, errors),
+    };
+    let LogTimes { replicating, syncing, applying } = batch.times;
+    Record {
+        operation: batch.command,
+        caller,
+        subject: batch.key.map(|(db, key)| Subject::Key(Some(db), Name::new(key))),
+        count: batch.count,
+        outcome_count,
+        outcome,
+        bytes: batch.bytes,
+        began_at: batch.began_at,
+        duration: batch.duration,
+        stages: Stages { replicating, syncing, applying },
+        is_long_poll: batch.is_blocking,
+        audit: None,
     }
 }
 

@@ -22,6 +22,7 @@ use triune_member::{Bridge, Topology};
 
 use super::AdminApi;
 use super::error::ApiError;
+use super::notes::Notes;
 
 /// A client that may use the admin API. Its calls to the member carry its name.
 pub(super) struct Root {
@@ -50,6 +51,7 @@ impl FromRequestParts<AdminApi> for Root {
         if visitor.may_be_rebound(request) {
             return Err(forbidden("without users, address the admin API as localhost or by IP address"));
         }
+        Notes::of(&request.extensions).lock().user = visitor.principal.name.clone();
         let root = Self { api: api.clone(), principal: visitor.principal };
         root.check_rights()?;
         Ok(root)
@@ -116,6 +118,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &AdminApi) -> Result<Self, ApiError> {
+        let notes = Notes::of(request.extensions());
         let bytes = match timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX)).await {
             Ok(Ok(bytes)) => bytes,
             Ok(Err(_)) => {
@@ -124,6 +127,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
             }
             Err(_) => return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
         };
+        notes.lock().body = Some(bytes.clone());
         let json: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
         serde_json::from_slice(json).map(Self).map_err(|error| ApiError::bad_request(format!("invalid body: {error}")))
     }

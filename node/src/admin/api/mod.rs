@@ -1,5 +1,6 @@
-//! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `slow`, `top`, `group`, `slots`,
-//! `upgrade`, `cluster-name` and `source` are its clients. `docs/operating/admin-api.md` describes each request.
+//! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `slow`, `top`, `audit`, `group`,
+//! `slots`, `upgrade`, `cluster-name` and `source` are its clients.
+//! `docs/operating/admin-api.md` describes each request.
 //!
 //! ```text
 //! request ─ access: path, browser, role root ─ body, at most 16 KiB ─ handler ─ calls to the member ─ JSON
@@ -8,13 +9,16 @@
 //! 2. Every request needs the role `root`, except `GET /api`, which says where the API is.
 //! 3. Every failure is an [`ErrorBody`](types::ErrorBody). If anything may have changed, it says that the outcome is
 //!    unknown.
+//! 4. Every change and every refused client has an entry in the audit log.
 
 mod access;
+mod audit;
 mod cluster;
 mod error;
 mod groups;
 mod log;
 mod members;
+mod notes;
 mod requests;
 mod slots;
 mod sources;
@@ -57,6 +61,7 @@ impl AdminApi {
         Router::new()
             .route(path::LOCATION, get(locate_on_admin_port))
             .route(path::STATUS, get(cluster::status))
+            .route(path::AUDIT, get(audit::list))
             .route(path::CLUSTER_NAME, get(cluster::name).post(cluster::set_name))
             .route(path::LOG_LEVEL, get(log::level).post(log::set_level))
             .route(path::UPGRADE, get(cluster::upgrade))
@@ -77,6 +82,7 @@ impl AdminApi {
             .route(path::SOURCES_RESUME, post(sources::resume))
             .route(path::SOURCES_RETRY, post(sources::retry))
             .route(path::SOURCES_FORGET, post(sources::forget))
+            .route_layer(axum::middleware::from_fn_with_state(self.clone(), audit::record))
             .route("/api/{*rest}", any(unknown_path))
             .method_not_allowed_fallback(wrong_method)
             .with_state(self.clone())

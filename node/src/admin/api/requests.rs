@@ -207,13 +207,12 @@ fn rate_of(load: Load, period: Duration) -> Rate {
 const fn database_of(subject: &Subject) -> Option<u8> {
     match subject {
         Subject::Key(database, _) => *database,
-        Subject::Topic(_) => None,
+        Subject::Topic(_) | Subject::Text(_) => None,
     }
 }
 
 fn name_of(subject: &Subject) -> String {
-    let (Subject::Key(_, name) | Subject::Topic(name)) = subject;
-    name.to_string()
+    subject.name().to_string()
 }
 
 fn text_of(name: &Name) -> Option<String> {

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) mod path {
     pub(crate) const LOCATION: &str = "/api";
     pub(crate) const STATUS: &str = "/api/status";
+    pub(crate) const AUDIT: &str = "/api/audit";
     pub(crate) const CLUSTER_NAME: &str = "/api/cluster-name";
     pub(crate) const LOG_LEVEL: &str = "/api/log-level";
     pub(crate) const UPGRADE: &str = "/api/upgrade";
@@ -351,4 +352,28 @@ pub(crate) struct Rate {
     pub(crate) requests_per_s: f64,
     /// In both directions. It is 0 for a key of the cache.
     pub(crate) bytes_per_s: f64,
+}
+
+/// Entries of the audit log.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct AuditEntries {
+    /// Latest first.
+    pub(crate) entries: Vec<AuditEntry>,
+}
+
+/// An entry as it is stored. `docs/operating/audit.md` describes the fields.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct AuditEntry {
+    pub(crate) time_ms: u64,
+    pub(crate) kind: String,
+    pub(crate) member: String,
+    pub(crate) port: Option<String>,
+    pub(crate) operation: String,
+    pub(crate) target: Option<String>,
+    pub(crate) outcome: String,
+    pub(crate) count: u64,
+    pub(crate) user: Option<String>,
+    pub(crate) host: Option<String>,
+    pub(crate) tcp_port: Option<u16>,
+    pub(crate) client_name: Option<String>,
 }

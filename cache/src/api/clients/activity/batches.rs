@@ -18,6 +18,19 @@ pub trait CommandSink: fmt::Debug + Send {
 
     /// Takes the first key of a random command, which stands for this many commands.
     fn sampled(&mut self, db: u8, key: &[u8], commands: u64);
+
+    /// Takes one command that belongs into an audit log, with a text that says what it changes. The command is also a
+    /// part of a batch for [`Self::served`].
+    fn changed(&mut self, command: &ServedBatch<'_>, kind: ChangeKind, target: &str);
+}
+
+/// Why a command belongs into an audit log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// It changes users, settings, functions or other clients.
+    Administration,
+    /// It empties or replaces a database.
+    Deletion,
 }
 
 /// Commands of one connection that have ended together. It has no argument of theirs but one key.
@@ -91,8 +104,12 @@ impl Batches {
         }
     }
 
-    /// Adds a command that has not passed its checks. Its arguments may be anything, so none of them counts as a key.
-    pub(crate) fn add_rejected(&mut self, command: Option<&'static Command>, error: &[u8]) {
+    /// Adds a command that has not passed its checks. Its arguments may be anything, so its key counts only if
+    /// the user's rights were all that it lacked.
+    pub(crate) fn add_rejected(&mut self, db: u8, command: Option<&'static Command>, args: &[&[u8]], error: &[u8]) {
+        if let Some(command) = command.filter(|_| error.starts_with(b"NOPERM ")) {
+            self.keep_key(db, command, args);
+        }
         self.count += 1;
         self.slowest = (command.map_or("unknown", |command| command.name), Nanos::ZERO);
         self.add_error(error);
@@ -133,6 +150,22 @@ impl Batches {
         {
             let count = conn.pending.pipeline.len().max(1) as u64;
             sink.served(&ServedBatch { count, is_answered: false, ..ServedBatch::of(conn, now, now) });
+        }
+    }
+
+    /// Reports a change for the audit log. `has_failed` is `None` if it has no reply.
+    pub(super) fn change(
+        &mut self,
+        conn: &Connection,
+        now: Nanos,
+        (kind, command, target): (ChangeKind, &'static Command, &str),
+        has_failed: Option<bool>,
+    ) {
+        let errors = u64::from(has_failed == Some(true));
+        let is_answered = has_failed.is_some();
+        let command = ServedBatch { command: command.name, errors, is_answered, ..ServedBatch::of(conn, now, now) };
+        if let Some(sink) = &mut self.sink {
+            sink.changed(&command, kind, target);
         }
     }
 

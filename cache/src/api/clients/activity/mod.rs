@@ -8,6 +8,7 @@
 //! counted, and then share the time between those two readings.
 
 mod batches;
+mod changes;
 mod latency;
 mod monitor;
 mod slowlog;
@@ -18,7 +19,7 @@ use std::collections::BTreeSet;
 use triune_transport::Nanos;
 
 use self::batches::Batches;
-pub use self::batches::{CommandSink, ServedBatch};
+pub use self::batches::{ChangeKind, CommandSink, ServedBatch};
 use self::latency::Spikes;
 use self::slowlog::Slowlog;
 use self::statistics::Statistics;
@@ -80,6 +81,7 @@ impl Clients {
         if let Some(error) = error {
             self.activity.batches.add_error(error);
         }
+        self.audit(conn, command, args, error);
         let has_run = self.activity.statistics.count(command, error, duration);
         if !has_run {
             return;
@@ -100,7 +102,7 @@ impl Clients {
             (Stage::Received, Some(error)) => {
                 let command = Command::lookup(args).ok();
                 self.activity.statistics.reject(command, error);
-                self.activity.batches.add_rejected(command, error);
+                self.activity.batches.add_rejected(conn.db, command, args, error);
             }
             _ => {}
         }

@@ -1,0 +1,93 @@
+//! Finds the commands that belong into the embedder's audit log: those that administer the server, and those that empty
+//! a database.
+
+use super::batches::ChangeKind;
+use crate::api::clients::Clients;
+use crate::api::clients::connection::Connection;
+use crate::memory::messages::Tally;
+use crate::model::command::slices;
+use crate::{Command, Parser};
+
+impl Clients {
+    /// Reports a command that has its reply, if it is such a change. `error` is that reply without the leading `-`.
+    pub(super) fn audit(&mut self, conn: &Connection, command: &'static Command, args: &[&[u8]], error: Option<&[u8]>) {
+        if let Some((kind, target)) = change_of(command, args, conn.db) {
+            let has_failed = Some(error.is_some());
+            self.activity.batches.change(conn, self.router.time.now, (kind, command, &target), has_failed);
+        }
+    }
+
+    /// Reports the calls of a script, if they are such changes. Their arguments are not known here.
+    pub(crate) fn audit_script_calls(&mut self, conn: &Connection, command: &'static Command, tally: &Tally) {
+        if tally.has_run
+            && let Some((kind, _)) = change_of(command, &[], conn.db)
+        {
+            let has_failed = Some(!tally.code.is_empty());
+            self.activity.batches.change(conn, self.router.time.now, (kind, command, "in a script"), has_failed);
+        }
+    }
+
+    /// Reports the changes that a closing connection has sent on their way. They may still take effect, and a client
+    /// must not avoid the audit log by hanging up.
+    pub(crate) fn audit_unanswered(&mut self, conn: &Connection) {
+        if conn.progress.is_ready() && conn.pending.started_at.is_none() {
+            return;
+        }
+        let now = self.router.time.now;
+        let mut report = |command: &'static Command, args: &[&[u8]]| {
+            if let Some((kind, target)) = change_of(command, args, conn.db).filter(|_| conn.may_run(command, args)) {
+                self.activity.batches.change(conn, now, (kind, command, &target), None);
+            }
+        };
+        for (command, args) in conn.multi.iter().flat_map(|multi| &multi.commands) {
+            report(command, &slices(args));
+        }
+
+        // The first command of the input is always on its way, and further ones if they share its call.
+        let sent_bytes = conn.pending.sent_input_bytes().max(1);
+        let mut parser = Parser::default();
+        let mut at = 0;
+        while at < sent_bytes
+            && let Some(rest) = conn.input.get(at..)
+            && let Ok(Some(args)) = parser.parse(rest)
+        {
+            if !args.is_empty()
+                && let Ok(command) = Command::resolve(&args)
+            {
+                report(command, &args);
+            }
+            at += args.consumed;
+        }
+    }
+}
+
+/// Returns the kind of a change, and what it changes. That is never an argument which may be a password.
+fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, String)> {
+    // Ordinary commands leave here.
+    if command.has_keys() {
+        return None;
+    }
+    let operands = args.iter().skip(if command.name.contains('|') { 2 } else { 1 });
+    Some(match command.name {
+        "flushall" => (ChangeKind::Deletion, String::new()),
+        "flushdb" => (ChangeKind::Deletion, format!("database {db}")),
+        "swapdb" => (ChangeKind::Deletion, join(operands)),
+        "acl|setuser" => (ChangeKind::Administration, join(operands.take(1))),
+        "config|set" => (ChangeKind::Administration, join(operands.step_by(2))),
+        "acl|deluser" | "client|kill" | "client|pause" | "function|delete" => {
+            (ChangeKind::Administration, join(operands))
+        }
+        "function|load" | "function|restore" | "function|flush" | "monitor" => {
+            (ChangeKind::Administration, String::new())
+        }
+        _ => return None,
+    })
+}
+
+fn join<'a>(args: impl Iterator<Item = &'a &'a [u8]>) -> String {
+    let beginnings = args.take(ARGS_MAX).map(|arg| String::from_utf8_lossy(arg.get(..ARG_BYTES_MAX).unwrap_or(arg)));
+    Vec::from_iter(beginnings).join(" ")
+}
+
+const ARGS_MAX: usize = 32;
+const ARG_BYTES_MAX: usize = 128;

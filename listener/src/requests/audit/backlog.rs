@@ -1,0 +1,127 @@
+//! The events of one kind that a member has not written to the audit log yet. Repetitions share one event.
+
+use std::collections::VecDeque;
+
+use triune_transport::Nanos;
+
+use crate::requests::record::{AuditKind, Caller, Outcome, Record, Subject};
+
+/// What the audit log keeps of a record, or of several that differ only in their time and their TCP port.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Event {
+    pub(super) began_at: Nanos,
+    pub(super) port: Option<&'static str>,
+    pub(super) operation: &'static str,
+    pub(super) caller: Caller,
+    pub(super) subject: Option<Subject>,
+    pub(super) outcome: Outcome,
+    pub(super) count: u64,
+}
+
+/// The waiting events, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    events: VecDeque<Event>,
+    /// The requests that have found no room since the last [`Self::take`].
+    dropped: u64,
+    pub(super) dropped_total: u64,
+}
+
+impl Event {
+    pub(super) fn new(port: Option<&'static str>, record: &Record) -> Self {
+        let Record { began_at, operation, caller, subject, outcome, outcome_count, .. } = *record;
+        Self { began_at, port, operation, caller, subject, outcome, count: outcome_count.max(1) }
+    }
+
+    fn is_repeated_by(&self, other: &Self) -> bool {
+        let request = |it: &Self| (it.port, it.operation, it.outcome, it.subject);
+        let client = |it: &Self| (it.caller.addr.ip(), it.caller.user, it.caller.name);
+        request(self) == request(other) && client(self) == client(other)
+    }
+}
+
+impl Backlog {
+    pub(super) fn len(&self) -> usize {
+        self.events.len()
+    }
+
+    pub(super) fn add(&mut self, kind: AuditKind, event: Event) {
+        // The order of changes matters, so only the last one can be repeated.
+        let candidates = if kind == AuditKind::Refusal { REFUSALS_MAX } else { 1 };
+        if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
+            earlier.count += event.count;
+        } else if self.has_room_for(kind, &event) {
+            self.events.push_back(event);
+        } else {
+            self.dropped += event.count;
+            self.dropped_total += event.count;
+        }
+    }
+
+    /// Removes the oldest events, as many as one write may have. If any were dropped, a last event says how many.
+    pub(super) fn take(&mut self, now: Nanos) -> Vec<Event> {
+        let count = self.events.len().min(BATCH_EVENTS_MAX);
+        let mut events: Vec<_> = self.events.drain(..count).collect();
+        if self.events.is_empty() {
+            self.events.shrink_to(REFUSALS_MAX);
+        }
+        if self.dropped > 0 {
+            let outcome_count = std::mem::take(&mut self.dropped);
+            let record = Record::new("dropped", Caller::default(), now);
+            events.push(Event::new(None, &Record { outcome: Outcome::Failed, outcome_count, ..record }));
+        }
+        events
+    }
+
+    fn has_room_for(&self, kind: AuditKind, event: &Event) -> bool {
+        if kind != AuditKind::Refusal {
+            return self.events.len() < CHANGES_MAX;
+        }
+        // One host's flood must not hide the refusals of another.
+        let of_host = self.events.iter().filter(|it| it.caller.addr.ip() == event.caller.addr.ip());
+        self.events.len() < REFUSALS_MAX && of_host.count() < HOST_REFUSALS_MAX
+    }
+}
+
+/// An event takes about 500 bytes.
+const CHANGES_MAX: usize = 10_000;
+const REFUSALS_MAX: usize = 64;
+const HOST_REFUSALS_MAX: usize = 16;
+const BATCH_EVENTS_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::record::Name;
+
+    fn event(host: u8, target: u32) -> Event {
+        let caller = Caller { addr: ([192, 0, 2, host], 5000).into(), ..Caller::default() };
+        let subject = Some(Subject::Text(Name::new(&target.to_be_bytes())));
+        Event::new(Some("redis"), &Record { subject, ..Record::new("get", caller, Nanos::ZERO) })
+    }
+
+    #[test]
+    fn a_flood_of_refusals_is_counted_and_leaves_room_for_another_host() {
+        let mut backlog = Backlog::default();
+        for number in 0..10_000 {
+            backlog.add(AuditKind::Refusal, event(1, number % 100));
+        }
+        backlog.add(AuditKind::Refusal, event(2, 0));
+
+        let events = backlog.take(Nanos::ZERO);
+        let [flood @ .., other_host, dropped] = &events[..] else { panic!("{events:?}") };
+        assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; HOST_REFUSALS_MAX]);
+        assert!(other_host.is_repeated_by(&event(2, 0)));
+        assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
+        assert!(backlog.take(Nanos::ZERO).is_empty());
+    }
+
+    #[test]
+    fn changes_keep_their_order() {
+        let mut backlog = Backlog::default();
+        for target in [1, 1, 2, 1] {
+            backlog.add(AuditKind::Administration, event(1, target));
+        }
+        assert_eq!(Vec::from_iter(backlog.take(Nanos::ZERO).iter().map(|event| event.count)), [2, 1, 1]);
+    }
+}

@@ -1,0 +1,189 @@
+//! The audit log: who was refused, who has changed the cluster, and who has deleted much at once.
+//!
+//! ```text
+//! Record ─▶ AuditLog::add ─▶ backlog ─ writer, in batches ─▶ log of group 0 ─▶ store ─▶ AuditLog::read
+//!           at the end of    bounded                                           bounded
+//!           the request      for each kind                                     for each kind
+//! ```
+//! 1. No request waits for its entry, or fails because of it. While the cluster takes no writes, entries wait in the
+//!    backlog. So the audit log never blocks a repair, and a member that crashes loses its backlog.
+//! 2. Each [`AuditKind`] has its own bounds in the backlog and in the store, so a flood of one displaces no other.
+//! 3. An entry that does not fit into the backlog is counted, and that count becomes an entry.
+//! 4. An entry is stored once, however often its batch is sent.
+//! 5. Without an entry, the writer sleeps.
+
+mod backlog;
+mod store;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use triune_member::api::{Call, Refusal};
+use triune_member::clock::boot_time;
+use triune_member::host::Host;
+use triune_member::store::{Plain, PlainAnswer};
+use triune_member::{Bridge, PlainHandle};
+
+use self::backlog::{Backlog, Event};
+pub use self::store::{AuditBatch, AuditEntry, AuditFrom, AuditPage, AuditQuery, AuditStore};
+use super::record::{AuditKind, Name, Record, Subject};
+use crate::metrics::Page;
+
+/// One member's way into the audit log. A clone shares it. It drops all entries until [`Self::start`].
+#[derive(Clone, Debug, Default)]
+pub struct AuditLog(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    is_started: AtomicBool,
+    /// In the order of [`AuditKind::ALL`].
+    queues: [Queue; 3],
+}
+
+/// The way of one kind of entry to its writer.
+#[derive(Debug, Default)]
+struct Queue {
+    backlog: Mutex<Backlog>,
+    has_events: Notify,
+}
+
+impl AuditLog {
+    /// Adds the store and the writers to `host`. All members of a cluster must do this, or none.
+    pub fn start(&self, host: &mut Host) {
+        let store = host.add_plain_store::<AuditStore>();
+        for kind in AuditKind::ALL {
+            let writer = Writer {
+                log: self.clone(),
+                kind,
+                member: host.settings().name.clone(),
+                bridge: Arc::clone(host.bridge()),
+                store: store.clone(),
+                unconfirmed: Vec::new(),
+            };
+            host.spawn(writer.run());
+        }
+        self.0.is_started.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes an entry for a request that has ended. It returns at once. `port` is `None` if that is not known.
+    pub fn add(&self, kind: AuditKind, port: Option<&'static str>, record: &Record) {
+        if self.0.is_started.load(Ordering::Relaxed) {
+            let queue = self.queue(kind);
+            queue.backlog.lock().add(kind, Event::new(port, record));
+            queue.has_events.notify_one();
+        }
+    }
+
+    /// Reads entries from this member's replica. If `linearizable`, that has every entry that was written before. The
+    /// caller checks the rights.
+    ///
+    /// # Errors
+    /// The refusals of any read, also if the member has no audit log.
+    pub async fn read(bridge: &Bridge, query: AuditQuery, linearizable: bool) -> Result<AuditPage, Refusal> {
+        match bridge.ask(Call::read::<Plain<AuditStore>>(query, linearizable)).await?.answer() {
+            Some(PlainAnswer::Done(page)) => Ok(page),
+            _ => Err(Refusal::Unknown),
+        }
+    }
+
+    pub(super) fn export(&self, page: &mut Page) {
+        let backlogs = || self.0.queues.iter().map(|queue| queue.backlog.lock());
+        let waiting: usize = backlogs().map(|backlog| backlog.len()).sum();
+        let dropped: u64 = backlogs().map(|backlog| backlog.dropped_total).sum();
+        page.gauge("triune_audit_waiting", "Entries that wait behind the batch that is being written", waiting);
+        page.counter("triune_audit_dropped", "Requests that the audit log has only counted", dropped);
+    }
+
+    fn queue(&self, kind: AuditKind) -> &Queue {
+        self.0.queues.get(kind as usize).expect("each kind has a queue")
+    }
+}
+
+/// Moves one kind of entry from the backlog into the store.
+struct Writer {
+    log: AuditLog,
+    kind: AuditKind,
+    member: String,
+    bridge: Arc<Bridge>,
+    store: PlainHandle<AuditStore>,
+    /// The batch that is being written.
+    unconfirmed: Vec<AuditEntry>,
+}
+
+impl Writer {
+    async fn run(mut self) {
+        // The store compares an ID only with that of the member's last batch, which may be from an earlier run.
+        let mut id = triune_member::clock::wall_ms() << 16;
+        loop {
+            self.unconfirmed = self.take_entries();
+            if self.unconfirmed.is_empty() {
+                self.log.queue(self.kind).has_events.notified().await;
+                continue;
+            }
+            id += 1;
+            let batch = AuditBatch {
+                kind: self.kind as u32,
+                member: self.member.clone(),
+                id,
+                entries: self.unconfirmed.clone(),
+            };
+            while let Err(refusal) = self.store.write(batch.clone()).await {
+                tracing::debug!(%refusal, "cannot write to the audit log; retrying");
+                sleep(RETRY_PAUSE).await;
+            }
+            self.unconfirmed.clear();
+            // Equal events of this time become one entry, and all share one write.
+            sleep(if self.kind == AuditKind::Refusal { REFUSALS_PAUSE } else { CHANGES_PAUSE }).await;
+        }
+    }
+
+    fn take_entries(&self) -> Vec<AuditEntry> {
+        let events = self.log.queue(self.kind).backlog.lock().take(boot_time());
+        let day_ms_at_boot = self.bridge.clock.now().day_ms().saturating_sub(boot_time().as_millis());
+        events.iter().map(|event| self.entry_of(event, day_ms_at_boot + event.began_at.as_millis())).collect()
+    }
+
+    fn entry_of(&self, event: &Event, time_ms: u64) -> AuditEntry {
+        let text = |name: Name| (!name.is_empty()).then(|| name.to_string());
+        let addr = event.caller.addr;
+        let json = json!({
+            "time_ms": time_ms,
+            "kind": self.kind.name(),
+            "member": self.member,
+            "port": event.port,
+            "operation": event.operation,
+            "target": event.subject.as_ref().map(Subject::name).map(Name::to_string),
+            "outcome": event.outcome.name(),
+            "count": event.count,
+            "user": text(event.caller.user),
+            "host": (!addr.ip().is_unspecified()).then(|| addr.ip().to_canonical().to_string()),
+            "tcp_port": (addr.port() != 0).then(|| addr.port()),
+            "client_name": text(event.caller.name),
+        });
+        AuditEntry { time_ms, json: Bytes::from(json.to_string()) }
+    }
+}
+
+/// A member that stops, for example because it was removed, leaves the changes that it could not write in its own log.
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if self.kind == AuditKind::Refusal {
+            return;
+        }
+        for entry in self.unconfirmed.iter().chain(&self.take_entries()) {
+            tracing::warn!(entry = %String::from_utf8_lossy(&entry.json), "the audit log may lack this entry");
+        }
+    }
+}
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The least time between two of a member's writes of refusals.
+const REFUSALS_PAUSE: Duration = Duration::from_secs(5);
+/// The same for each of the other kinds.
+const CHANGES_PAUSE: Duration = Duration::from_millis(50);

@@ -1,0 +1,103 @@
+//! Serves Fetch and ListOffsets for `__triune_audit`, a read-only view of the [audit log](AuditLog).
+//!
+//! The audit log is a store of its own, so its entries take nothing from the queue's limits. Each kind of entry is one
+//! partition. A record has no key, and its value is the entry's JSON.
+
+use tokio::time::sleep;
+use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
+use triune_member::api::Refusal;
+
+use super::KafkaApi;
+use super::errors::{Kind, Rejection};
+use super::offsets_topic::ViewFetch;
+use super::rights::{Need, Rights};
+use crate::wire::{FetchPartition, FetchResponse, FetchableTopicResponse};
+use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, Record};
+
+impl KafkaApi {
+    /// Adds the view's partitions to `response`.
+    pub(super) async fn fetch_audit(&self, rights: &Rights, fetch: ViewFetch, response: &mut FetchResponse) {
+        let ViewFetch { topic, bytes_max, wait } = fetch;
+        let share = bytes_max / topic.partitions.len().max(1);
+        let mut partitions = Vec::new();
+        for wanted in &topic.partitions {
+            partitions.push(self.fetched(wanted.partition, self.read_audit(rights, wanted, share).await));
+        }
+        if partitions.iter().all(|partition| partition.records.0.is_empty()) {
+            sleep(wait).await;
+        }
+        response.responses.push(FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions });
+    }
+
+    /// Looks up an offset of the view for ListOffsets. The caller has checked the rights.
+    pub(super) async fn find_audit_entry(
+        &self,
+        partition: i32,
+        target: OffsetTarget,
+    ) -> Result<FoundOffset, Rejection> {
+        let from = match target {
+            OffsetTarget::Time(ms) => AuditFrom::Time(ms.max(0).cast_unsigned()),
+            _ => AuditFrom::Offset(u64::MAX),
+        };
+        let linearizable = true;
+        let page = self.audit_page(partition, from, 0, linearizable).await?;
+        let without_time = |offset| FoundOffset { offset, timestamp_ms: -1 };
+        Ok(match (target, page.entries.first()) {
+            (OffsetTarget::Earliest | OffsetTarget::EarliestLocal, _) => without_time(page.start.cast_signed()),
+            (OffsetTarget::Latest | OffsetTarget::LastStable, _) => without_time(page.end.cast_signed()),
+            (_, Some((offset, entry))) => {
+                FoundOffset { offset: offset.cast_signed(), timestamp_ms: entry.time_ms.cast_signed() }
+            }
+            _ => without_time(-1),
+        })
+    }
+
+    async fn read_audit(&self, rights: &Rights, wanted: &FetchPartition, share: usize) -> Result<Fetched, Rejection> {
+        rights.topic(Need::Read, AUDIT_TOPIC)?;
+        let offset = u64::try_from(wanted.fetch_offset).or(Err(QueueError::OffsetOutOfRange))?;
+        let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
+        let read = |linearizable| self.audit_page(wanted.partition, AuditFrom::Offset(offset), bytes_max, linearizable);
+        let mut page = read(false).await?;
+        // This replica may lag behind the one that the client used before, so only a linearizable read can tell.
+        if offset > page.end {
+            page = read(true).await?;
+        }
+        if !(page.start..=page.end).contains(&offset) {
+            return Err(QueueError::OffsetOutOfRange.into());
+        }
+        // "Nothing new" would keep the reader at a member that is cut off.
+        if page.entries.is_empty() && self.is_cut_off() {
+            return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
+        }
+
+        let records = Vec::from_iter(page.entries.into_iter().map(|(_, entry)| to_record(entry)));
+        let mut batch = Vec::new();
+        if !records.is_empty() {
+            Batch::build(&records, None).view().stamp(wanted.fetch_offset, &mut batch);
+        }
+        Ok(Fetched {
+            high_watermark: page.end.cast_signed(),
+            last_stable_offset: page.end.cast_signed(),
+            aborted: Vec::new(),
+            log_start_offset: page.start.cast_signed(),
+            records: if batch.is_empty() { Vec::new() } else { vec![batch.into()] },
+        })
+    }
+
+    async fn audit_page(
+        &self,
+        partition: i32,
+        from: AuditFrom,
+        bytes_max: usize,
+        linearizable: bool,
+    ) -> Result<AuditPage, Rejection> {
+        let kind = AuditKind::ALL.into_iter().find(|kind| *kind as i32 == partition);
+        let query = AuditQuery { kind: kind.ok_or(QueueError::UnknownTopicOrPartition)?, from, bytes_max };
+        let page = AuditLog::read(&self.bridge, query, linearizable).await;
+        page.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
+    }
+}
+
+fn to_record(entry: AuditEntry) -> Record {
+    Record { timestamp_ms: entry.time_ms.cast_signed(), ..Record::new(entry.json) }
+}

@@ -1,0 +1,164 @@
+//! The audit log: what it has, who can read it, and what happens when it cannot be written.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use serde_json::Value;
+use triune_kv::pb::etcdserverpb::alarm_request::AlarmAction;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest};
+use triune_mq::AUDIT_TOPIC;
+use triune_mq::wire::ErrorCode;
+
+use crate::admin_api::etcd_call_as;
+use crate::harness::{Cluster, Server, until};
+use crate::kafka::client::{Client, batch, produce};
+use crate::records::{command, find, json, secured_member};
+use crate::redis::{Redis, one_member};
+use crate::{channel, put, runtime};
+
+const ROOT: &str = "--user=root:hunter2";
+
+/// Waits for an entry with these fields, and returns it. `line` is the command that lists the entries.
+fn entry(cluster: &Cluster, at: usize, line: &str, fields: &[(&str, &str)]) -> Value {
+    until(&format!("an entry has {fields:?}"), || find(&json(cluster, at, line)["entries"], fields))
+}
+
+#[test]
+fn changes_on_each_port_survive_the_member_that_served_them() {
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
+    let brokers = format!("--brokers={}", cluster.kafka_addrs()[0]);
+    command(&cluster, 0, &format!("topic create orders {brokers}")).unwrap();
+    command(&cluster, 0, &format!("topic delete orders {brokers}")).unwrap();
+    command(&cluster, 0, "cluster-name shop").unwrap();
+    redis.call(r#"CLIENT SETNAME cleaner;SELECT 3;FLUSHDB;EVAL "return redis.call('flushall')" 0"#);
+    runtime().block_on(async {
+        let channel = channel(&cluster.endpoints()[0]);
+        let keys = (0..100).map(|number| format!("many/{number}")).chain(["few/1".to_owned()]);
+        let channel = &channel;
+        futures_util::future::join_all(keys.map(|key| async move { put(channel, &key, b"").await.unwrap() })).await;
+        for (key, range_end) in [("few/", "few0"), ("many/", "many0")] {
+            let request = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+            KvClient::new(channel.clone()).delete_range(request).await.unwrap();
+        }
+    });
+
+    let expected = [
+        ["kafka", "CreateTopics", "orders"],
+        ["kafka", "DeleteTopics", "orders"],
+        ["admin", "POST", r#"/api/cluster-name {"name":"shop"}"#],
+        ["redis", "flushdb", "database 3"],
+        ["redis", "flushall", "in a script"],
+        ["etcd", "DeleteRange", "many/"],
+    ];
+    let await_all = |cluster: &Cluster, at| {
+        for [port, operation, target] in expected {
+            let fields = [("port", port), ("operation", operation), ("target", target), ("outcome", "ok")];
+            assert_eq!(entry(cluster, at, "audit", &fields)["host"], "127.0.0.1");
+        }
+    };
+    await_all(&cluster, 0);
+    cluster.kill(0);
+    await_all(&cluster, 1);
+    assert_eq!(json(&cluster, 1, "audit")["entries"].as_array().unwrap().len(), expected.len());
+    let table = command(&cluster, 1, "audit ORDERS --kind=administration --limit=1").unwrap();
+    assert!(table.contains("DeleteTopics") && table.lines().count() == 2, "{table}");
+}
+
+#[test]
+fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
+    let cluster = secured_member(&[]);
+    let etcd = &cluster.endpoints()[0];
+    let all_topics = r#"{"permType": 2, "key": "LnRyaXVuZS9tcS8=", "range_end": "LnRyaXVuZS9tcTA="}"#;
+    let grant = format!(r#"{{"name": "topics", "perm": {all_topics}}}"#);
+    for (path, body) in [
+        ("user/add", r#"{"name": "anna", "password": "hunter2"}"#),
+        ("role/add", r#"{"name": "topics"}"#),
+        ("role/grant", grant.as_str()),
+        ("user/grant", r#"{"user": "anna", "role": "topics"}"#),
+        ("user/add", r#"{"name": "ida", "password": "hunter2"}"#),
+        ("role/add", r#"{"name": "auditor"}"#),
+        ("user/grant", r#"{"user": "ida", "role": "auditor"}"#),
+    ] {
+        etcd_call_as(etcd, &format!("auth/{path}"), "root:hunter2", body);
+    }
+    let run = |line: &str, user: &str| command(&cluster, 0, &format!("{line} --user={user}:hunter2"));
+    run("topic create orders", "anna").unwrap();
+    run("topic delete orders", "anna").unwrap();
+    run("user list", "anna").unwrap_err();
+    run("audit", "anna").unwrap_err();
+    let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+    redis.call("AUTH ida wrong;AUTH hunter2 ida;AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*");
+    assert!(redis.call("AUTH ben hunter2;GET secret").contains("NOPERM"));
+
+    for [operation, user, outcome, target] in [
+        ["DeleteTopics", "anna", "ok", "orders"],
+        ["UserGrantRole", "root", "ok", "user ida, role auditor"],
+        ["RoleGrantPermission", "root", "ok", "role topics, readwrite .triune/mq/ to .triune/mq0"],
+        ["acl|setuser", "root", "ok", "ben"],
+        ["GET", "anna", "denied", "/api/audit"],
+        ["get", "ben", "denied", "secret"],
+    ] {
+        let fields = [("operation", operation), ("user", user), ("outcome", outcome), ("target", target)];
+        entry(&cluster, 0, &format!("audit --limit=99 {ROOT}"), &fields);
+    }
+    entry(&cluster, 0, &format!("audit {ROOT}"), &[("operation", "UserList"), ("user", "anna")]);
+    entry(&cluster, 0, &format!("audit {ROOT}"), &[("operation", "login"), ("target", "ida")]);
+
+    let consume = format!("consume {AUDIT_TOPIC}");
+    let entries = run(&consume, "ida").unwrap();
+    assert!(
+        entries.contains("DeleteTopics") && entries.contains("secret") && !entries.contains("hunter2"),
+        "{entries}"
+    );
+    assert!(run(&consume, "anna").is_err(), "the right to all topics does not include this one");
+    assert!(run(&format!("topic delete {AUDIT_TOPIC}"), "root").unwrap_err().contains("read-only"));
+    assert!(run(&format!("topic create {AUDIT_TOPIC}"), "root").is_err());
+}
+
+#[test]
+fn a_flood_of_refusals_is_counted_in_few_entries() {
+    let cluster = secured_member(&[]);
+    let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+    redis.call("AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*;AUTH ben hunter2");
+    redis.call(&Vec::from_iter((0..3000).map(|number| format!("GET secret{number}"))).join(";"));
+
+    let refusals = until("all refusals are counted", || {
+        let refusals = json(&cluster, 0, &format!("audit --kind=refusal --limit=9999 {ROOT}"))["entries"].clone();
+        let count: u64 = refusals.as_array()?.iter().filter_map(|entry| entry["count"].as_u64()).sum();
+        (count == 3000).then_some(refusals)
+    });
+    assert!(refusals.as_array().unwrap().len() < 300 && find(&refusals, &[("operation", "dropped")]).is_some());
+}
+
+#[test]
+fn a_repair_does_not_wait_for_its_entry_and_a_client_cannot_avoid_one() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    let mut kafka = Client::connect(&cluster.kafka_addrs()[0]);
+    kafka.create("orders");
+    assert_eq!(kafka.produce(&produce(AUDIT_TOPIC, batch("forged"))), Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
+    assert!(redis.call(&format!("MQ.PRODUCE {AUDIT_TOPIC} key forged")).starts_with('-'));
+    let alarm = |action: AlarmAction| {
+        let request = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+        let call = async { MaintenanceClient::new(channel(&cluster.endpoints()[0])).alarm(request).await };
+        runtime().block_on(call).unwrap();
+    };
+
+    // The alarm refuses all new data, and so the entries.
+    alarm(AlarmAction::Activate);
+    command(&cluster, 0, "topic delete orders").unwrap();
+    assert_eq!(find(&json(&cluster, 0, "audit")["entries"], &[("operation", "DeleteTopics")]), None);
+    alarm(AlarmAction::Deactivate);
+    entry(&cluster, 0, "audit", &[("operation", "DeleteTopics"), ("target", "orders")]);
+
+    // A socket that is closed with an unread reply is reset.
+    assert_eq!(redis.call("CLIENT PAUSE 60000 WRITE"), "+OK");
+    let mut hasty = TcpStream::connect(&addr).unwrap();
+    hasty.write_all(b"PING\r\nFLUSHALL\r\n").unwrap();
+    hasty.peek(&mut [0]).unwrap();
+    drop(hasty);
+    entry(&cluster, 0, "audit", &[("operation", "flushall"), ("outcome", "unanswered")]);
+}

@@ -1,34 +1,25 @@
-//! JSON Web Tokens (RFC 7519) with etcd's claims: `username`, `revision` and `exp`.
+//! The JSON Web Tokens (RFC 7519) of the etcd port, with etcd's claims: `username`, `revision` and `exp`.
 //!
-//! The settings decide the algorithm. A token's header is never read, and its claims only after the signature's check.
+//! The settings decide the algorithm, and a token that names another one is refused.
 
 use std::fmt;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use ring::hmac;
-use ring::rand::SystemRandom;
-use ring::signature::{self as sig, KeyPair as _, UnparsedPublicKey};
+use anyhow::{Context as _, anyhow, ensure};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::server::ParsedCertificate;
 use serde_json::{Value, json};
 use triune_member::users::Principal;
 
+use super::provider::{self, SigningKey};
+
 /// Signs and verifies tokens. All members of a cluster need the same key, and no other cluster may have it.
 pub struct JwtKey {
-    method: String,
-    key: Key,
-}
-
-enum Key {
-    Hmac(hmac::Key),
-    Rsa(sig::RsaKeyPair, &'static dyn sig::RsaEncoding, &'static sig::RsaParameters),
-    Ecdsa(sig::EcdsaKeyPair, &'static sig::EcdsaVerificationAlgorithm),
-    Ed25519(sig::Ed25519KeyPair),
-    /// Another service issues the tokens.
-    Public(UnparsedPublicKey<Vec<u8>>),
+    method: Algorithm,
+    /// `None` if another service issues the tokens.
+    signing: Option<EncodingKey>,
+    verifying: DecodingKey,
 }
 
 impl JwtKey {
@@ -38,83 +29,48 @@ impl JwtKey {
     /// # Errors
     /// The method is unknown, or the key does not suit it.
     pub fn new(method: &str, key: &[u8]) -> anyhow::Result<Self> {
+        provider::install();
+        let method: Algorithm = method.parse().map_err(|_| anyhow!("unknown method {method}; use {METHODS}"))?;
         if let Some(public) = public_key_only(key) {
-            return Ok(Self { method: method.into(), key: verifier(method, public)? });
+            return Ok(Self { method, signing: None, verifying: verifying_key(method, &public)? });
         }
+
         let der = || PrivateKeyDer::from_pem_slice(key).ok().context("the file holds no PEM key or certificate");
-        let unfit =
-            |error| anyhow!("the key does not suit {method} ({error}); elliptic keys must be in PKCS #8 format");
-        let hmac = |algorithm| {
-            ensure!(key.len() >= 32, "the secret must have at least 32 bytes");
-            Ok(Key::Hmac(hmac::Key::new(algorithm, key)))
-        };
-        let rsa = |padding: &'static dyn sig::RsaEncoding, parameters| {
-            let pair = match der()? {
-                PrivateKeyDer::Pkcs1(der) => sig::RsaKeyPair::from_der(der.secret_pkcs1_der()),
-                der => sig::RsaKeyPair::from_pkcs8(der.secret_der()),
-            };
-            Ok(Key::Rsa(pair.map_err(unfit)?, padding, parameters))
-        };
-        let ecdsa = |signing, verifying| {
-            let pair = sig::EcdsaKeyPair::from_pkcs8(signing, der()?.secret_der(), &SystemRandom::new());
-            Ok(Key::Ecdsa(pair.map_err(unfit)?, verifying))
-        };
-        let key = match method {
-            "HS256" => hmac(hmac::HMAC_SHA256),
-            "HS384" => hmac(hmac::HMAC_SHA384),
-            "HS512" => hmac(hmac::HMAC_SHA512),
-            "RS256" => rsa(&sig::RSA_PKCS1_SHA256, &sig::RSA_PKCS1_2048_8192_SHA256),
-            "RS384" => rsa(&sig::RSA_PKCS1_SHA384, &sig::RSA_PKCS1_2048_8192_SHA384),
-            "RS512" => rsa(&sig::RSA_PKCS1_SHA512, &sig::RSA_PKCS1_2048_8192_SHA512),
-            "ES256" => ecdsa(&sig::ECDSA_P256_SHA256_FIXED_SIGNING, &sig::ECDSA_P256_SHA256_FIXED),
-            "ES384" => ecdsa(&sig::ECDSA_P384_SHA384_FIXED_SIGNING, &sig::ECDSA_P384_SHA384_FIXED),
-            "EdDSA" => {
-                sig::Ed25519KeyPair::from_pkcs8_maybe_unchecked(der()?.secret_der()).map(Key::Ed25519).map_err(unfit)
+        let signing = match method.family() {
+            AlgorithmFamily::Hmac => {
+                ensure!(key.len() >= 32, "the secret must have at least 32 bytes");
+                EncodingKey::from_secret(key)?
             }
-            _ => bail!("unknown method {method}; use HS256, HS384, HS512, RS256, RS384, RS512, ES256, ES384 or EdDSA"),
-        }?;
-        Ok(Self { method: method.into(), key })
+            AlgorithmFamily::Rsa => EncodingKey::from_rsa_der(der()?.secret_der()),
+            AlgorithmFamily::Ec => EncodingKey::from_ec_der(der()?.secret_der()),
+            AlgorithmFamily::Ed => EncodingKey::from_ed_der(der()?.secret_der()),
+        };
+        let pair = SigningKey::new(method, &signing).map_err(|error| {
+            anyhow!("the key does not suit {method:?} ({error}); elliptic keys must be in PKCS #8 format")
+        })?;
+        let verifying = match pair.public_key() {
+            Some(public) => verifying_key(method, public)?,
+            None => DecodingKey::from_secret(key)?,
+        };
+        Ok(Self { method, signing: Some(signing), verifying })
     }
 
     pub(super) const fn can_sign(&self) -> bool {
-        !matches!(self.key, Key::Public(_))
+        self.signing.is_some()
     }
 
     /// Returns `None` without a private key, or if the operating system supplies no random bytes.
     pub(super) fn sign(&self, principal: &Principal, expires_ms: u64) -> Option<String> {
-        let header = json!({ "alg": self.method, "typ": "JWT" });
         let name = String::from_utf8_lossy(&principal.name);
         let claims =
             json!({ "username": name, "revision": principal.login_revision, "exp": expires_ms.div_ceil(1_000) });
-        let signed = [header, claims].map(|part| BASE64.encode(part.to_string())).join(".");
-        let (message, rng) = (signed.as_bytes(), SystemRandom::new());
-        let signature = match &self.key {
-            Key::Public(_) => return None,
-            Key::Hmac(key) => BASE64.encode(hmac::sign(key, message)),
-            Key::Ecdsa(pair, _) => BASE64.encode(pair.sign(&rng, message).ok()?),
-            Key::Ed25519(pair) => BASE64.encode(pair.sign(message)),
-            Key::Rsa(pair, padding, _) => {
-                let mut signature = vec![0; pair.public().modulus_len()];
-                pair.sign(*padding, &rng, message, &mut signature).ok()?;
-                BASE64.encode(signature)
-            }
-        };
-        Some(format!("{signed}.{signature}"))
+        jsonwebtoken::encode(&Header::new(self.method), &claims, self.signing.as_ref()?).ok()
     }
 
-    /// Returns the login, and its end in ms since 1970.
+    /// Returns the login, and its end in ms since 1970. The caller compares that with the cluster's time.
     pub(super) fn verify(&self, token: &[u8]) -> Option<(Principal, u64)> {
-        let (signed, signature) = str::from_utf8(token).ok()?.rsplit_once('.')?;
-        let (message, signature) = (signed.as_bytes(), BASE64.decode(signature).ok()?);
-        match &self.key {
-            Key::Public(key) => key.verify(message, &signature),
-            Key::Hmac(key) => hmac::verify(key, message, &signature),
-            Key::Rsa(pair, _, with) => UnparsedPublicKey::new(*with, pair.public_key()).verify(message, &signature),
-            Key::Ecdsa(pair, with) => UnparsedPublicKey::new(*with, pair.public_key()).verify(message, &signature),
-            Key::Ed25519(pair) => UnparsedPublicKey::new(&sig::ED25519, pair.public_key()).verify(message, &signature),
-        }
-        .ok()?;
-        let claims: Value = serde_json::from_slice(&BASE64.decode(signed.split_once('.')?.1).ok()?).ok()?;
+        let validation = Validation { validate_exp: false, validate_aud: false, ..Validation::new(self.method) };
+        let claims: Value = jsonwebtoken::decode(token, &self.verifying, &validation).ok()?.claims;
         let name = claims.get("username")?.as_str()?.to_owned().into();
         let login_revision = claims.get("revision")?.as_u64().filter(|revision| *revision > 0)?;
         Some((Principal { name, login_revision }, claims.get("exp")?.as_u64()?.saturating_mul(1_000)))
@@ -137,18 +93,16 @@ fn public_key_only(pem: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The length of a public key tells its type.
-fn verifier(method: &str, public: Vec<u8>) -> anyhow::Result<Key> {
-    let algorithm: &'static dyn sig::VerificationAlgorithm = match (method, public.len()) {
-        ("RS256", 256..) => &sig::RSA_PKCS1_2048_8192_SHA256,
-        ("RS384", 256..) => &sig::RSA_PKCS1_2048_8192_SHA384,
-        ("RS512", 256..) => &sig::RSA_PKCS1_2048_8192_SHA512,
-        ("ES256", 65) => &sig::ECDSA_P256_SHA256_FIXED,
-        ("ES384", 97) => &sig::ECDSA_P384_SHA384_FIXED,
-        ("EdDSA", 32) => &sig::ED25519,
-        _ => bail!("the public key does not suit {method}"),
-    };
-    Ok(Key::Public(UnparsedPublicKey::new(algorithm, public)))
+fn verifying_key(method: Algorithm, public: &[u8]) -> anyhow::Result<DecodingKey> {
+    match (method, public.len()) {
+        (_, 256..) if method.family() == AlgorithmFamily::Rsa => Ok(DecodingKey::from_rsa_der(public)),
+        (Algorithm::ES256, 65) | (Algorithm::ES384, 97) => Ok(DecodingKey::from_ec_der(public)),
+        (Algorithm::EdDSA, 32) => Ok(DecodingKey::from_ed_der(public)),
+        _ => Err(anyhow!("the public key does not suit {method:?}")),
+    }
 }
+
+const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384 or EdDSA";
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@
 mod guests;
 mod jwt;
 mod passwords;
+mod provider;
 mod throttle;
 mod tokens;
 

@@ -101,7 +101,7 @@ settings! {
         /// Private key or secret with which etcd logins get JWTs instead of simple tokens; a public key only verifies
         /// them
         jwt_key: Option<PathBuf> = file, shared("auth.jwt_key", "auth-jwt-key", "").named("FILE");
-        /// Signature of JWTs: RS256, RS384, RS512, HS256, HS384, HS512, ES256, ES384 or EdDSA
+        /// Signature of JWTs: RS256, RS384, RS512, PS256, PS384, PS512, HS256, HS384, HS512, ES256, ES384 or EdDSA
         jwt_method: String = |text| Ok(text.to_owned()),
             shared("auth.jwt_method", "auth-jwt-method", "RS256").named("METHOD");
     }

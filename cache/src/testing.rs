@@ -83,5 +83,5 @@ pub fn estimate(keyspace: &Keyspace, call: Call<'_>) -> u64 {
 
 /// The user table as the server sees it, and the changes that it asks for.
 pub mod acl {
-    pub use crate::model::acl::{Password, PasswordChange, RuleSource, Secret, Update, User, Users};
+    pub use crate::model::acl::{Password, PasswordChange, RuleSource, Secret, Subject, Subjects, Update, User, Users};
 }

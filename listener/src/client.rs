@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use triune_member::users::Principal;
+
 use crate::connections::Place;
 
 /// The identity and addresses of one client connection.
@@ -27,4 +29,6 @@ pub enum User {
     Anonymous,
     /// The common name of a verified client certificate.
     Certificate(Arc<str>),
+    /// The subject of a token that the caller has verified. Only a short connection within this process has it.
+    Subject(Principal),
 }

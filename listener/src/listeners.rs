@@ -63,6 +63,7 @@ impl Listeners {
         let measured = connections.clone();
         host.bridge().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
         host.spawn(logins.clone().run());
+        host.spawn(logins.clone().follow_issuer());
 
         // Reload from now on, not only while the member runs: it may need a new certificate to join its cluster.
         let watched = Arc::clone(&certificates);

@@ -15,7 +15,7 @@ use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::accounts::Principal;
-pub use crate::error::{AuthError, Fatal, OwnError, Refusal};
+pub use crate::error::{AuthError, Fatal, OwnError, Refusal, TokenError};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;

@@ -284,6 +284,46 @@ pub enum AuthError {
     /// The member has not heard from a leader since it started, so its table may be old. Try another member.
     #[error("no leader")]
     NotReady,
+    /// A token of an OpenID Connect issuer was refused.
+    #[error(transparent)]
+    Token(#[from] TokenError),
+}
+
+/// Why a token of an OpenID Connect issuer was refused. No text has any part of the token. Unless a variant says
+/// otherwise, the client needs another token, or the member other settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum TokenError {
+    #[error("single sign-on is off; the member has no oidc.issuer")]
+    NotEnabled,
+    #[error("the token is larger than 48 KiB")]
+    TooLarge,
+    #[error("the token is not a well-formed JWT")]
+    Malformed,
+    #[error("the token names no supported algorithm with a public key, or one that does not suit its key")]
+    Algorithm,
+    #[error("the token is signed with an unknown key")]
+    UnknownKey,
+    /// Try again, or try another member.
+    #[error("the member cannot load the issuer's keys; see its log")]
+    KeysUnavailable,
+    #[error("the token's signature is wrong")]
+    Signature,
+    #[error("the token is from another issuer")]
+    Issuer,
+    #[error("the token is for another audience")]
+    Audience,
+    #[error("the token has no time of expiry")]
+    NoExpiry,
+    #[error("the token has expired")]
+    Expired,
+    #[error("the token is not valid yet; check the clocks")]
+    NotYetValid,
+    #[error("the token has no usable subject; check oidc.subject_claim")]
+    Subject,
+    #[error("the token's subject has no role, or is disabled")]
+    NoRights,
 }
 
 impl Refusal {

@@ -16,13 +16,13 @@ const EVERYTHING: &str = "~* &* +@all";
 
 pub(crate) fn user(name: &str, rules: &str) -> User {
     let (is_root, rules) = (name == "root", Arc::new(rules.parse::<Rules>().unwrap()));
-    User { name: name.into(), generation: 1, revision: 1, enabled: true, is_root, passwords: 1, rules }
+    User { name: name.into(), generation: 1, revision: 1, enabled: true, is_root, passwords: 1, rules, subject: None }
 }
 
 impl Cluster {
     pub(crate) fn set_users(&mut self, login_required: bool, users: &[User]) {
         let by_name = users.iter().map(|user| (user.name.clone(), Arc::new(user.clone()))).collect();
-        let users = Users { login_required, by_name, is_outdated: false };
+        let users = Users { login_required, by_name, ..Users::default() };
         (0..3).for_each(|member| self.step(member, Input::Users(users.clone())));
     }
 

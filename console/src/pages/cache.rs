@@ -54,8 +54,11 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
 /// without the byte for its type.
 async fn call(visit: &Visit, commands: &[[&[u8]; 2]]) -> Result<Vec<String>, Failure> {
     // The visitor has already logged in. `User::Certificate` passes that name to the cache without a password.
-    let user =
-        visit.visitor.account.as_ref().map_or(User::Anonymous, |it| User::Certificate(it.user.name.as_str().into()));
+    let user = match &visit.visitor.account {
+        None => User::Anonymous,
+        Some(_) if visit.visitor.principal.claims.is_some() => User::Subject(visit.visitor.principal.clone()),
+        Some(account) => User::Certificate(account.user.name.as_str().into()),
+    };
     let client = Client { user, place: Place::default(), ..(*visit.client).clone() };
     let mut stream = BufReader::new(visit.site.cache.connect(client));
     let mut replies = Vec::new();

@@ -15,6 +15,7 @@ use triune_listener::login::{Logins, Verifiers as _};
 use triune_member::api::{AuthError, Header, Refusal};
 use triune_member::users::{Op, Password, Permission, Principal, ROOT, Role, User};
 
+use super::errors::login_status;
 use super::framing::{decode, unary};
 use super::{CallOptions, EtcdApi, header, status};
 use crate::pb::etcdserverpb as pb;
@@ -24,7 +25,7 @@ impl EtcdApi {
     pub(super) async fn auth(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         let auth = Auth { logins: &self.logins, caller: CallOptions::of(&request).principal };
         let changed = match method {
-            "Authenticate" => return respond(auth.authenticate(decode(request)?).await.map_err(status)?),
+            "Authenticate" => return respond(auth.authenticate(decode(request)?).await.map_err(login_status)?),
             "AuthStatus" | "UserList" | "UserGet" | "RoleList" | "RoleGet" => return auth.read(method, request).await,
             "UserAdd" => auth.add_user(parse(request)?).await,
             "UserChangePassword" => auth.change_password(parse(request)?).await,
@@ -72,6 +73,10 @@ impl Auth<'_> {
         let from = remote_ip(request.extensions());
         let login = request.into_inner();
         let principal = self.logins.login(from, login.name.as_bytes(), login.password.as_bytes()).await?;
+        if principal.claims.is_some() {
+            // The password is a token of the issuer. Every member accepts it, and no other token may outlive it.
+            return Ok(pb::AuthenticateResponse { header: header(Header::default()), token: login.password });
+        }
         let (h, token) = self.logins.issue_token(principal).await?;
         Ok(pb::AuthenticateResponse { header: header(h), token })
     }

@@ -3,8 +3,9 @@
 //!
 //! A `Refusal` is the member's error for a call. Every handler of the port passes it through `status_of`.
 
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, Refusal, TokenError};
 
 use crate::store::KvError;
 
@@ -38,12 +39,37 @@ fn auth_status(error: AuthError) -> Status {
     use AuthError::{Conflict, Failed, InvalidChange, InvalidToken, PermissionDenied, RoleEmpty, UserEmpty};
     let code = match error {
         AuthError::NotReady => Code::Unavailable,
+        AuthError::Token(reason) => return token_status(reason),
         InvalidToken => Code::Unauthenticated,
         PermissionDenied => Code::PermissionDenied,
         UserEmpty | RoleEmpty | Failed | InvalidChange | Conflict => Code::InvalidArgument,
         _ => Code::FailedPrecondition,
     };
     Status::new(code, format!("etcdserver: {error}"))
+}
+
+/// Refuses a request for its token of an OpenID Connect issuer.
+fn token_status(reason: TokenError) -> Status {
+    match reason {
+        // etcd's clients log in again only after this exact text, so the reason goes into the metadata.
+        TokenError::Expired => {
+            let mut status = auth_status(AuthError::InvalidToken);
+            status.metadata_mut().insert("triune-reason", MetadataValue::from_static("the token has expired"));
+            status
+        }
+        TokenError::KeysUnavailable => Status::unavailable(format!("etcdserver: {reason}")),
+        _ => Status::unauthenticated(format!("etcdserver: invalid auth token: {reason}")),
+    }
+}
+
+/// Like [`status_of`], for `Authenticate`. There a token is the password, and another login would not help.
+pub(super) fn login_status(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::Auth(AuthError::Token(reason)) if reason != TokenError::KeysUnavailable => {
+            Status::invalid_argument(format!("etcdserver: authentication failed: {reason}"))
+        }
+        refusal => status_of(&refusal),
+    }
 }
 
 /// The code and the text of a refusal that carries no text of its own.

@@ -16,15 +16,16 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use triune_listener::http::{Audience, remote_ip};
-use triune_listener::login::{Guest, Logins};
+use triune_listener::login::{Guest, Logins, has_expired};
 use triune_listener::requests::{Name, Record};
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, Refusal, TokenError};
 use triune_member::users::Principal;
 
 use super::auditing::{mark_change, mark_deletion, weigh_deletion};
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, streaming_large, unary};
 use super::recording::{self, note_key};
+use super::streams::Grace;
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
@@ -89,7 +90,7 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
 
     let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(Refusal::Busy)?);
     incoming.extensions.insert(Arc::clone(&guest));
-    incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
+    incoming.message_bytes_max = logins.login_bytes_max();
     Ok(Some(guest))
 }
 
@@ -135,13 +136,22 @@ async fn dispatch(
     gateway::translate_body(&mut incoming);
     let request = match path {
         "/etcdserverpb.Watch/Watch" => {
-            return Ok(streaming_large(Watch::watch(etcd, incoming.stream()?).await?, super::watch::is_large));
+            let grace = Grace::of(logins, &incoming.extensions);
+            let responses = grace.limit(Watch::watch(etcd, incoming.stream()?).await?);
+            return Ok(streaming_large(responses, super::watch::is_large));
         }
-        "/etcdserverpb.Lease/LeaseKeepAlive" => return etcd.lease_keep_alive(incoming.stream()?).await.map(streaming),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => {
+            let grace = Grace::of(logins, &incoming.extensions);
+            return Ok(streaming(grace.limit(etcd.lease_keep_alive(incoming.stream()?).await?)));
+        }
         _ => incoming.message(&etcd.buffers).await?,
     };
     record.bytes = request.get_ref().len() as u64;
     mark_change(record, request.get_ref());
+    // A client could open many calls while its token holds, and send their messages later.
+    if logins.issuer().is_some() && request.extensions().get().is_some_and(has_expired) {
+        return Err(status(AuthError::Token(TokenError::Expired)));
+    }
     // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
     // service needs no second check, because the member makes one for keys and leases. `authorize` always accepts
     // `root`, and asks the closure about any other user.
@@ -191,7 +201,10 @@ async fn dispatch(
         "/v3electionpb.Election/Campaign" => etcd.campaign(decode(request)?).await.and_then(unary),
         "/v3electionpb.Election/Proclaim" => etcd.proclaim(decode(request)?).await.and_then(unary),
         "/v3electionpb.Election/Leader" => etcd.leader(decode(request)?).await.and_then(unary),
-        "/v3electionpb.Election/Observe" => etcd.observe(decode(request)?).await.map(streaming),
+        "/v3electionpb.Election/Observe" => {
+            let grace = Grace::of(logins, request.extensions());
+            Ok(streaming(grace.limit(etcd.observe(decode(request)?).await?)))
+        }
         "/v3electionpb.Election/Resign" => etcd.resign(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Check" => etcd.check(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Watch" => Health::watch(etcd, decode(request)?).await.map(streaming),
@@ -213,8 +226,6 @@ fn audience_of(path: &str) -> Audience {
     }
 }
 
-/// The largest message from a client that has to log in first.
-const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 /// As in etcd, gRPC accepts this much more than the request limit, and the member rejects what lies in between.
 const SLACK_BYTES: usize = 512 << 10;
 

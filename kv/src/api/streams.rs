@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
+use triune_listener::login::{Logins, time_left};
 use triune_member::api::Refusal;
 
 use super::status_of;
@@ -62,6 +64,45 @@ pub(super) fn holding<T: 'static>(
         let _kept = &extensions;
     });
     tonic::Response::new(Box::pin(responses))
+}
+
+/// When a stream must end, because its caller's token of the issuer and the grace time have passed. Other logins have
+/// no such end.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grace(Option<Instant>);
+
+impl Grace {
+    /// Finds the end for a request that the router has admitted.
+    pub(super) fn of(logins: &Logins, extensions: &tonic::Extensions) -> Self {
+        let left = extensions.get().and_then(time_left);
+        Self(left.zip(logins.issuer()).map(|(left, issuer)| Instant::now() + left + issuer.grace()))
+    }
+
+    /// Makes the responses end in time.
+    pub(super) fn limit<T: Send + 'static>(
+        self,
+        response: tonic::Response<Responses<T>>,
+    ) -> tonic::Response<Responses<T>> {
+        let Some(end) = self.0 else { return response };
+        // A task of its own also ends the call of a client that does not read.
+        response.map(|mut responses| {
+            spawn(1, |out| async move {
+                let relay = async {
+                    while let Some(response) = responses.next().await {
+                        out.send(response?).await?;
+                    }
+                    Ok(())
+                };
+                timeout_at(end, relay).await.unwrap_or_else(|_| Err(token_expired()))
+            })
+        })
+    }
+}
+
+/// Ends a stream whose token has expired. After `Unavailable`, etcd's clients open it again with their present token,
+/// and go on where they were.
+pub(super) fn token_expired() -> Status {
+    Status::unavailable("etcdserver: the token has expired")
 }
 
 /// Repeats `attempt`, with growing pauses, for as long as the member is too busy to accept it.

@@ -96,6 +96,11 @@ async fn run(
                 let request = request.map_err(decoding::translate)?;
                 half_closed = request.is_none();
                 let Some(request) = request.and_then(decode) else { continue };
+                // Only running watches have a grace time. A refusal of the new one would be final for etcd's clients,
+                // while they open an ended stream again.
+                if matches!(request, WatchRequest::Create(_)) && watched.has_expired() {
+                    return Err(streams::token_expired());
+                }
                 if let WatchRequest::Create(create) = &request && !admit(&etcd, &mut watched, create).await {
                     send_refusals(&mut watched, &out).await?;
                     continue;

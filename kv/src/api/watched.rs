@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use triune_listener::login::has_expired;
 use triune_member::api::AuthError;
 use triune_member::users::{Access, Accounts, Principal, Resource};
 
@@ -27,6 +28,11 @@ type Range = (Vec<u8>, Vec<u8>);
 impl Watched {
     pub(super) const fn new(principal: Principal) -> Self {
         Self { principal, pending: VecDeque::new(), active: BTreeMap::new() }
+    }
+
+    /// Whether the user's token of the issuer has ended.
+    pub(super) fn has_expired(&self) -> bool {
+        has_expired(&self.principal)
     }
 
     /// Checks the user's right to read the range of a new watch.

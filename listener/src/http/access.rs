@@ -1,7 +1,7 @@
 //! Protects the pages that show names or counts. Health checks stay open, because probes cannot log in.
 //!
 //! A handler takes one of two extractors: [`Authorized`] checks a role, and [`Visitor`] leaves the check to the
-//! handler. A client may use HTTP basic authentication, a token of the etcd port, or a client certificate.
+//! handler. A client may use HTTP basic authentication, a token of the etcd port or of the issuer, or a client certificate.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use triune_member::api::AuthError;
+use triune_member::api::{AuthError, TokenError};
 use triune_member::users::{Account, Principal};
 
 use super::audience::{Audience, client, remote_ip};
@@ -58,7 +58,7 @@ impl Visitor {
 
         // The login may have waited for a newer table, in which authentication is off.
         let accounts = logins.accounts();
-        let account = if accounts.is_enabled() { Some(Arc::clone(accounts.resolve(&principal)?)) } else { None };
+        let account = if accounts.is_enabled() { Some(accounts.resolve(&principal)?.into_owned()) } else { None };
         Ok(Self { principal, account })
     }
 
@@ -108,10 +108,15 @@ where
 }
 
 fn reject(error: AuthError, advice: &'static str) -> Response {
+    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"triune\"")];
     match error {
         AuthError::NotReady => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n").into_response(),
         AuthError::PermissionDenied => (StatusCode::FORBIDDEN, advice).into_response(),
-        _ => (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"triune\"")], advice).into_response(),
+        AuthError::Token(TokenError::KeysUnavailable) => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response()
+        }
+        AuthError::Token(reason) => (StatusCode::UNAUTHORIZED, challenge, format!("{reason}\n")).into_response(),
+        _ => (StatusCode::UNAUTHORIZED, challenge, advice).into_response(),
     }
 }
 

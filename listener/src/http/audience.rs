@@ -40,12 +40,13 @@ impl Audience {
 
         // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up. An address
         // with too many such calls in progress (`admit_guest`) does not get to wait.
+        let mut login = Ok(());
         if let Some(_guest) = logins.admit_guest(remote_ip(extensions)) {
             // Boxed, so that the future of an ordinary request stays small.
-            Box::pin(logins.catch_up()).await;
+            login = Box::pin(catch_up(logins, token(headers), remote_ip(extensions))).await;
         }
         let accounts = logins.accounts();
-        match self.identify(logins, &accounts, headers, extensions) {
+        match login.and_then(|()| self.identify(logins, &accounts, headers, extensions)) {
             Ok(principal) => Ok(principal),
             // If the copy has never been current, `if_ready` turns the refusal into one that the client retries.
             Err(error) if accounts.is_enabled() => Err(logins.if_ready(error)),
@@ -81,6 +82,17 @@ impl Audience {
             client.place.log_in();
         }
         Ok(principal)
+    }
+}
+
+/// Brings this member's users up to date, and verifies a token of the issuer that it does not know yet.
+async fn catch_up(logins: &Logins, token: Option<&[u8]>, from: IpAddr) -> Result<(), AuthError> {
+    match token.filter(|token| logins.is_new_token_of_issuer(token)) {
+        Some(token) => logins.login_with_token(from, token).await.map(drop),
+        None => {
+            logins.catch_up().await;
+            Ok(())
+        }
     }
 }
 

@@ -73,7 +73,7 @@ impl JwtKey {
         let claims: Value = jsonwebtoken::decode(token, &self.verifying, &validation).ok()?.claims;
         let name = claims.get("username")?.as_str()?.to_owned().into();
         let login_revision = claims.get("revision")?.as_u64().filter(|revision| *revision > 0)?;
-        Some((Principal { name, login_revision }, claims.get("exp")?.as_u64()?.saturating_mul(1_000)))
+        Some((Principal::local(name, login_revision), claims.get("exp")?.as_u64()?.saturating_mul(1_000)))
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_public_key_verifies_but_is_never_a_secret() {
-        let principal = Principal { name: "a".into(), login_revision: 7 };
+        let principal = Principal::local("a".into(), 7);
         for (method, algorithm) in [
             ("ES256", &rcgen::PKCS_ECDSA_P256_SHA256),
             ("ES384", &rcgen::PKCS_ECDSA_P384_SHA384),
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_token_is_accepted_only_unchanged_and_with_its_key() {
-        let principal = Principal { name: "a \"b\"".into(), login_revision: 7 };
+        let principal = Principal::local("a \"b\"".into(), 7);
         for (method, algorithm) in [
             ("HS512", &rcgen::PKCS_ED25519),
             ("ES256", &rcgen::PKCS_ECDSA_P256_SHA256),

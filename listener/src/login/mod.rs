@@ -12,9 +12,11 @@
 //! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks rights only against the
 //!    copy must not pass requests on before then.
 //! 3. If authentication is required but still off, the ports see an enabled table without users.
+//! 4. A login with a token of an [`Issuer`] ends with that token. Each port asks [`has_expired`] when a request arrives.
 
 mod guests;
 mod jwt;
+mod oidc;
 mod passwords;
 mod provider;
 mod throttle;
@@ -29,7 +31,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, watch};
-use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply};
+use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply, TokenError};
 use triune_member::clock::boot_time;
 use triune_member::users::{Accounts, Event, Op, Password, Principal, Query, ROOT, Token, User, UserReply, UserStore};
 use triune_member::{Bridge, Observer};
@@ -39,6 +41,7 @@ use crate::limits;
 use crate::requests::{AuditKind, AuditLog, Caller, Name, Outcome, Record, Subject};
 pub use guests::Guest;
 pub use jwt::JwtKey;
+pub use oidc::{Issuer, OidcSettings, has_expired, time_left};
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, Verifiers, random};
 use throttle::Throttle;
 pub(crate) use throttle::network;
@@ -53,11 +56,14 @@ pub struct AuthSettings {
     pub token_ttl: Duration,
     /// If set, logins on the etcd port yield JWTs instead of simple tokens.
     pub jwt: Option<JwtKey>,
+    /// If set, all ports accept the tokens of this OpenID Connect issuer. Set `root_password` too: without
+    /// authentication, a client needs no token.
+    pub issuer: Option<Issuer>,
 }
 
 impl Default for AuthSettings {
     fn default() -> Self {
-        Self { root_password: None, token_ttl: Duration::from_secs(300), jwt: None }
+        Self { root_password: None, token_ttl: Duration::from_secs(300), jwt: None, issuer: None }
     }
 }
 
@@ -82,6 +88,7 @@ struct State {
     ready: watch::Sender<bool>,
     root_password: Option<Password>,
     tokens: Tokens,
+    issuer: Option<Arc<Issuer>>,
     throttle: Throttle,
     guests: guests::Guests,
     /// Limits the cores that clients can occupy without credentials.
@@ -102,6 +109,7 @@ impl State {
             ready: watch::Sender::default(),
             root_password: settings.root_password,
             tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt, tokens_max),
+            issuer: settings.issuer.map(Arc::new),
             throttle: Throttle::default(),
             guests: guests::Guests::default(),
             hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
@@ -207,6 +215,17 @@ impl Logins {
         self.state.root_password.is_some()
     }
 
+    /// Returns the issuer whose tokens the ports accept, or `None` if single sign-on is off.
+    pub fn issuer(&self) -> Option<&Issuer> {
+        self.state.issuer.as_deref()
+    }
+
+    /// The most bytes that a port should take from a client that has not logged in, in a request or in its headers.
+    /// With single sign-on it exceeds the largest token, so that a somewhat larger one is refused with the reason.
+    pub fn login_bytes_max(&self) -> usize {
+        if self.issuer().is_some() { 64 << 10 } else { 16 << 10 }
+    }
+
     /// The number of failed logins on all ports.
     pub fn failures(&self) -> u64 {
         self.state.failures.load(Ordering::Relaxed)
@@ -232,9 +251,15 @@ impl Logins {
 
     /// Checks a password, whether authentication is enabled or not. Guessing is delayed.
     ///
+    /// With single sign-on, a password in the form of a JWT goes to [`Self::login_with_token`], and `name` is ignored.
+    ///
     /// # Errors
-    /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
+    /// [`AuthError::Failed`], which does not tell whether the user exists, [`AuthError::NotReady`], or for a token
+    /// [`AuthError::Token`].
     pub async fn login(&self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
+        if self.issuer().is_some() && oidc::is_jwt(password) {
+            return self.login_with_token(from, password).await;
+        }
         // A member that has never had the table would refuse every user.
         let has_no_users = self.catch_up().await.users().next().is_none();
         if has_no_users && !self.is_ready() {
@@ -252,10 +277,59 @@ impl Logins {
             // the hashing threads, so that a flood delays only its sender.
             let _turn = self.state.throttle.attempt(from, None).await;
             let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
-            let principal = Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() };
+            let principal = Principal::local(Bytes::copy_from_slice(name), accounts.revision());
             if matches { Ok(principal) } else { Err(guess) }
         };
         self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
+    }
+
+    /// Checks a token of the issuer. A repeat costs only a lookup. A signature cannot be guessed, so a refusal delays
+    /// nobody.
+    ///
+    /// # Errors
+    /// [`AuthError::Token`] with the reason, or [`AuthError::NotReady`].
+    pub async fn login_with_token(&self, from: IpAddr, token: &[u8]) -> Result<Principal, AuthError> {
+        let issuer = self.state.issuer.as_ref().ok_or(TokenError::NotEnabled)?;
+        let accounts = self.accounts();
+        if let Some(principal) = issuer.find(token, &accounts).filter(|it| accounts.resolve(it).is_ok()) {
+            return Ok(principal);
+        }
+        // Boxed, so that the futures of the ports' connections stay small.
+        match Box::pin(self.check_token(issuer, from, token)).await {
+            Ok(principal) => Ok(principal),
+            Err(TokenError::NoRights) if !self.is_ready() => Err(AuthError::NotReady),
+            Err(reason) => {
+                self.record_refused_token(from, reason);
+                Err(reason.into())
+            }
+        }
+    }
+
+    async fn check_token(&self, issuer: &Arc<Issuer>, from: IpAddr, token: &[u8]) -> Result<Principal, TokenError> {
+        let verify = || async move {
+            // As with passwords, each address has at most one check waiting for the threads.
+            let _turn = self.state.throttle.attempt(from, None).await;
+            let (issuer, token) = (Arc::clone(issuer), token.to_vec());
+            self.blocking(move || issuer.verify(&token)).await
+        };
+        let mut verdict = verify().await;
+        if matches!(verdict, Err(TokenError::UnknownKey)) {
+            issuer.reload().await;
+            verdict = verify().await;
+        }
+        match verdict {
+            Ok(verified) => issuer.remember(token, verified, &*self.catch_up().await),
+            Err(TokenError::UnknownKey) if issuer.is_stale() => Err(TokenError::KeysUnavailable),
+            Err(reason) => Err(reason),
+        }
+    }
+
+    fn record_refused_token(&self, from: IpAddr, reason: TokenError) {
+        let total = self.state.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let now_s = boot_time().as_millis() / 1_000;
+        if self.state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
+            tracing::warn!(%from, %reason, total, "login failed");
+        }
     }
 
     /// Returns `refusal` if this member's table has been current, and otherwise [`AuthError::NotReady`].
@@ -375,8 +449,11 @@ impl Logins {
     /// Makes a token that stands for a login on every member.
     ///
     /// # Errors
-    /// If the member cannot sign a JWT, or does not answer.
+    /// If the member cannot sign a JWT, or does not answer. Also for a subject, whose login must end with its own token.
     pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), Refusal> {
+        if principal.claims.is_some() {
+            return Err(AuthError::PermissionDenied.into());
+        }
         let tokens = &self.state.tokens;
         // This read only supplies the response's header. It is local, so that it works without a quorum.
         let linearizable = false;
@@ -403,7 +480,21 @@ impl Logins {
 
     /// Returns the login that a token stands for, unless the token is unknown here or has expired.
     pub(crate) fn find_token(&self, token: &[u8]) -> Option<Principal> {
-        self.state.tokens.find(token, self.bridge.clock.now())
+        let of_issuer = self.issuer().and_then(|issuer| issuer.find(token, &self.accounts()));
+        of_issuer.or_else(|| self.state.tokens.find(token, self.bridge.clock.now()))
+    }
+
+    /// Whether a request's token needs [`Self::login_with_token`]. An old token of the etcd port must not get there:
+    /// its client logs in again only after etcd's own error.
+    pub(crate) fn is_new_token_of_issuer(&self, token: &[u8]) -> bool {
+        self.issuer().is_some() && oidc::names_issuer(token) && self.find_token(token).is_none()
+    }
+
+    /// Keeps the issuer's keys current. Without single sign-on, it returns at once.
+    pub(crate) async fn follow_issuer(self) {
+        if let Some(issuer) = self.issuer() {
+            issuer.follow().await;
+        }
     }
 
     /// Makes the copy ready. If authentication is required, turns it on, and again if another member turns it off.

@@ -140,7 +140,7 @@ mod tests {
     fn a_user_who_logs_in_for_each_request_displaces_only_its_own_tokens() {
         let tokens = Tokens::new(10_000, None, 100);
         let login = |name: &'static str, now_ms: u64| {
-            let (token, principal) = (format!("{name}{now_ms}"), Principal { name: name.into(), login_revision: 1 });
+            let (token, principal) = (format!("{name}{now_ms}"), Principal::local(name.into(), 1));
             tokens.add(Token { digest: sha256(token.as_bytes()).as_ref().to_vec(), principal }, now_ms);
         };
         login("modest", 0);
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn use_extends_a_simple_token_but_not_a_jwt() {
         let tokens = Tokens::new(2_000, JwtKey::new("HS256", &[7; 32]).ok(), 10);
-        let principal = Principal { name: "u".into(), login_revision: 1 };
+        let principal = Principal::local("u".into(), 1);
         let jwt = tokens.jwt.as_ref().unwrap().sign(&principal, 9_000).unwrap();
         let digest = sha256(b"simple").as_ref().to_vec();
         tokens.add(Token { digest: digest.clone(), principal }, 0);

@@ -107,6 +107,16 @@ pub fn read_client_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow
     Ok(client_config(files.roots(ca)?, identity)?)
 }
 
+/// Reads the settings of a client that trusts the CA certificates of the operating system.
+pub(crate) fn system_client_config() -> anyhow::Result<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if roots.is_empty() {
+        bail!("the operating system has no CA certificates");
+    }
+    Ok(client_config(Arc::new(roots), None)?)
+}
+
 /// Makes the settings of a client that trusts `roots`, and presents `identity`.
 pub(super) fn client_config(
     roots: Arc<RootCertStore>,

@@ -8,7 +8,7 @@ pub(crate) mod rights;
 mod rows;
 mod table;
 
-pub use self::records::{Op, Password, Permission, Principal, ROOT, Role, Scram, Token, User};
+pub use self::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, Scram, Token, User};
 pub use self::rights::{Access, Names, Resource};
 pub use self::rows::TABLE;
 pub(crate) use self::table::RowKey;

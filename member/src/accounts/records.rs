@@ -8,6 +8,10 @@ use prost::Message;
 /// The name of the user that must exist while authentication is enabled, and of the role that has every right.
 pub const ROOT: &str = "root";
 
+/// Begins the name of every *subject*, a client that has logged in with a token of an OpenID Connect issuer. No
+/// password and no certificate logs in under such a name, so a subject is never taken for a local user.
+pub const SUBJECT_PREFIX: &str = "oidc:";
+
 /// One identity for all ports.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct User {
@@ -117,12 +121,39 @@ pub struct Principal {
     /// The table's revision when the password was checked. 0 for a client certificate, which no change makes void.
     #[prost(uint64, tag = "2")]
     pub login_revision: u64,
+    /// Set for a [subject](SUBJECT_PREFIX), which needs no entry among the users.
+    #[prost(message, optional, boxed, tag = "3")]
+    pub claims: Option<Box<Claims>>,
+}
+
+/// What a verified token says about its subject. The log carries it, so that applying an entry depends on no setting.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Claims {
+    /// The roles that the token names, and that existed at the login.
+    #[prost(string, repeated, tag = "1")]
+    pub roles: Vec<String>,
+    /// Whether the role [`ROOT`] counts, from the token or from the subject's entry.
+    #[prost(bool, tag = "2")]
+    pub may_be_root: bool,
+    /// When the token ends, in ms since 1970. The ports check that when a request arrives, and the log never does.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
 }
 
 impl Principal {
     /// The owner of a verified client certificate with this common name.
     pub fn of_certificate(name: &str) -> Self {
-        Self { name: Bytes::copy_from_slice(name.as_bytes()), login_revision: 0 }
+        Self::local(Bytes::copy_from_slice(name.as_bytes()), 0)
+    }
+
+    /// A user of the table, whose password was checked at this revision.
+    pub const fn local(name: Bytes, login_revision: u64) -> Self {
+        Self { name, login_revision, claims: None }
+    }
+
+    /// The subject of a verified token. `name` begins with [`SUBJECT_PREFIX`].
+    pub fn subject(name: Bytes, claims: Claims) -> Self {
+        Self { name, login_revision: 0, claims: Some(claims.into()) }
     }
 }
 

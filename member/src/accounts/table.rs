@@ -4,15 +4,17 @@
 //!
 //! 1. While authentication is enabled, the user [`ROOT`] exists, is not disabled and has the role [`ROOT`].
 //! 2. Every change raises the revision, so a login can be compared with the changes after it.
+//! 3. Only a token logs in under a name with [`SUBJECT_PREFIX`], and a token logs in under no other name.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::records::{Op, Password, Permission, Principal, ROOT, Role, User};
+use super::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, User};
 use super::rights::{self, Access, Names, Resource, Rights};
 use crate::error::{AuthError, Refusal};
 
@@ -166,11 +168,19 @@ impl Accounts {
         self.roles.values().map(|rights| &rights.role)
     }
 
-    /// Returns the account of a login that is still valid.
+    /// Returns the account of a login that is still valid. That of a subject is built for each call.
     ///
     /// # Errors
-    /// The client is anonymous, its login is void, or its certificate names no active user.
-    pub fn resolve(&self, principal: &Principal) -> Result<&Arc<Account>, AuthError> {
+    /// The client is anonymous, its login is void, its certificate names no active user, or its token gives no rights.
+    pub fn resolve(&self, principal: &Principal) -> Result<Cow<'_, Arc<Account>>, AuthError> {
+        match (&principal.claims, principal.name.starts_with(SUBJECT_PREFIX.as_bytes())) {
+            (None, false) => self.resolve_local(principal).map(Cow::Borrowed),
+            (Some(claims), true) => self.resolve_subject(&principal.name, claims).map(Cow::Owned),
+            _ => Err(AuthError::PermissionDenied),
+        }
+    }
+
+    fn resolve_local(&self, principal: &Principal) -> Result<&Arc<Account>, AuthError> {
         let account = self.user(&principal.name).filter(|account| !account.user.disabled);
         match principal.login_revision {
             _ if principal.name.is_empty() => Err(AuthError::UserEmpty),
@@ -182,6 +192,22 @@ impl Accounts {
         }
     }
 
+    /// Joins the roles of a token with the subject's entry, if it has one.
+    fn resolve_subject(&self, name: &[u8], claims: &Claims) -> Result<Arc<Account>, AuthError> {
+        // An entry with a password has come with an import, and is a local user whatever its name.
+        let entry = self.user(name).map(|account| &account.user).filter(|user| user.passwords.is_empty());
+        let new = || User { name: String::from_utf8_lossy(name).into(), ..User::default() };
+        let mut user = entry.map_or_else(new, User::clone);
+        user.roles.extend(claims.roles.iter().cloned());
+        user.roles.retain(|role| if role == ROOT { claims.may_be_root } else { self.role(role).is_some() });
+        user.roles.sort_unstable();
+        user.roles.dedup();
+        // An issuer may give tokens to a whole company, and even a login without rights can list members and take leases.
+        let is_known = !user.roles.is_empty() || !user.rules.is_empty();
+        require(is_known && !user.disabled, AuthError::PermissionDenied)?;
+        Ok(self.account_of(user))
+    }
+
     /// Succeeds if authentication is off, if the principal has the role [`ROOT`], or if `allowed` accepts its account.
     ///
     /// # Errors
@@ -191,7 +217,7 @@ impl Accounts {
             return Ok(());
         }
         let account = self.resolve(principal)?;
-        require(account.is_root || allowed(account), AuthError::PermissionDenied)
+        require(account.is_root || allowed(&account), AuthError::PermissionDenied)
     }
 
     /// Sets the seed unless there is one.
@@ -252,6 +278,11 @@ impl Accounts {
         require(user.roles.iter().all(|role| role == ROOT || self.role(role).is_some()), AuthError::RoleNotFound)?;
         let loses_last_password = user.passwords.is_empty() && old.is_some_and(|old| !old.passwords.is_empty());
         require(!(self.enabled && user.name == ROOT && loses_last_password), AuthError::InvalidChange)?;
+        if user.name.starts_with(SUBJECT_PREFIX) && !user.passwords.is_empty() {
+            let reason =
+                format!("a user whose name begins with {SUBJECT_PREFIX} logs in with a token, and has no password");
+            return Err(Refusal::Invalid(reason.into()));
+        }
         at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
         at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
         at_most("bytes in a user's record", user.encoded_len(), USER_BYTES_MAX)?;
@@ -344,12 +375,13 @@ impl Accounts {
     }
 
     fn insert(&mut self, user: User) {
+        self.users.insert(user.name.as_bytes().into(), self.account_of(user));
+    }
+
+    fn account_of(&self, user: User) -> Arc<Account> {
         let rights = user.roles.iter().filter_map(|role| self.roles.get(role.as_str())).cloned().collect();
         let is_root = user.roles.iter().any(|role| role == ROOT);
-        self.users.insert(
-            user.name.as_bytes().into(),
-            Arc::new(Account { user, is_root, rights, derived: Derived::default() }),
-        );
+        Arc::new(Account { user, is_root, rights, derived: Derived::default() })
     }
 }
 

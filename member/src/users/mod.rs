@@ -19,8 +19,8 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use crate::accounts::RowKey;
 pub use crate::accounts::{
-    Access, Account, Accounts, Names, Op, Password, Permission, Principal, ROOT, Resource, Role, Scram, TABLE, Token,
-    User,
+    Access, Account, Accounts, Claims, Names, Op, Password, Permission, Principal, ROOT, Resource, Role,
+    SUBJECT_PREFIX, Scram, TABLE, Token, User,
 };
 use crate::error::{Refusal, StateError};
 use crate::format::command::{Body, CommandError, Payload};

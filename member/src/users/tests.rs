@@ -127,7 +127,7 @@ fn root_cannot_be_locked_out_or_bootstrapped_again() {
 fn a_login_ends_with_its_password_or_its_user_and_does_not_return() {
     let add_password = |user: &mut User| user.passwords.push(password(&user.revision.to_string()));
     let start = edit(&Accounts::default(), "u", add_password).unwrap();
-    let login = Principal { name: "u".into(), login_revision: start.revision() };
+    let login = Principal::local("u".into(), start.revision());
     assert!(edit(&start, "u", add_password).unwrap().resolve(&login).is_ok());
     for ended in [
         edit(&start, "u", |user| user.passwords.clear()).unwrap(),
@@ -138,4 +138,28 @@ fn a_login_ends_with_its_password_or_its_user_and_does_not_return() {
             edit(&ended, "u", |user| (user.disabled, user.passwords) = (false, vec![password("0")])).unwrap();
         assert_eq!([ended.resolve(&login), restored.resolve(&login)], [Err(AuthError::InvalidToken); 2]);
     }
+}
+
+#[test]
+fn a_subject_and_a_local_user_never_share_rights() {
+    let user = |name: &str, role: &str| User { name: name.into(), roles: vec![role.into()], ..User::default() };
+    let imported = User { passwords: vec![password("p")], ..user("oidc:imported", "local") };
+    let disabled = User { disabled: true, ..user("oidc:disabled", "own") };
+    let users = vec![user("anna", "local"), user("oidc:anna", "own"), user("oidc:admin", ROOT), imported, disabled];
+    let roles = ["local", "own", "claimed"].map(|name| Role { name: name.into(), permissions: Vec::new() });
+    let accounts = Accounts::new(true, 1, users, roles.into());
+    let roles_of = |name: &'static str, roles: &[&str], may_be_root| {
+        let claims = Claims { roles: roles.iter().map(|role| (*role).into()).collect(), may_be_root, expires_ms: 0 };
+        accounts.resolve(&Principal::subject(name.into(), claims)).ok().map(|account| account.user.roles.join(","))
+    };
+
+    assert_eq!(roles_of("oidc:anna", &["claimed", "missing", ROOT], false).as_deref(), Some("claimed,own"));
+    assert_eq!(roles_of("oidc:imported", &["claimed"], false).as_deref(), Some("claimed"));
+    assert_eq!(roles_of("oidc:admin", &[], true).as_deref(), Some(ROOT));
+    assert_eq!(roles_of("oidc:admin", &[], false), None);
+    assert_eq!(roles_of("oidc:disabled", &["claimed"], false), None);
+    assert_eq!(roles_of("oidc:stranger", &["missing"], false), None);
+    assert_eq!(roles_of("anna", &["claimed"], false), None);
+    assert!(accounts.resolve(&Principal::of_certificate("oidc:anna")).is_err());
+    assert!(edit(&Accounts::default(), "oidc:anna", |user| user.passwords.push(password("p"))).is_err());
 }

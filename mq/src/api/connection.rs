@@ -145,7 +145,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     async fn log_in(&mut self) -> Result<(), Closed> {
         let exchange = async {
             while self.session.rights().is_none() {
-                self.serve_next(LOGIN_FRAME_BYTES_MAX).await?;
+                self.serve_next(self.kafka.logins.login_bytes_max()).await?;
             }
             Ok(())
         };
@@ -157,6 +157,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let next = async {
             // A request that waits for its quota must not occupy memory that other clients need.
             if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
+                if self.session.has_expired() {
+                    return Err(Closed::TokenExpired);
+                }
                 self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
             }
             self.frames.next(bytes_max).await
@@ -244,7 +247,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             Request::SaslAuthenticate(request) => {
                 let mut response = SaslAuthenticateResponse::default();
                 match self.session.authenticate(&request.auth_bytes).await {
-                    Ok(token) => response.auth_bytes = token,
+                    Ok(token) => {
+                        response.auth_bytes = token;
+                        response.session_lifetime_ms = self.session.lifetime_ms();
+                    }
                     Err(error) => {
                         response.error_code = error.code;
                         response.error_message = Some(error.message);
@@ -253,6 +259,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 out.response(&header, &response);
                 response.error_code
             }
+            _ if self.session.has_expired() => return Err(Closed::TokenExpired),
             request => {
                 if self.session.rights().is_none() {
                     // The user that a certificate names may be newer than this member's table.
@@ -415,16 +422,21 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Takes the next request if it is a Produce and has arrived completely.
     fn next_produce(&mut self) -> Result<Option<(RequestHeader, ProduceRequest)>, DecodeError> {
-        let Some(frame) = self.frames.next_buffered(is_produce) else { return Ok(None) };
+        // After the end of a token, the request is left for `serve_next`, which refuses it.
+        let is_wanted = |frame: &[u8]| is_produce(frame) && !self.session.has_expired();
+        let Some(frame) = self.frames.next_buffered(is_wanted) else { return Ok(None) };
         match self.decode(frame)? {
             (header, Request::Produce(request)) => Ok(Some((header, request))),
             _ => unreachable!("the frame starts with the key of Produce"),
         }
     }
 
-    /// Whether a further request like this one may skip `serve_next`, which obeys quotas and a shutdown.
+    /// Whether a further request like this one may skip `serve_next`, which obeys quotas, a shutdown and the end of
+    /// a token.
     fn is_unhindered(&self, header: &RequestHeader) -> bool {
-        !*self.stop.borrow() && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
+        !*self.stop.borrow()
+            && !self.session.has_expired()
+            && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
     }
 
     /// Counts a request's records against its quota, if it has one. Returns the pause that the client owes, in ms.
@@ -781,7 +793,6 @@ const RUNS_BYTES_MAX: usize = 4 << 20;
 const OVERLAP_AFTER: Duration = Duration::from_millis(2);
 /// The time limit of the whole login, including the delay after wrong passwords.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
-const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {

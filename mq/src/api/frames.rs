@@ -43,6 +43,8 @@ pub(super) enum Closed {
     Unauthorized(ApiKey),
     #[error("the login failed: {0}")]
     LoginFailed(ErrorCode),
+    #[error("the client's token has expired, and it has not logged in again")]
+    TokenExpired,
     #[error("a request has waited too long for the client's quota")]
     OverQuota,
     #[error("the client was silent for too long")]

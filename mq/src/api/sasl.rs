@@ -1,5 +1,5 @@
-//! The server's side of the SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802). Like Kafka, it has no channel
-//! binding.
+//! The server's side of the SASL mechanisms PLAIN (RFC 4616), OAUTHBEARER (RFC 7628) and SCRAM (RFC 5802). Like Kafka,
+//! it has no channel binding.
 //!
 //! ```text
 //! client  n,,n=NAME,r=CLIENT_NONCE
@@ -20,6 +20,19 @@ pub fn plain(token: &[u8]) -> Option<(&[u8], &[u8])> {
     let name = parts.next()?;
     let password = parts.next()?;
     (acts_as.is_empty() || acts_as == name).then_some((name, password))
+}
+
+/// Returns the user that an OAUTHBEARER message asks to act as, if any, and its token. Extensions are ignored.
+///
+/// The message is `n,[a=NAME],^Aauth=Bearer TOKEN^A[KEY=VALUE^A…]^A`, where `^A` is the byte 1.
+pub(super) fn bearer(message: &[u8]) -> Option<(Option<String>, &str)> {
+    let mut fields = str::from_utf8(message).ok()?.strip_suffix("\x01\x01")?.split('\x01');
+    let acts_as = match fields.next()?.strip_prefix("n,")?.strip_suffix(',')? {
+        "" => None,
+        name => Some(name.strip_prefix("a=")?.replace("=2C", ",").replace("=3D", "=")),
+    };
+    let (scheme, token) = fields.find_map(|field| field.strip_prefix("auth="))?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some((acts_as, token.trim_start()))
 }
 
 /// The message that opens a SCRAM exchange.

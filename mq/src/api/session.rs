@@ -2,11 +2,14 @@
 //!
 //! ```text
 //! Start ─ SaslHandshake ─┬─▶ Plain ───────────────────────── password ─┬─▶ Done
+//!                        ├─▶ Bearer ──────────────────────────── token ─┤
 //!                        └─▶ ScramFirst ─ name ─▶ ScramFinal ── proof ─┘
 //! ```
 //! 1. At the start, the client is the user named in its certificate, or anonymous.
 //! 2. A connection gets one attempt. It has no rights during the attempt, and is closed if that fails.
 //! 3. The rights are looked up again only when the user table has changed.
+//! 4. After a login with a token of the issuer, the client may start again, as the same subject (KIP-368). Once the token
+//!    has ended, any other request closes the connection. Until one arrives it stays open, as clients expect.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,9 +17,10 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use tokio::sync::watch;
-use triune_listener::login::{Logins, Mechanism, random};
+use triune_listener::login::{Logins, Mechanism, has_expired, random, time_left};
 use triune_listener::{Client, User};
-use triune_member::users::{Accounts, Principal};
+use triune_member::api::AuthError;
+use triune_member::users::{Accounts, Principal, SUBJECT_PREFIX};
 
 use super::errors::Rejection;
 use super::rights::Rights;
@@ -52,6 +56,7 @@ pub(super) struct Session<'a> {
 enum Step {
     Start,
     Plain,
+    Bearer,
     ScramFirst(Mechanism),
     /// The proof, with the login that a valid one establishes.
     ScramFinal(Box<Exchange>, Principal),
@@ -64,6 +69,7 @@ impl<'a> Session<'a> {
         let principal = match &client.user {
             User::Anonymous => Principal::default(),
             User::Certificate(name) => Principal::of_certificate(name),
+            User::Subject(principal) => principal.clone(),
         };
         let address = client.remote.ip();
         let mut accounts = logins.subscribe();
@@ -93,10 +99,20 @@ impl<'a> Session<'a> {
             self.rights = match accounts.resolve(&self.principal) {
                 _ if !accounts.is_enabled() => Some(Rights::All),
                 Ok(account) if account.is_root() => Some(Rights::All),
-                account => account.ok().cloned().map(Rights::Of),
+                account => account.ok().map(|account| Rights::Of(account.into_owned())),
             };
         }
         self.rights.as_ref().filter(|_| !self.is_logging_in())
+    }
+
+    /// Whether the client's token has ended. Ask when a request arrives: one that is waiting is still answered.
+    pub(super) fn has_expired(&self) -> bool {
+        has_expired(&self.principal)
+    }
+
+    /// How long the login holds, for the response that completes it. 0 means that it has no end.
+    pub(super) fn lifetime_ms(&self) -> i64 {
+        time_left(&self.principal).map_or(0, |left| left.as_millis().max(1) as i64)
     }
 
     /// Whether the next frame is a token without a header, as it is after a handshake in version 0.
@@ -105,14 +121,20 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn handshake(&mut self, mechanism: &str, version: i16) -> SaslHandshakeResponse {
-        let offered = [
+        let mut offered = vec![
             ("PLAIN", Step::Plain),
             ("SCRAM-SHA-256", Step::ScramFirst(Mechanism::Sha256)),
             ("SCRAM-SHA-512", Step::ScramFirst(Mechanism::Sha512)),
         ];
+        if self.logins.issuer().is_some() {
+            offered.push(("OAUTHBEARER", Step::Bearer));
+        }
         let mechanisms = offered.iter().map(|(name, _)| (*name).into()).collect();
         let (step, error_code) = match (&self.step, offered.into_iter().find(|(name, _)| *name == mechanism)) {
             (Step::Start, Some((_, step))) => (step, ErrorCode::NONE),
+            (Step::Done, Some((_, step @ (Step::Bearer | Step::Plain)))) if self.principal.claims.is_some() => {
+                (step, ErrorCode::NONE)
+            }
             (Step::Start, None) => (Step::Failed, ErrorCode::UNSUPPORTED_SASL_MECHANISM),
             _ => (Step::Failed, ErrorCode::ILLEGAL_SASL_STATE),
         };
@@ -124,29 +146,49 @@ impl<'a> Session<'a> {
     /// Takes the client's next token and returns the server's. The messages are Kafka's.
     pub(super) async fn authenticate(&mut self, token: &[u8]) -> Result<Bytes, Rejection> {
         let (answer, mechanism) = match std::mem::replace(&mut self.step, Step::Failed) {
-            Step::Plain => (self.plain(token).await, None),
-            Step::ScramFirst(mechanism) => (self.scram_first(mechanism, token).await, Some(mechanism)),
-            Step::ScramFinal(exchange, login) => {
-                (self.scram_final(&exchange, login, token).await, Some(exchange.mechanism))
-            }
+            Step::Plain => return self.plain(token).await.map(|()| Bytes::new()),
+            Step::Bearer => return self.bearer(token).await.map(|()| Bytes::new()),
+            Step::ScramFirst(mechanism) => (self.scram_first(mechanism, token).await, mechanism),
+            Step::ScramFinal(exchange, login) => (self.scram_final(&exchange, login, token).await, exchange.mechanism),
             Step::Start | Step::Done | Step::Failed => return Err(ErrorCode::ILLEGAL_SASL_STATE.into()),
         };
         answer.map(Bytes::from).ok_or_else(|| {
             let scram = "Authentication failed during authentication due to invalid credentials with SASL mechanism";
             let message = match mechanism {
-                None => "Authentication failed: Invalid username or password".into(),
-                Some(Mechanism::Sha256) => format!("{scram} SCRAM-SHA-256"),
-                Some(Mechanism::Sha512) => format!("{scram} SCRAM-SHA-512"),
+                Mechanism::Sha256 => format!("{scram} SCRAM-SHA-256"),
+                Mechanism::Sha512 => format!("{scram} SCRAM-SHA-512"),
             };
             Rejection { code: ErrorCode::SASL_AUTHENTICATION_FAILED, message }
         })
     }
 
-    async fn plain(&mut self, token: &[u8]) -> Option<String> {
-        let (name, password) = sasl::plain(token)?;
-        let principal = self.logins.login(self.address, name, password).await.ok()?;
+    async fn plain(&mut self, token: &[u8]) -> Result<(), Rejection> {
+        let wrong_password = || failed("Invalid username or password");
+        let (name, password) = sasl::plain(token).ok_or_else(wrong_password)?;
+        match self.logins.login(self.address, name, password).await {
+            Ok(principal) => self.log_in_as_same_subject(principal),
+            Err(AuthError::Token(reason)) => Err(failed(reason)),
+            Err(_) => Err(wrong_password()),
+        }
+    }
+
+    /// Kafka answers a bad token with a challenge, which several clients take for success. This fails at once instead.
+    async fn bearer(&mut self, message: &[u8]) -> Result<(), Rejection> {
+        let (acts_as, token) = sasl::bearer(message).ok_or_else(|| failed("the OAUTHBEARER message is malformed"))?;
+        let principal = self.logins.login_with_token(self.address, token.as_bytes()).await.map_err(failed)?;
+        if acts_as.is_some_and(|name| principal.name != name && principal.name != format!("{SUBJECT_PREFIX}{name}")) {
+            return Err(failed("the client asks to act as another user than the token's subject"));
+        }
+        self.log_in_as_same_subject(principal)
+    }
+
+    /// The connection keeps its quota and its share locks when a subject logs in again, so the subject must stay.
+    fn log_in_as_same_subject(&mut self, principal: Principal) -> Result<(), Rejection> {
+        if self.principal.claims.is_some() && self.principal.name != principal.name {
+            return Err(failed("a connection cannot change its subject"));
+        }
         self.log_in(principal);
-        Some(String::new())
+        Ok(())
     }
 
     async fn scram_first(&mut self, mechanism: Mechanism, token: &[u8]) -> Option<String> {
@@ -158,7 +200,7 @@ impl<'a> Session<'a> {
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
         let verifier = user.and_then(|user| mechanism.newest(&user.passwords)).unwrap_or(&decoy);
         let (exchange, answer) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
-        let login = Principal { name: first.name.into(), login_revision: accounts.revision() };
+        let login = Principal::local(first.name.into(), accounts.revision());
         self.step = Step::ScramFinal(exchange.into(), login);
         Some(answer)
     }
@@ -179,6 +221,10 @@ impl<'a> Session<'a> {
     const fn is_logging_in(&self) -> bool {
         !matches!(self.step, Step::Start | Step::Done)
     }
+}
+
+fn failed(reason: impl std::fmt::Display) -> Rejection {
+    Rejection { code: ErrorCode::SASL_AUTHENTICATION_FAILED, message: format!("Authentication failed: {reason}") }
 }
 
 /// Tells the open connections apart.

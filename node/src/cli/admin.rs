@@ -52,6 +52,7 @@ impl AdminClient {
 
     async fn send<A: DeserializeOwned>(&mut self, path: &str, change: Option<&str>) -> anyhow::Result<A> {
         let login = self.target.credentials().login()?;
+        let login = login.as_ref().map(|(user, password)| (user.as_str(), password.as_str()));
         if login.is_some_and(|(user, _)| user.contains(':')) {
             // HTTP cannot carry such a name, and what follows the colon is probably a password.
             bail!("cannot log in; with --user NAME:PASSWORD, unset TRIUNE_PASSWORD");

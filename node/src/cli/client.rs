@@ -120,7 +120,7 @@ impl Target {
 
     async fn log_in(&self, channel: Channel) -> anyhow::Result<Token> {
         let Some((user, password)) = self.credentials.login()? else { return Ok(Token(None)) };
-        let request = AuthenticateRequest { name: user.into(), password: password.into() };
+        let request = AuthenticateRequest { name: user.clone(), password };
         match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => Ok(Token(Some(response.get_ref().token.parse()?))),
             // As with etcdctl, a script works both before and after authentication is enabled.

@@ -27,14 +27,26 @@ pub(super) struct Credentials {
     /// Password of --user. Prefer the variable: other local users can see command lines
     #[arg(long, global = true, help_heading = HEADING, env = "TRIUNE_PASSWORD", hide_env_values = true)]
     password: Option<String>,
+    /// Log in with the token in this file, which is from the cluster's OpenID Connect issuer
+    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "TRIUNE_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
 }
 
 impl Credentials {
     /// Returns the user's name and password, if there is a user. As in etcdctl, a name may contain a colon if the password is given separately.
-    pub(super) fn login(&self) -> anyhow::Result<Option<(&str, &str)>> {
+    ///
+    /// Every port takes a token in place of a password. Its file is read for each call, so that a new one is used.
+    pub(super) fn login(&self) -> anyhow::Result<Option<(String, String)>> {
+        if let Some(file) = &self.token_file {
+            ensure!(self.user.is_none(), "pass either --user or --token-file; check TRIUNE_USER and TRIUNE_TOKEN_FILE");
+            let token = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+            // The members ignore the name. It appears in errors, after "cannot log in as".
+            return Ok(Some(("the token's subject".into(), token.trim().into())));
+        }
         let Some(user) = self.user.as_deref() else { return Ok(None) };
         let login = self.password.as_deref().map(|password| (user, password)).or_else(|| user.split_once(':'));
-        login.context("--user needs a password; set TRIUNE_PASSWORD or pass --password").map(Some)
+        let (user, password) = login.context("--user needs a password; set TRIUNE_PASSWORD or pass --password")?;
+        Ok(Some((user.into(), password.into())))
     }
 
     /// Reads the certificate files. Returns `None` for plain connections.

@@ -200,7 +200,7 @@ pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Resu
 
 impl Target {
     fn server(self) -> anyhow::Result<Server> {
-        let login = self.credentials.login()?.map(|(user, password)| (user.into(), password.into()));
+        let login = self.credentials.login()?;
         let addr = match self.redis_addr {
             Some(addr) => addr,
             None => self.endpoints.find(Listener::Redis, &self.credentials)?.unwrap_or_else(|| "127.0.0.1:6379".into()),

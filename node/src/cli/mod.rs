@@ -294,10 +294,9 @@ enum BenchAction {
 impl BenchAction {
     fn run(self) -> anyhow::Result<ExitCode> {
         let Self::Etcd { options, credentials } = self;
-        triune_bench::run(
-            options,
-            triune_bench::Access { tls: credentials.tls()?.as_ref(), login: credentials.login()? },
-        )
+        let login = credentials.login()?;
+        let login = login.as_ref().map(|(user, password)| (user.as_str(), password.as_str()));
+        triune_bench::run(options, triune_bench::Access { tls: credentials.tls()?.as_ref(), login })
     }
 }
 

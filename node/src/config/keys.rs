@@ -9,7 +9,7 @@ use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::settings::{Key, Section as _};
 
 use super::listener::Listener;
-use super::sections::{Auth, Node, Peer, Tls};
+use super::sections::{Auth, Node, Oidc, Peer, Tls};
 use crate::stores;
 
 /// All settings, in the order of `--help`.
@@ -36,6 +36,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         ConsensusSettings::KEYS,
         Tls::KEYS,
         Auth::KEYS,
+        Oidc::KEYS,
         &Vec::from_iter(stores::limits().map(|limit| limit.key())),
     ];
     lists.concat()
@@ -87,7 +88,7 @@ fn part_of(path: &str) -> Part {
         Some("txn" | "source") => ("One commit", cfg!(feature = "all-stores")),
         Some("archive" | "standby") => ("Archive and standby", cfg!(feature = "all-stores")),
         Some("storage" | "consensus") => ("Storage and replication", true),
-        Some("tls" | "auth") => ("Security", true),
+        Some("tls" | "auth" | "oidc") => ("Security", true),
         _ => ("Member", true),
     };
     Part { heading, is_built }

@@ -21,7 +21,7 @@ use super::layers::Layers;
 use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::memory;
 use super::origin::Origin;
-use super::sections::{Auth, InitialMember, Node, Peer, Tls, advertised_host, host, memory_budget, parse_name};
+use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
 #[cfg(feature = "all-stores")]
 use super::sources::{self, SourceHistory, SourceUrls};
 use super::throwaway::Throwaway;
@@ -50,6 +50,7 @@ pub(crate) struct Resolved {
     pub(crate) consensus: ConsensusSettings,
     pub(crate) tls: Tls,
     pub(crate) auth: Auth,
+    pub(crate) oidc: Oidc,
     pub(crate) limits: LimitValues,
     /// Whether the member belongs to a frozen copy. It is no setting: only `triune dev --from` sets it.
     pub(crate) is_read_only: bool,
@@ -169,6 +170,7 @@ impl Resolved {
             consensus: texts.section()?,
             tls: texts.section()?,
             auth: texts.section()?,
+            oidc: texts.section()?,
             limits,
             is_read_only: false,
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
@@ -353,13 +355,21 @@ impl Texts<'_> {
 
     /// Checks the settings that need or exclude each other.
     fn check_pairs(&self) -> Result<(), ConfigError> {
-        const REQUIRES: [(&str, &str); 6] = [
+        const REQUIRES: [(&str, &str); 13] = [
             ("tls.cert", "tls.key"),
             ("tls.key", "tls.cert"),
             ("tls.ca", "tls.cert"),
             ("tls.peer_ca", "tls.peer_cert"),
             ("tls.peer_cert", "tls.peer_key"),
             ("tls.peer_key", "tls.peer_ca"),
+            ("oidc.issuer", "oidc.audience"),
+            // Without authentication, a client would need no token.
+            ("oidc.issuer", "auth.root_password_file"),
+            ("oidc.audience", "oidc.issuer"),
+            ("oidc.jwks_url", "oidc.issuer"),
+            ("oidc.bearer_file", "oidc.issuer"),
+            ("oidc.roles_claim", "oidc.issuer"),
+            ("oidc.role_prefix", "oidc.roles_claim"),
         ];
         // `auth.jwt_method` has a default, so it needs a key only if the operator has written it.
         let jwt = self.layers.find("auth.jwt_method").map(|_| ("auth.jwt_method", "auth.jwt_key"));

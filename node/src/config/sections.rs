@@ -107,6 +107,34 @@ settings! {
     }
 }
 
+settings! {
+    /// The section `oidc`.
+    pub struct Oidc {
+        /// OpenID Connect issuer whose tokens all client ports accept, exactly as in their claim iss; enables single
+        /// sign-on
+        issuer: Option<String> = optional_text, shared("oidc.issuer", "oidc-issuer", "").named("URL");
+        /// Value that the claim aud of a token must have; required with --oidc-issuer
+        audience: Option<String> = optional_text, shared("oidc.audience", "oidc-audience", "").named("TEXT");
+        /// URL of the issuer's keys [default: from its discovery document]
+        jwks_url: Option<String> = optional_text, shared("oidc.jwks_url", "oidc-jwks-url", "").named("URL");
+        /// CA certificates of the issuer's server [default: those of the operating system]
+        ca: Option<PathBuf> = file, shared("oidc.ca", "oidc-ca", "").named("FILE");
+        /// File with a bearer token for the requests to the issuer, as Kubernetes needs
+        bearer_file: Option<PathBuf> = file, shared("oidc.bearer_file", "oidc-bearer-file", "").named("FILE");
+        /// Claim that names the user, who is then known as oidc:VALUE. A nested claim is written as /outer/inner
+        subject_claim: String = |text| optional_text(text)?.ok_or("the name of a claim"),
+            shared("oidc.subject_claim", "oidc-subject-claim", "sub").named("CLAIM");
+        /// Claim whose values are the user's roles, such as groups or /realm_access/roles [default: none]
+        roles_claim: Option<String> = optional_text, shared("oidc.roles_claim", "oidc-roles-claim", "").named("CLAIM");
+        /// Take only the values of --oidc-roles-claim that begin with this text, and remove it from them
+        role_prefix: String = |text| Ok(text.to_owned()), shared("oidc.role_prefix", "oidc-role-prefix", "").named("TEXT");
+        /// Let users with a token have the role root
+        allow_root: bool = boolean, shared("oidc.allow_root", "oidc-allow-root", "false");
+        /// How long subscriptions and watches go on after their token has expired
+        grace_s: u32 = number, shared("oidc.grace_s", "oidc-grace-s", "300");
+    }
+}
+
 /// The default of `tls.peer_name`. It has no dot, so no wildcard matches it and no public CA issues it.
 pub(super) const PEER_NAME: &str = "triune-member";
 
@@ -246,6 +274,11 @@ fn peers(text: &str) -> Parsed<Vec<HostPort>> {
 
 /// An empty value means no file.
 pub(super) fn file(text: &str) -> Parsed<Option<PathBuf>> {
+    Ok((!text.is_empty()).then(|| text.into()))
+}
+
+/// An empty value means none.
+fn optional_text(text: &str) -> Parsed<Option<String>> {
     Ok((!text.is_empty()).then(|| text.into()))
 }
 

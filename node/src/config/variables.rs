@@ -3,8 +3,15 @@
 use super::keys::{self, KEYS};
 
 /// The variables of the client commands.
-pub(crate) const OF_CLIENTS: [&str; 6] =
-    ["TRIUNE_ENDPOINTS", "TRIUNE_CACERT", "TRIUNE_CERT", "TRIUNE_KEY", "TRIUNE_USER", "TRIUNE_PASSWORD"];
+pub(crate) const OF_CLIENTS: [&str; 7] = [
+    "TRIUNE_ENDPOINTS",
+    "TRIUNE_CACERT",
+    "TRIUNE_CERT",
+    "TRIUNE_KEY",
+    "TRIUNE_USER",
+    "TRIUNE_PASSWORD",
+    "TRIUNE_TOKEN_FILE",
+];
 
 /// Returns a warning for each unknown variable of this process that resembles a setting of a member.
 pub(crate) fn misspelt_settings() -> Vec<String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use triune_listener::login::{AuthSettings, JwtKey, Verifiers as _};
+use triune_listener::login::{AuthSettings, Issuer, JwtKey, OidcSettings, Verifiers as _};
 use triune_listener::tls::Certificates;
 use triune_member::host;
 use triune_member::users::Password;
@@ -51,14 +51,34 @@ pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Re
 }
 
 /// Reads the files that the section `auth` names.
-fn auth(Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSettings> {
+fn auth(config @ Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSettings> {
     let root_password = read_secret("--root-password-file", auth.root_password_file.as_deref(), |bytes| {
         let password = str::from_utf8(bytes)?.trim_end_matches(['\r', '\n']);
         anyhow::ensure!(password.lines().count() == 1, "the file must have one line with the password");
         Ok(Password::hash(password.as_bytes()))
     })?;
     let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| JwtKey::new(&auth.jwt_method, key))?;
-    Ok(AuthSettings { root_password, token_ttl: Duration::from_secs(auth.token_ttl_s.into()), jwt })
+    let issuer = issuer(config).context("cannot use --oidc-issuer")?;
+    Ok(AuthSettings { root_password, token_ttl: Duration::from_secs(auth.token_ttl_s.into()), jwt, issuer })
+}
+
+/// Checks the section `oidc` and its files. Returns `None` if single sign-on is off.
+fn issuer(config: &Resolved) -> anyhow::Result<Option<Issuer>> {
+    let oidc = config.oidc.clone();
+    let Some(issuer) = oidc.issuer else { return Ok(None) };
+    let settings = OidcSettings {
+        issuer,
+        audience: oidc.audience.unwrap_or_default(),
+        jwks_url: oidc.jwks_url,
+        ca: oidc.ca,
+        bearer_file: oidc.bearer_file,
+        subject_claim: oidc.subject_claim,
+        roles_claim: oidc.roles_claim,
+        role_prefix: oidc.role_prefix,
+        allows_root: oidc.allow_root,
+        grace: Duration::from_secs(oidc.grace_s.into()),
+    };
+    Issuer::new(settings).map(Some)
 }
 
 /// Reads and parses the file that `flag` names, if it names one.

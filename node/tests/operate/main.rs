@@ -51,6 +51,7 @@ mod redis_users;
 mod requests;
 mod rewind;
 mod sickness;
+mod single_sign_on;
 mod slots;
 mod sources;
 mod tls;

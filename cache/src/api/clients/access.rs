@@ -8,6 +8,8 @@
 //!    and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps a copy of its user, and looks the user up again only when the user table changes.
+//! 4. A command that begins after the end of the client's token needs a new login. One that has begun is answered. The
+//!    connection stays open, unless it still gets messages after the grace time.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use triune_transport::Nanos;
 use super::Clients;
 use super::commands::Refusal;
 use super::connection::Connection;
-use super::login::Login;
+use super::login::{Expiry, Login};
 use super::progress::{Progress, Stop};
 use crate::memory::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
 use crate::memory::owner::Effect;
@@ -27,7 +29,28 @@ use crate::{Command, Flags, Parser};
 impl Connection {
     #[inline]
     pub(super) fn may_run(&self, command: &Command, args: &[&[u8]]) -> bool {
-        self.login.as_ref().is_some_and(|login| login.check(command, args).is_ok())
+        self.login.as_ref().is_some_and(|login| !login.has_expired && login.check(command, args).is_ok())
+    }
+
+    /// Whether the client has a login that has not [expired](Self::notice_expiry).
+    pub(super) fn is_logged_in(&self) -> bool {
+        self.login.as_ref().is_some_and(|login| !login.has_expired)
+    }
+
+    /// Ends a login whose token has ended, unless the current command has begun before (invariant 4).
+    #[inline]
+    pub(super) fn notice_expiry(&mut self, now: Nanos) {
+        if let Some(login) = &mut self.login
+            && login.expiry.is_some_and(|expiry| now >= expiry.ends_at)
+            && self.pending.started_at.is_none()
+        {
+            login.has_expired = true;
+        }
+    }
+
+    /// Whether the client's token and the grace time after it have passed.
+    fn is_past_grace(&self, now: Nanos) -> bool {
+        self.login.as_ref().and_then(|login| login.expiry).is_some_and(|expiry| now >= expiry.grace_ends_at)
     }
 
     /// The user, if the client has shown a password or a certificate.
@@ -60,6 +83,10 @@ impl Clients {
             return Ok(());
         }
         let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
+        // A subscriber cannot log in again in RESP2, and its health checks must work during the grace time.
+        if login.has_expired && (command.name != "ping" || conn.subscriptions.is_empty()) {
+            return Err("NOAUTH Authentication required: the token has expired.".into());
+        }
         let Err(denial) = login.check(command, args) else { return Ok(()) };
         self.log_denial(conn, command, denial);
         Err(match denial {
@@ -84,8 +111,22 @@ impl Clients {
             let name = String::from_utf8_lossy(name).into_owned();
             let remote = conn.client.remote.clone();
             let request = UserRequest::LogIn { name, password: Password(password.to_vec()), remote };
-            if let UserResult::Verified(generation) = self.ask_users(conn, request)? {
-                verified = Some(generation);
+            match self.ask_users(conn, request)? {
+                UserResult::Verified(generation) => verified = Some(generation),
+                UserResult::Token { subject, lifetime, grace } => {
+                    let ends_at = self.router.time.now.after(lifetime);
+                    let expiry = Expiry { ends_at, grace_ends_at: ends_at.after(grace) };
+                    if let Some(login) = Login::of_subject(&self.users, &subject, Some(expiry)) {
+                        self.set_login(conn, login);
+                        return Ok(());
+                    }
+                }
+                UserResult::TokenRejected(reason) => {
+                    // The name beside a token means nothing, and a client may have put the token there too.
+                    self.log_failed_login(conn, b"(token)");
+                    return Err(format!("WRONGPASS {reason}").into());
+                }
+                _ => {}
             }
         }
         // The user may have been replaced while the password was checked. Its generation, which changes whenever
@@ -96,14 +137,18 @@ impl Clients {
         };
         // Only a password proves who the client is.
         let proven = needs_password;
-        conn.login = Some(Login::new(&self.users, &user, proven));
+        self.set_login(conn, Login::new(&self.users, &user, proven));
+        Ok(())
+    }
+
+    fn set_login(&mut self, conn: &mut Connection, login: Login) {
+        conn.login = Some(login);
         // The right to ask for this belonged to the previous user.
         conn.no_work_limit = false;
         // Otherwise a subscriber could escape the removal of its user by changing to another one.
         if !conn.may_keep_subscriptions() {
             self.close(conn, Flow::Finish);
         }
-        Ok(())
     }
 
     /// Returns the result of a request to the user table, or sends the request and returns `Stop::Wait`.
@@ -143,7 +188,8 @@ impl Clients {
         self.retry_unsent_calls();
     }
 
-    /// Closes the connections that do not log in, which could otherwise occupy all places, and applies `timeout`.
+    /// Closes the connections that do not log in, which could otherwise occupy all places, and those that get messages
+    /// after the grace time of their token. Also applies `timeout`.
     pub(crate) fn close_unused(&mut self) {
         if self.router.time.now < self.next_sweep {
             return;
@@ -157,7 +203,10 @@ impl Clients {
             if !conn.is_idle() || self.activity.monitors.contains(&conn.id) {
                 conn.needed_at = now;
             }
-            if timeout > Nanos::ZERO && now.since(conn.active_at.max(conn.needed_at)) > timeout {
+            let gets_messages =
+                !conn.subscriptions.is_empty() || conn.tracker.is_some() || self.activity.monitors.contains(&conn.id);
+            let has_timed_out = timeout > Nanos::ZERO && now.since(conn.active_at.max(conn.needed_at)) > timeout;
+            if has_timed_out || (gets_messages && conn.is_past_grace(now)) {
                 overdue.push(conn.id);
             } else if conn.login.is_some() {
                 conn.had_login_at = now;

@@ -61,6 +61,8 @@ impl Clients {
             // Before a login the parser accepts only small requests. A command that has begun must still parse again,
             // even if its user has lost the login meanwhile.
             parser.before_login = conn.login.is_none() && !conn.pending.has_run();
+            parser.accepts_tokens = self.users.subjects.is_some();
+            conn.notice_expiry(self.router.time.now);
 
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.is_ready() {

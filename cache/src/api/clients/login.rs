@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use triune_transport::Nanos;
+
 use crate::memory::messages::Client;
-use crate::model::acl::{DEFAULT_USER, Denial, PackedRules, User, Users};
+use crate::model::acl::{DEFAULT_USER, Denial, PackedRules, Subject, User, Users};
 use crate::{Command, Flags};
 
 /// A user as one connection has it.
@@ -15,16 +17,39 @@ pub(crate) struct Login {
     /// Whether all commands are allowed without a check, except those that manage users.
     pub(super) unrestricted: bool,
     may_manage_users: bool,
+    /// Set if the client has logged in with a token.
+    pub(super) expiry: Option<Expiry>,
+    /// Whether a command has begun after the token's end. It is not set while an earlier one waits.
+    pub(super) has_expired: bool,
+}
+
+/// The end of a login with a token.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Expiry {
+    /// From then on, a command needs a new login.
+    pub(super) ends_at: Nanos,
+    /// From then on, the client gets no more messages.
+    pub(super) grace_ends_at: Nanos,
 }
 
 impl Login {
     pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
         let unrestricted = user.is_root || user.rules.get().allows_everything();
-        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users: user.is_root || !users.login_required }
+        let may_manage_users = user.is_root || !users.login_required;
+        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users, expiry: None, has_expired: false }
+    }
+
+    /// The login of a token's subject, or `None` if that has no rights.
+    pub(super) fn of_subject(users: &Users, subject: &Arc<Subject>, expiry: Option<Expiry>) -> Option<Self> {
+        let proven = true;
+        Some(Self { expiry, ..Self::new(users, &users.of_subject(subject)?, proven) })
     }
 
     /// The login of a client that has not sent `AUTH`.
     pub(super) fn initial(users: &Users, client: &Client) -> Option<Self> {
+        if let Some(subject) = &client.subject {
+            return Self::of_subject(users, subject, None);
+        }
         let user = if users.login_required {
             users.by_name.get(client.user.as_ref()?)
         } else {
@@ -55,6 +80,9 @@ impl Login {
 
     /// The same login in a new user table, or `None` if it is no longer valid there.
     pub(super) fn renewed(&self, users: &Users) -> Option<Self> {
+        if let Some(subject) = &self.user.subject {
+            return Some(Self { has_expired: self.has_expired, ..Self::of_subject(users, subject, self.expiry)? });
+        }
         let user = users.by_name.get(&self.user.name)?;
         // The generation changes when the user's earlier logins become invalid.
         let proven = self.proven && user.enabled && user.generation == self.user.generation;

@@ -18,12 +18,13 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, watch};
 use triune_listener::{Client, Place, User};
+use triune_member::users::SUBJECT_PREFIX;
 use triune_member::{Presence, Topology};
 use triune_transport::Nanos;
 use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
-use super::users::UserFeed;
+use super::users::{UserFeed, subject_of};
 use crate::Splices;
 use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
 use crate::memory::messages::Mode;
@@ -129,13 +130,16 @@ impl Redis {
 
 /// Serves the client until either side closes the connection.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stream: S, client: &Client, mode: Mode) {
-    let user = match &client.user {
-        User::Anonymous => None,
-        User::Certificate(name) => Some(name.to_string()),
+    let (user, subject) = match &client.user {
+        User::Anonymous => (None, None),
+        // Only a token logs in under such a name.
+        User::Certificate(name) if name.starts_with(SUBJECT_PREFIX) => (None, None),
+        User::Certificate(name) => (Some(name.to_string()), None),
+        User::Subject(principal) => (None, subject_of(principal)),
     };
     let remote = client.remote.to_string();
     let local = client.local.to_string();
-    let id = redis.current_server().connect(server::Client { mode, user, remote, local });
+    let id = redis.current_server().connect(server::Client { mode, user, subject, remote, local });
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     redis.wakers.borrow_mut().insert(id, (waker, Presence::current()));
 

@@ -8,13 +8,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use triune_listener::login::{Logins, Verifiers as _, random};
+use triune_listener::login::{Issuer, Logins, Verifiers as _, random, time_left};
 use triune_member::api::{AuthError, Refusal};
-use triune_member::users::{Account, Accounts, Op, Password, Principal, ROOT, User};
+use triune_member::users::{Account, Accounts, Claims, Op, Password, Principal, ROOT, User};
 
 use crate::api::hosting::error_text;
 use crate::api::server::{UserRequest, UserResult};
-use crate::model::acl::{self, PasswordChange, Secret, Update, Users};
+use crate::model::acl::{self, PasswordChange, Secret, Subject, Subjects, Update, Users};
 
 /// Notices changes of this member's copy of the table.
 pub(super) struct UserFeed {
@@ -41,7 +41,15 @@ impl UserFeed {
         }
         let accounts = Arc::clone(&self.accounts.borrow_and_update());
         let by_name = accounts.users().map(|account| (account.user.name.clone(), Arc::new(convert(account)))).collect();
-        Some(Users { login_required: accounts.is_enabled(), is_outdated: !self.is_ready, by_name })
+        let subjects = self.logins.issuer().map(|_| Arc::clone(&accounts) as Arc<dyn Subjects>);
+        Some(Users { login_required: accounts.is_enabled(), is_outdated: !self.is_ready, by_name, subjects })
+    }
+}
+
+impl Subjects for Accounts {
+    fn user(&self, subject: &Arc<Subject>) -> Option<acl::User> {
+        let account = self.resolve(&principal_of(subject)).ok()?;
+        Some(acl::User { subject: Some(Arc::clone(subject)), ..convert(&account) })
     }
 }
 
@@ -49,11 +57,7 @@ impl UserFeed {
 pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     let logins = &logins;
     let changed = match request {
-        UserRequest::LogIn { name, password, remote } => {
-            return log_in(logins, &remote, &name, &password.0)
-                .await
-                .map_or(UserResult::Rejected, UserResult::Verified);
-        }
+        UserRequest::LogIn { name, password, remote } => return log_in(logins, &remote, &name, &password.0).await,
         UserRequest::Random(len) => {
             return UserResult::Random(std::iter::repeat_with(random::<64>).flatten().take(len).collect());
         }
@@ -70,11 +74,21 @@ pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     })
 }
 
-/// Checks a password. Returns the user's generation if it is right.
-async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> Option<u64> {
+/// Checks a password or a token.
+async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> UserResult {
     let from = remote.parse().map_or(Ipv4Addr::UNSPECIFIED.into(), |addr: SocketAddr| addr.ip());
-    let principal = logins.login(from, name.as_bytes(), password).await.ok()?;
-    Some(logins.accounts().resolve(&principal).ok()?.user.logins_since)
+    let principal = match logins.login(from, name.as_bytes(), password).await {
+        Ok(principal) => principal,
+        Err(AuthError::Token(reason)) => return UserResult::TokenRejected(reason.to_string()),
+        Err(_) => return UserResult::Rejected,
+    };
+    if let Some(subject) = subject_of(&principal) {
+        let lifetime = time_left(&principal).unwrap_or_default().into();
+        let grace = logins.issuer().map(Issuer::grace).unwrap_or_default().into();
+        return UserResult::Token { subject, lifetime, grace };
+    }
+    let accounts = logins.accounts();
+    accounts.resolve(&principal).map_or(UserResult::Rejected, |account| UserResult::Verified(account.user.logins_since))
 }
 
 /// `ACL SETUSER`. The update was computed for one revision of the user, and conflicts with any other.
@@ -150,11 +164,24 @@ fn convert(account: &Arc<Account>) -> acl::User {
         is_root: account.is_root(),
         passwords: passwords.len(),
         rules: Arc::<Account>::clone(account),
+        subject: None,
     }
 }
 
 pub(super) fn principal(user: Option<Arc<acl::User>>) -> Principal {
-    user.map(|user| Principal { name: user.name.clone().into(), login_revision: user.generation }).unwrap_or_default()
+    let Some(user) = user else { return Principal::default() };
+    user.subject.as_deref().map_or_else(|| Principal::local(user.name.clone().into(), user.generation), principal_of)
+}
+
+/// The server has checked the token's end by its own clock, so the principal lacks it.
+fn principal_of(Subject { name, roles, may_be_root }: &Subject) -> Principal {
+    Principal::subject(name.clone().into(), Claims { roles: roles.clone(), may_be_root: *may_be_root, expires_ms: 0 })
+}
+
+/// Returns `None` unless the principal has logged in with a token of the issuer.
+pub(super) fn subject_of(principal: &Principal) -> Option<Arc<Subject>> {
+    let Claims { roles, may_be_root, .. } = (**principal.claims.as_ref()?).clone();
+    Some(Arc::new(Subject { name: String::from_utf8_lossy(&principal.name).into(), roles, may_be_root }))
 }
 
 const ROOT_IS_NEEDED: &str = "ERR The 'root' user cannot be removed or disabled while authentication is enabled";

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::model::acl::{Password, Update, User};
+use crate::model::acl::{Password, Subject, Update, User};
 use crate::model::partition::{GROUPS_MAX, Step, StepResult};
 use crate::store::txn::{Scripts, Watched};
 use crate::{Batch, DATABASES, Loan, Replies, Stats, parse_int};
@@ -93,6 +93,9 @@ pub struct Client {
     /// The name in a verified client certificate. It counts as a login while
     /// [`Users::login_required`](crate::model::acl::Users::login_required) is set.
     pub user: Option<String>,
+    /// Takes the place of `user` if the embedder has verified a token. Such a login has no end, so the connection must
+    /// be short.
+    pub subject: Option<Arc<Subject>>,
     /// The client's `host:port`.
     pub remote: String,
     /// The `host:port` that the client connected to.
@@ -222,7 +225,7 @@ pub struct CommitRequest {
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum UserRequest {
-    /// Check a password. `remote` is [`Client::remote`], for slowing down repeated failures.
+    /// Check a password or a token. `remote` is [`Client::remote`], for slowing down repeated failures.
     LogIn { name: String, password: Password, remote: String },
     /// Create or change a user. `by` is the client's user if it has shown a password or a certificate.
     Update { update: Box<Update>, by: Option<Arc<User>> },
@@ -239,6 +242,17 @@ pub enum UserResult {
     Verified(u64),
     /// The name or the password is wrong.
     Rejected,
+    /// The password is a valid token.
+    Token {
+        /// Who has logged in.
+        subject: Arc<Subject>,
+        /// How long the token holds from now.
+        lifetime: Nanos,
+        /// How long subscriptions go on after that.
+        grace: Nanos,
+    },
+    /// The password is a token that was refused for this reason.
+    TokenRejected(String),
     /// Answers `Update` and `Delete` with the number of users.
     Changed(usize),
     /// The user has another revision. The server computes the update again.

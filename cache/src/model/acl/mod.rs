@@ -18,6 +18,7 @@ mod selector;
 mod update;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 pub(crate) use self::rules::PackedRules;
@@ -34,6 +35,25 @@ pub struct Users {
     pub is_outdated: bool,
     /// The users, by [`User::name`].
     pub by_name: BTreeMap<String, Arc<User>>,
+    /// Set if clients can log in with the tokens of an issuer.
+    pub subjects: Option<Arc<dyn Subjects>>,
+}
+
+/// The part of the user table that gives rights to *subjects*, the clients that have logged in with a token.
+pub trait Subjects: fmt::Debug + Send + Sync {
+    /// Returns the subject as a user, or `None` if it has no rights in this table.
+    fn user(&self, subject: &Arc<Subject>) -> Option<User>;
+}
+
+/// What a verified token says about its owner. Only the embedder interprets it.
+#[derive(Debug)]
+pub struct Subject {
+    /// The user's name, which need not be in the table.
+    pub name: String,
+    /// The roles that the token gives.
+    pub roles: Vec<String>,
+    /// Whether the subject can be root.
+    pub may_be_root: bool,
 }
 
 /// What a server needs to know about a user. It contains no secret.
@@ -53,6 +73,8 @@ pub struct User {
     pub passwords: usize,
     /// The user's own rules, and what its roles grant.
     pub rules: Arc<dyn RuleSource>,
+    /// Set if the user comes from [`Users::subjects`].
+    pub subject: Option<Arc<Subject>>,
 }
 
 /// A rule was rejected. The texts are those of Redis where it has the same error. Correct the rule and try again.
@@ -85,13 +107,26 @@ pub enum RuleError {
 impl Default for User {
     fn default() -> Self {
         let rules = Arc::new(Rules::default());
-        Self { name: String::new(), generation: 0, revision: 0, enabled: false, is_root: false, passwords: 0, rules }
+        Self {
+            name: String::new(),
+            generation: 0,
+            revision: 0,
+            enabled: false,
+            is_root: false,
+            passwords: 0,
+            rules,
+            subject: None,
+        }
     }
 }
 
 impl Users {
     pub(crate) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.by_name.get(str::from_utf8(name).ok()?)
+    }
+
+    pub(crate) fn of_subject(&self, subject: &Arc<Subject>) -> Option<Arc<User>> {
+        self.subjects.as_ref()?.user(subject).map(Arc::new)
     }
 
     /// Adds Redis' initial user, unless a login is required or the table has its own.

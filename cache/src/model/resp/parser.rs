@@ -15,6 +15,8 @@ use crate::model::number::parse_int;
 pub struct Parser {
     /// Applies Redis' limits for a client that has not logged in.
     pub(crate) before_login: bool,
+    /// Allows a larger argument before the login, for a token.
+    pub(crate) accepts_tokens: bool,
     /// Everything before this offset is parsed.
     parsed: usize,
     /// The line at `parsed` does not end within this many bytes.
@@ -57,7 +59,8 @@ pub enum ProtocolError {
     /// A quote is not closed, or is not followed by a space.
     #[error("ERR Protocol error: unbalanced quotes in request")]
     Quotes,
-    /// A client that has not logged in announces more than 10 arguments, or one above 16 KiB.
+    /// A client that has not logged in announces more than 10 arguments, or one above 16 KiB. With single
+    /// sign-on, that is 64 KiB.
     #[error("ERR Protocol error: unauthenticated {0} length")]
     BeforeLogin(&'static str),
 }
@@ -112,7 +115,7 @@ impl Parser {
             let Some((line_len, len)) = self.bulk_header(input)? else { return Ok(false) };
             let start = self.parsed + line_len + 2;
             let end = u32::try_from(start + len).map_err(|_| ProtocolError::BulkLength)?;
-            if self.before_login && end as usize - start > LOGIN_BULK_BYTES_MAX {
+            if self.before_login && end as usize - start > self.login_bulk_bytes_max() {
                 return Err(ProtocolError::BeforeLogin("bulk"));
             }
             if input.len() < end as usize + 2 {
@@ -122,6 +125,10 @@ impl Parser {
             self.parsed = end as usize + 2;
         }
         Ok(true)
+    }
+
+    const fn login_bulk_bytes_max(&self) -> usize {
+        if self.accepts_tokens { TOKEN_BULK_BYTES_MAX } else { LOGIN_BULK_BYTES_MAX }
     }
 
     /// Returns the length of the line at `parsed`, and the length that it announces.
@@ -190,6 +197,7 @@ impl<'a> Deref for Request<'a> {
 const ARGS_ON_STACK: usize = 6;
 const LOGIN_ARGS_MAX: usize = 10;
 const LOGIN_BULK_BYTES_MAX: usize = 16 << 10;
+const TOKEN_BULK_BYTES_MAX: usize = 64 << 10;
 const SPANS_KEPT: usize = 1024;
 const LINE_BYTES_MAX: usize = 64 << 10;
 

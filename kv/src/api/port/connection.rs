@@ -28,7 +28,7 @@ use super::calls::{Calls, Executor};
 use super::pacing::{Pacer, SLICE_BYTES};
 
 /// Serves until the client disconnects. After `stop` it accepts no new call and ends with the last running one.
-pub(super) async fn serve<T, S, B>(socket: T, routes: S, stop: impl Future<Output = ()>)
+pub(super) async fn serve<T, S, B>(socket: T, routes: S, header_bytes_max: u32, stop: impl Future<Output = ()>)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error: Into<StdError>, Future: Send> + Send + 'static,
@@ -39,7 +39,7 @@ where
     // The routes are always ready, so `poll_ready` is not needed.
     let routes = Mutex::new(routes);
     let service = service_fn(move |request| routes.lock().call(request));
-    let settings = settings(calls.executor());
+    let settings = settings(calls.executor(), header_bytes_max);
     let mut connection = pin!(settings.serve_connection(TokioIo::new(socket), service));
     let serving = async {
         tokio::select! {
@@ -55,7 +55,7 @@ where
     }
 }
 
-fn settings(executor: Executor) -> Builder<Executor> {
+fn settings(executor: Executor, header_bytes_max: u32) -> Builder<Executor> {
     let mut builder = Builder::new(executor);
     // The timer enables the default time limit for reading request headers.
     builder.http1().timer(TokioTimer::new());
@@ -65,6 +65,7 @@ fn settings(executor: Executor) -> Builder<Executor> {
         .auto_date_header(false)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
+        .max_header_list_size(header_bytes_max)
         .max_concurrent_streams(CALLS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

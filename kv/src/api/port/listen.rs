@@ -37,6 +37,7 @@ pub(super) async fn serve_grpc(
     acceptor: Acceptor,
     routes: Measured<Routes>,
     accounts: watch::Receiver<Arc<Accounts>>,
+    header_bytes_max: u32,
     mut stop: watch::Receiver<bool>,
 ) {
     let closing = stop.clone();
@@ -55,7 +56,12 @@ pub(super) async fn serve_grpc(
                 login_overdue(&place, &accounts).await;
                 login_overdue(&place, &accounts).await;
             };
-            let serving = connection::serve(ClientSocket::new(stream), WithClient(routes, Arc::new(client)), end);
+            let serving = connection::serve(
+                ClientSocket::new(stream),
+                WithClient(routes, Arc::new(client)),
+                header_bytes_max,
+                end,
+            );
             tokio::select! {
                 // `Presence` tells the member whether the client is still there. gRPC can also cancel a call and keep
                 // the connection.

@@ -45,7 +45,8 @@ fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &Etcd
     listeners.collectors().add(metrics.clone());
     let etcd = EtcdApi { recorder: listeners.requests().add_port(PROTOCOL.name), ..etcd.clone() };
     let routes = Measured::new(pages::beside(&etcd, pages, Arc::clone(&metrics)), metrics);
-    host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), host.closing()));
+    let header_bytes_max = listeners.logins().login_bytes_max() as u32;
+    host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), header_bytes_max, host.closing()));
 }
 
 const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);

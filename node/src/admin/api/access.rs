@@ -2,7 +2,7 @@
 //! all checks, so a handler cannot forget one.
 //!
 //! 1. While authentication is on, the client needs the role `root`. It logs in as for the console: with HTTP basic
-//!    authentication, a token of the etcd port, or a client certificate.
+//!    authentication, a token of the etcd port or of the issuer, or a client certificate.
 //! 2. A web page cannot cause a change. A browser adds its stored password or certificate to any request, so the login
 //!    alone would not prevent that.
 //! 3. No byte of the body is read before the client has passed these checks.

@@ -3,7 +3,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, Refusal, TokenError};
 
 use super::types::ErrorBody;
 
@@ -96,6 +96,7 @@ impl From<AuthError> for ApiError {
     fn from(error: AuthError) -> Self {
         match error {
             AuthError::NotReady => Self::unavailable("no leader, so this member cannot check logins yet"),
+            AuthError::Token(TokenError::KeysUnavailable) => Self::unavailable(error.to_string()),
             AuthError::PermissionDenied => {
                 Self::new(StatusCode::FORBIDDEN, "permission denied; this request needs the role root")
             }

@@ -90,6 +90,10 @@ impl Exporter {
             export_archive(&mut page, &archive);
         }
         page.counter("triune_login_failures", "Failed logins on all ports", self.logins.failures());
+        if let Some(issuer) = self.logins.issuer() {
+            let help = "Whether the last load of the issuer's keys has failed";
+            page.gauge("triune_oidc_reload_failed", help, u64::from(issuer.is_stale()));
+        }
         limits::export(&mut page, &limits::usage(bridge, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
         page.counter("triune_log_lines_dropped", "Log lines that standard error did not take", stderr::dropped_lines());

@@ -269,6 +269,7 @@ impl Client {
 
         let tls = self.credentials.tls()?.map(Arc::new);
         let login = self.credentials.login()?;
+        let login = login.as_ref().map(|(user, password)| (user.as_str(), password.as_str()));
         let mut failures = Vec::new();
         for addr in self.addrs.clone() {
             let stream = Endpoint { addr: addr.clone(), tls: tls.clone() }

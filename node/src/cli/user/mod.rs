@@ -19,7 +19,7 @@ use triune_kv::pb::etcdserverpb::{
     AuthNameRequest, AuthRequest, AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, Permission, UserAddOptions,
 };
-use triune_member::users::ROOT;
+use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
 use self::rights::Rights;
 use super::client::{Channel, Target, refused};
@@ -50,7 +50,7 @@ pub(super) enum Action {
 
 #[derive(Debug, Args)]
 pub(super) struct Add {
-    /// Name of the new user
+    /// Name of the new user. oidc:SUBJECT gives rights to the subject of a token, and has no password
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
     /// Read its password from this file [default: generate one]
@@ -88,7 +88,7 @@ async fn add(add: &Add) -> anyhow::Result<()> {
     let request = AuthUserAddRequest {
         name: name.clone(),
         password: password.clone(),
-        options: Some(UserAddOptions { no_password: add.no_password }),
+        options: Some(UserAddOptions { no_password: !add.has_password() }),
         hashed_password: String::new(),
     };
     // This comes first because it fails if the name is taken, before that user's rights are touched.
@@ -101,7 +101,7 @@ async fn add(add: &Add) -> anyhow::Result<()> {
         });
     }
     print_line(&format!("added user {name}"));
-    if add.new_password_file.is_none() && !add.no_password {
+    if add.new_password_file.is_none() && add.has_password() {
         print_line(&format!("password: {password}"));
     }
     if !is_enabled {
@@ -111,8 +111,13 @@ async fn add(add: &Add) -> anyhow::Result<()> {
 }
 
 impl Add {
+    /// A subject gets none unless the operator asks for one, which the cluster then refuses with the reason.
+    fn has_password(&self) -> bool {
+        !self.no_password && (self.new_password_file.is_some() || !self.name.starts_with(SUBJECT_PREFIX))
+    }
+
     fn password(&self) -> anyhow::Result<String> {
-        if self.no_password {
+        if !self.has_password() {
             return Ok(String::new());
         }
         let Some(file) = &self.new_password_file else {

@@ -136,7 +136,7 @@ impl Clients {
 
         match credentials {
             Some((user, password)) => self.log_in(conn, user, password)?,
-            None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
+            None if !conn.is_logged_in() => return Err(HELLO_NEEDS_LOGIN.into()),
             None => {}
         }
         if let Some(name) = new_name {

@@ -1,0 +1,130 @@
+//! Loads an issuer's keys over HTTPS, with OpenID Connect Discovery (section 4) unless the settings have their URL.
+//!
+//! It follows no redirect and uses no proxy. Plain HTTP is allowed only to this machine.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, bail, ensure};
+use axum::body::{Body, to_bytes};
+use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use triune_transport::tcp::Stream;
+
+use super::OidcSettings;
+use super::verify::KeySet;
+use crate::tls::{read_client_config, system_client_config};
+
+/// Checks what can be checked without a request.
+pub(super) fn check(settings: &OidcSettings) -> anyhow::Result<()> {
+    Requester::read(settings).map(drop)
+}
+
+/// Loads the keys. The caller limits the time.
+pub(super) async fn keys(settings: &OidcSettings) -> anyhow::Result<KeySet> {
+    // The files are read each time, because Kubernetes replaces them.
+    let own = settings.clone();
+    let requester = tokio::task::spawn_blocking(move || Requester::read(&own)).await??;
+    let mut document = requester.get(&requester.first).await?;
+    if settings.jwks_url.is_none() {
+        let issuer = document.get("issuer").unwrap_or(&Value::Null);
+        ensure!(*issuer == *settings.issuer, "the discovery document is that of the issuer {issuer}; set exactly that");
+        let url = document.get("jwks_uri").and_then(Value::as_str).context("the discovery document has no jwks_uri")?;
+        let url = Url::parse(url)?;
+        ensure!(url.is_https == requester.first.is_https, "{} has another scheme than the issuer", url.uri);
+        document = requester.get(&url).await?;
+    }
+    KeySet::parse(&document)
+}
+
+/// Makes the requests of one load.
+struct Requester {
+    /// The URL of the keys, or else of the discovery document.
+    first: Url,
+    /// `None` if `first` is plain HTTP.
+    tls: Option<ClientConfig>,
+    authorization: Option<HeaderValue>,
+}
+
+impl Requester {
+    fn read(settings: &OidcSettings) -> anyhow::Result<Self> {
+        let discovery = || format!("{}/.well-known/openid-configuration", settings.issuer.trim_end_matches('/'));
+        let first = Url::parse(&settings.jwks_url.clone().unwrap_or_else(discovery))?;
+        let tls = match (&settings.ca, first.is_https) {
+            (Some(ca), true) => Some(read_client_config(ca, None)?),
+            (None, true) => Some(system_client_config().context("set oidc.ca")?),
+            (Some(_), false) => bail!("oidc.ca is set, but {} does not use TLS", first.uri),
+            (None, false) => None,
+        };
+
+        let mut authorization = None;
+        if let Some(file) = &settings.bearer_file {
+            let token = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
+            authorization = Some(value.with_context(|| format!("{} must have one line with a token", file.display()))?);
+        }
+        Ok(Self { first, tls, authorization })
+    }
+
+    async fn get(&self, url: &Url) -> anyhow::Result<Value> {
+        self.exchange(url).await.with_context(|| format!("cannot get {}", url.uri))
+    }
+
+    async fn exchange(&self, Url { uri, host, addr, .. }: &Url) -> anyhow::Result<Value> {
+        let mut request = Request::get(uri.path_and_query().map_or("/", |it| it.as_str()))
+            .header(header::HOST, host)
+            .header(header::ACCEPT, "application/json, application/jwk-set+json")
+            .header(header::USER_AGENT, "triune");
+        if let Some(authorization) = &self.authorization {
+            request = request.header(header::AUTHORIZATION, authorization);
+        }
+        let request = request.body(Body::empty())?;
+
+        let socket = TcpStream::connect(addr).await?;
+        let stream = match &self.tls {
+            Some(tls) => {
+                Stream::connect_tls(socket, tls.clone().into(), addr).await.context("TLS failed; check oidc.ca")?
+            }
+            None => socket.into(),
+        };
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        // The block owns `sender`. Its end therefore ends the connection, and a failure of that ends the block.
+        let reading = async move {
+            let response = sender.send_request(request).await?;
+            let status = response.status();
+            ensure!(status == StatusCode::OK, "the status is {status}");
+            Ok(to_bytes(Body::new(response.into_body()), DOCUMENT_BYTES_MAX).await?)
+        };
+        let (body, _closed) = tokio::join!(reading, connection);
+        serde_json::from_slice(&body?).context("the answer is not JSON")
+    }
+}
+
+/// A URL from which keys may be loaded.
+struct Url {
+    uri: Uri,
+    is_https: bool,
+    /// The value of the header `Host`.
+    host: String,
+    /// `host:port`.
+    addr: String,
+}
+
+impl Url {
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
+        let authority = uri.authority().with_context(|| format!("{text} is not a URL with a host"))?.clone();
+        ensure!(!authority.as_str().contains('@'), "the issuer's URLs must not contain a user or a password");
+        let name = authority.host();
+        let is_loopback =
+            name == "localhost" || name.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_https = uri.scheme_str() == Some("https");
+        ensure!(is_https || (uri.scheme_str() == Some("http") && is_loopback), "{text} must use https");
+        let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        Ok(Self { uri, is_https, host: authority.to_string(), addr: format!("{name}:{port}") })
+    }
+}
+
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;

@@ -1,0 +1,173 @@
+//! The rules for tokens and keys, without a server. `node/tests/operate/single_sign_on.rs` tests the ports.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+use triune_member::users::Role;
+
+use super::*;
+
+const NOW_MS: u64 = 1_000_000;
+
+fn settings() -> OidcSettings {
+    provider::install();
+    OidcSettings {
+        issuer: "https://issuer.example".into(),
+        audience: "triune".into(),
+        jwks_url: Some("http://127.0.0.1:1/keys".into()),
+        ca: None,
+        bearer_file: None,
+        subject_claim: "sub".into(),
+        roles_claim: Some("groups".into()),
+        role_prefix: String::new(),
+        allows_root: false,
+        grace: Duration::ZERO,
+    }
+}
+
+fn pair(number: u8) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(&[number; 32]).unwrap()
+}
+
+fn jwk(number: u8) -> Value {
+    json!({ "kty": "OKP", "crv": "Ed25519", "kid": number.to_string(), "x": BASE64.encode(pair(number).public_key()) })
+}
+
+fn keys(listed: &[Value]) -> KeySet {
+    KeySet::parse(&json!({ "keys": listed })).unwrap()
+}
+
+/// Returns `base` with the fields of `changes`. A null removes a field.
+fn with(mut base: Value, changes: Value) -> Value {
+    let fields = base.as_object_mut().unwrap();
+    fields.extend(changes.as_object().unwrap().clone());
+    fields.retain(|_, value| !value.is_null());
+    base
+}
+
+/// A token that is signed with key 1, and is valid unless the changes spoil it.
+fn token(header: Value, claims: Value) -> Vec<u8> {
+    let header = with(json!({ "alg": "EdDSA", "kid": "1" }), header);
+    let claims = with(json!({ "iss": "https://issuer.example", "aud": "triune", "sub": "anna", "exp": 2_000 }), claims);
+    let signed = [header, claims].map(|part| BASE64.encode(part.to_string())).join(".");
+    format!("{signed}.{}", BASE64.encode(pair(1).sign(signed.as_bytes()))).into()
+}
+
+fn verify(settings: &OidcSettings, claims: Value) -> Result<Verified, TokenError> {
+    keys(&[jwk(1)]).verify(&token(json!({}), claims), settings, NOW_MS)
+}
+
+#[test]
+fn each_wrong_claim_has_its_reason() {
+    for (claims, expected) in [
+        (json!({}), Ok(2_000_000)),
+        (json!({ "aud": ["other", "triune"], "exp": 1_000.5, "nbf": 1_060 }), Ok(1_000_500)),
+        (json!({ "exp": 1_000 }), Err(TokenError::Expired)),
+        (json!({ "exp": -1 }), Err(TokenError::Expired)),
+        (json!({ "exp": null }), Err(TokenError::NoExpiry)),
+        (json!({ "exp": "2000" }), Err(TokenError::Malformed)),
+        (json!({ "nbf": 1_061 }), Err(TokenError::NotYetValid)),
+        (json!({ "aud": "other" }), Err(TokenError::Audience)),
+        (json!({ "aud": [] }), Err(TokenError::Audience)),
+        (json!({ "aud": null }), Err(TokenError::Audience)),
+        (json!({ "iss": "https://issuer.example/" }), Err(TokenError::Issuer)),
+        (json!({ "iss": null }), Err(TokenError::Issuer)),
+        (json!({ "sub": null }), Err(TokenError::Subject)),
+        (json!({ "sub": "" }), Err(TokenError::Subject)),
+        (json!({ "sub": "two\nlines" }), Err(TokenError::Subject)),
+        (json!({ "filler": "x".repeat(48 << 10) }), Err(TokenError::TooLarge)),
+    ] {
+        assert_eq!(verify(&settings(), claims.clone()).map(|it| it.expires_ms), expected, "{claims}");
+    }
+}
+
+#[test]
+fn a_header_only_selects_a_public_key_of_the_set() {
+    let secret = json!({ "kty": "oct", "kid": "secret", "k": "c2VjcmV0" });
+    let for_encryption = with(jwk(1), json!({ "kid": "enc", "use": "enc" }));
+    let for_rsa = with(jwk(1), json!({ "kid": "rsa", "alg": "RS256" }));
+    let keys = keys(&[jwk(1), jwk(2), secret, for_encryption, for_rsa, json!("no key")]);
+    assert_eq!(keys.len(), 3);
+    for (header, expected) in [
+        (json!({}), None),
+        (json!({ "kid": "2" }), Some(TokenError::Signature)),
+        (json!({ "kid": "3" }), Some(TokenError::UnknownKey)),
+        (json!({ "kid": "enc" }), Some(TokenError::UnknownKey)),
+        (json!({ "kid": null }), Some(TokenError::UnknownKey)),
+        (json!({ "kid": "rsa" }), Some(TokenError::Algorithm)),
+        (json!({ "alg": "ES256" }), Some(TokenError::Algorithm)),
+        (json!({ "alg": "HS256", "kid": "secret" }), Some(TokenError::Algorithm)),
+        (json!({ "alg": "none" }), Some(TokenError::Algorithm)),
+        (json!({ "alg": null }), Some(TokenError::Algorithm)),
+        (json!({ "crit": ["unknown"] }), Some(TokenError::Malformed)),
+    ] {
+        assert_eq!(keys.verify(&token(header.clone(), json!({})), &settings(), NOW_MS).err(), expected, "{header}");
+    }
+    assert_eq!(keys.verify(b"no token", &settings(), NOW_MS).err(), Some(TokenError::Malformed));
+}
+
+#[test]
+fn rsa_signatures_of_openssl_are_accepted() {
+    let document: Value = serde_json::from_str(include_str!("signed_by_openssl.json")).unwrap();
+    let keys = KeySet::parse(&document).unwrap();
+    for token in document["tokens"].as_array().unwrap() {
+        let verified = keys.verify(token.as_str().unwrap().as_bytes(), &settings(), NOW_MS);
+        assert_eq!(verified.map(|it| it.name), Ok("oidc:anna".into()));
+    }
+}
+
+#[test]
+fn a_claim_names_roles_but_never_those_of_one_user() {
+    let roles = |claim: &str, prefix: &str, claims| {
+        let settings = OidcSettings { roles_claim: Some(claim.into()), role_prefix: prefix.into(), ..settings() };
+        verify(&settings, claims).unwrap().roles
+    };
+    assert_eq!(roles("groups", "", json!({ "groups": ["a", 1, "rights:anna", "User:anna"] })), ["a"]);
+    assert_eq!(roles("groups", "", json!({ "groups": "square root" })), ["square root"]);
+    assert_eq!(roles("scope", "db:", json!({ "scope": "root db:a db:b" })), ["a", "b"]);
+    assert_eq!(roles("/realm/roles", "", json!({ "realm": { "roles": ["a"] } })), ["a"]);
+    assert_eq!(roles("https://a.example/roles", "", json!({ "https://a.example/roles": ["a"] })), ["a"]);
+}
+
+#[test]
+fn an_unconfirmed_address_is_no_subject() {
+    let settings = OidcSettings { subject_claim: "email".into(), ..settings() };
+    let name = |is_verified| {
+        verify(&settings, json!({ "email": "anna@a.example", "email_verified": is_verified })).map(|it| it.name)
+    };
+    assert_eq!([name(true), name(false)], [Ok("oidc:anna@a.example".into()), Err(TokenError::Subject)]);
+}
+
+#[test]
+fn a_remembered_token_follows_the_roles_and_ends_with_its_key() {
+    let table = |revision, roles: &[&str]| {
+        let roles = roles.iter().map(|name| Role { name: (*name).into(), permissions: Vec::new() });
+        Accounts::new(true, revision, Vec::new(), roles.collect())
+    };
+    let issuer = Issuer::new(settings()).unwrap();
+    issuer.set_keys(keys(&[jwk(1)]));
+    let token = token(json!({}), json!({ "exp": wall_ms() / 1_000 + 3_600, "groups": ["a", "b", "root"] }));
+    let log_in = |accounts| issuer.remember(&token, issuer.verify(&token)?, &accounts);
+    let roles = |accounts| issuer.find(&token, &accounts).map(|principal| principal.claims.unwrap().roles.join(","));
+
+    assert_eq!(log_in(table(1, &[])), Err(TokenError::NoRights));
+    assert_eq!(roles(table(1, &[])), None);
+    log_in(table(2, &["a"])).unwrap();
+    assert_eq!(roles(table(2, &["a"])).as_deref(), Some("a"));
+    issuer.set_keys(keys(&[jwk(1), jwk(2)]));
+    assert_eq!(roles(table(3, &["a", "b"])).as_deref(), Some("a,b"));
+
+    let in_flight = issuer.verify(&token).unwrap();
+    issuer.set_keys(keys(&[jwk(2)]));
+    assert_eq!(issuer.remember(&token, in_flight, &table(3, &["a"])), Err(TokenError::UnknownKey));
+    assert_eq!(roles(table(3, &["a", "b"])), None);
+}
+
+#[test]
+fn keys_never_come_over_plain_http_from_another_machine() {
+    let accepts = |url: &str| Issuer::new(OidcSettings { jwks_url: Some(url.into()), ..settings() }).is_ok();
+    assert!(["http://localhost/keys", "http://[::1]:8080/keys"].into_iter().all(accepts));
+    let refused = ["http://192.0.2.1/keys", "http://localhost.example/keys", "http://a:b@localhost/keys", "/keys"];
+    assert!(!refused.into_iter().any(accepts));
+}

@@ -18,7 +18,7 @@ use crate::connections::{ConnectionLimit, Connections};
 use crate::login::{AuthSettings, Logins};
 use crate::metrics::Collectors;
 use crate::protocol::Protocol;
-use crate::requests::Requests;
+use crate::requests::{Requests, Traces};
 use crate::tls::Certificates;
 
 /// The settings of all client ports. The default has no TLS, and requires no login.
@@ -32,6 +32,8 @@ pub struct Settings {
     pub connections_max: usize,
     /// The time from which a request is kept as slow. Default 100 ms.
     pub slow_after: Duration,
+    /// Where traced requests wait for the program's exporter. By default, none is traced.
+    pub traces: Option<Traces>,
 }
 
 impl Default for Settings {
@@ -41,6 +43,7 @@ impl Default for Settings {
             certificates: Arc::default(),
             connections_max: 500,
             slow_after: Requests::SLOW_AFTER,
+            traces: None,
         }
     }
 }
@@ -57,7 +60,8 @@ pub struct Listeners {
 
 impl Listeners {
     /// Adds the logins and the reloading of certificates to `host`.
-    pub fn new(host: &mut Host, Settings { auth, certificates, connections_max, slow_after }: Settings) -> Self {
+    pub fn new(host: &mut Host, settings: Settings) -> Self {
+        let Settings { auth, certificates, connections_max, slow_after, traces } = settings;
         let logins = Logins::new(Arc::clone(host.bridge()), auth);
         let connections = Connections::new(connections_max);
         let measured = connections.clone();
@@ -83,7 +87,7 @@ impl Listeners {
             watched.watch().await;
         });
 
-        let requests = Requests::new(slow_after, logins.audit_log().clone());
+        let requests = Requests::new(slow_after, logins.audit_log().clone(), traces);
         let collectors = Collectors::default();
         collectors.add(Arc::new(requests.clone()));
         Self { logins, connections, collectors, requests, certificates }

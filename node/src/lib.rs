@@ -11,6 +11,7 @@
 //! | `backup` | the formats of backups, serving them and restoring them |
 //! | `encryption` | keys and files in the age format |
 //! | `admin` | the admin API, the health checks and the metrics |
+//! | `traces` | exporting traces over OTLP |
 //!
 //! This is not a stable API. To embed a store or a protocol, use its own crate.
 
@@ -40,5 +41,6 @@ mod stderr;
 mod stores;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod traces;
 
 pub use cli::main;

@@ -24,7 +24,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     let bridge = Arc::new(Bridge::default());
     bridge.connect(Box::new(AnswersAtOnce(Arc::downgrade(&bridge))));
     // No request is slow, however busy this machine is.
-    let requests = Requests::new(Nanos::MAX.into(), Default::default());
+    let requests = Requests::new(Nanos::MAX.into(), Default::default(), None);
     let recorder = requests.add_port("etcd");
     let plain = || cost_of(async { bridge.ask(Call::Health).await.unwrap() });
     // The first call makes the bridge's table.
@@ -46,7 +46,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
 
 #[test]
 fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
-    let requests = Requests::new(Default::default(), Default::default());
+    let requests = Requests::new(Default::default(), Default::default(), None);
     let allocations = |recorder: Option<Recorder>| {
         let mut server = owner();
         if let Some(recorder) = recorder {
@@ -78,7 +78,7 @@ fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
 #[test]
 fn recording_makes_no_system_call() {
     static HAS_ENDED: AtomicBool = AtomicBool::new(false);
-    let recorder = Requests::new(Nanos::MAX.into(), Default::default()).add_port("etcd");
+    let recorder = Requests::new(Nanos::MAX.into(), Default::default(), None).add_port("etcd");
     let record = move |number| {
         let mut open = recorder.open("Put", caller(number));
         recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);

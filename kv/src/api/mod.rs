@@ -46,7 +46,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Request;
 use triune_listener::login::Logins;
-use triune_listener::requests::Recorder;
+use triune_listener::requests::{Recorder, TraceContext};
 use triune_listener::{HostPort, Listeners};
 use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::clock::boot_time;
@@ -263,6 +263,8 @@ pub struct CallOptions {
     pub within: Option<Nanos>,
     /// Whether the client would rather be refused than wait for a leader.
     pub needs_leader: bool,
+    /// The span of the client's trace that has made the call.
+    pub trace: Option<TraceContext>,
 }
 
 impl CallOptions {
@@ -273,6 +275,7 @@ impl CallOptions {
             principal: request.extensions().get().cloned().unwrap_or_default(),
             within: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
             needs_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
+            trace: metadata.get(TraceContext::HEADER).and_then(|header| TraceContext::parse(header.as_bytes())),
         }
     }
 

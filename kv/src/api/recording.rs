@@ -8,7 +8,7 @@ use hyper::body::Body as _;
 use tonic::body::Body;
 use tonic::codegen::http::{Response, header};
 use tonic::{Code, Request, Status};
-use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject};
+use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject, TraceContext};
 use triune_member::api::AuthError;
 
 use super::framing::Incoming;
@@ -29,6 +29,8 @@ pub(super) fn open<'a>(recorder: &'a Recorder, path: &str, incoming: &Incoming) 
 
     let mut request = recorder.open(method, caller);
     request.record.is_long_poll = matches!(method, "Lock" | "Campaign");
+    let header = incoming.headers.get(TraceContext::HEADER);
+    request.join_traces(header.into_iter().filter_map(|header| TraceContext::parse(header.as_bytes())));
     request
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //!                                       ┌─▶ totals by user and by stage ─▶ /metrics
 //!                                       ├─▶ the audit log, if it is denied or marked
+//!                                       ├─▶ Traces, if it is sampled
 //! port ─ Record ─▶ Recorder::record ────┼─▶ the latest slow requests ──┐
 //!                                       └─▶ the hottest clients ───────┼─▶ Requests::report
 //! port ─ Subject ─▶ Recorder::count_use ──▶ the hottest keys, topics ──┘
@@ -12,18 +13,17 @@
 //!
 //! 1. A record has names, sizes and times. It never has a value or a password.
 //! 2. All memory is allocated when a port is added. Recording takes one lock of that port, and makes no allocation,
-//!    system call or wake-up unless the lock is contended. A slow request may also write a line to the log, and an
-//!    audited one wakes the writer of the [`AuditLog`].
+//!    system call or wake-up unless the lock is contended. A slow request may also write a line to the log, an
+//!    audited one wakes the writer of the [`AuditLog`], and a traced one may wake the exporter of the [`Traces`].
 //! 3. Nothing happens between requests, so an idle member stays idle.
 //! 4. A report has the names of users and keys. Its reader must check who may see them.
-//!
-//! Every record passes through [`Recorder::record`], with its start and its stages. That is the place for a further
-//! consumer, such as an exporter of traces.
 
 mod audit;
+mod context;
 mod hottest;
 mod record;
 mod totals;
+mod traces;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -38,10 +38,13 @@ use triune_member::clock::boot_time;
 use triune_transport::Nanos;
 
 pub use self::audit::{AuditBatch, AuditEntry, AuditFrom, AuditLog, AuditPage, AuditQuery, AuditStore};
+pub use self::context::TraceContext;
 use self::hottest::Hottest;
 pub use self::hottest::Load;
 pub use self::record::{AuditKind, Caller, Name, Outcome, Record, Subject};
 use self::totals::Totals;
+use self::traces::Parents;
+pub use self::traces::{TraceSettings, TracedRequest, Traces};
 use crate::metrics::{Collector, Page};
 
 /// The records of all ports of one member. A clone shares them.
@@ -49,6 +52,7 @@ use crate::metrics::{Collector, Page};
 pub struct Requests {
     slow_after: Nanos,
     audit_log: AuditLog,
+    traces: Option<Traces>,
     ports: Arc<Mutex<Vec<Recorder>>>,
 }
 
@@ -72,9 +76,9 @@ impl Requests {
     /// The usual time from which a request is slow.
     pub const SLOW_AFTER: Duration = Duration::from_millis(100);
 
-    /// Starts without a port. A request is slow if it takes at least `slow_after`.
-    pub fn new(slow_after: Duration, audit_log: AuditLog) -> Self {
-        Self { slow_after: slow_after.into(), audit_log, ports: Arc::default() }
+    /// Starts without a port. A request is slow if it takes at least `slow_after`. Without `traces`, none is traced.
+    pub fn new(slow_after: Duration, audit_log: AuditLog, traces: Option<Traces>) -> Self {
+        Self { slow_after: slow_after.into(), audit_log, traces, ports: Arc::default() }
     }
 
     /// Returns the recorder for a port. It takes about 300 KiB.
@@ -86,8 +90,13 @@ impl Requests {
             subjects: Hottest::new(),
             clients: Hottest::new(),
         };
-        let port =
-            Port { name: port, slow_after: self.slow_after, audit_log: self.audit_log.clone(), state: state.into() };
+        let port = Port {
+            name: port,
+            slow_after: self.slow_after,
+            audit_log: self.audit_log.clone(),
+            traces: self.traces.clone(),
+            state: state.into(),
+        };
         let recorder = Recorder(Some(Arc::new(port)));
         self.ports.lock().push(recorder.clone());
         recorder
@@ -108,6 +117,9 @@ impl Collector for Requests {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         totals::export(page, &self.each_port(|port| (port.name, port.state.lock().totals.clone())));
         self.audit_log.export(page);
+        if let Some(traces) = &self.traces {
+            traces.export_metrics(page);
+        }
     }
 }
 
@@ -119,17 +131,14 @@ impl Recorder {
     /// Begins the record of a request. Its outcome is [`Outcome::Unanswered`] until the port sets another.
     pub fn open(&self, operation: &'static str, caller: Caller) -> OpenRequest<'_> {
         let record = Record { outcome: Outcome::Unanswered, ..Record::new(operation, caller, boot_time()) };
-        OpenRequest { record, stopwatch: Stopwatch::default(), recorder: self }
+        OpenRequest { record, stopwatch: Stopwatch::default(), recorder: self, parents: Parents::default() }
     }
 
-    /// Takes the record of a request that has ended.
-    pub fn record(&self, record: &Record) {
-        if let Some(port) = &self.0 {
-            port.record(record);
-        }
-        if let Some(kind) = if record.outcome == Outcome::Denied { Some(AuditKind::Refusal) } else { record.audit } {
-            self.audit(kind, record);
-        }
+    /// Takes the record of a request that has ended, and the trace context that has come with it.
+    pub fn record(&self, record: &Record, context: Option<TraceContext>) {
+        let mut parents = Parents::default();
+        self.note_parents(&mut parents, context);
+        self.record_under(record, &parents);
     }
 
     /// Only makes an entry in the audit log. This is for one of several changes that share a record.
@@ -147,6 +156,24 @@ impl Recorder {
             port.state.lock().subjects.add(now, subject, (), load);
         }
     }
+
+    fn note_parents(&self, parents: &mut Parents, contexts: impl IntoIterator<Item = TraceContext>) {
+        let Some(traces) = self.0.as_ref().and_then(|port| port.traces.as_ref()) else { return };
+        for context in contexts {
+            traces.note_parent(parents, context);
+        }
+    }
+
+    fn record_under(&self, record: &Record, parents: &Parents) {
+        let Some(port) = &self.0 else { return };
+        port.record(record);
+        if let Some(kind) = if record.outcome == Outcome::Denied { Some(AuditKind::Refusal) } else { record.audit } {
+            self.audit(kind, record);
+        }
+        if let Some(traces) = &port.traces {
+            traces.add(port.name, record, parents);
+        }
+    }
 }
 
 /// A request that is being served. It is recorded when this is dropped.
@@ -158,13 +185,22 @@ pub struct OpenRequest<'a> {
     pub stopwatch: Stopwatch,
     /// Where the record goes.
     pub recorder: &'a Recorder,
+    parents: Parents,
+}
+
+impl OpenRequest<'_> {
+    /// Makes the request a part of its callers' traces. If the member exports no traces, the iterator is not advanced,
+    /// so a search for contexts costs nothing.
+    pub fn join_traces(&mut self, contexts: impl IntoIterator<Item = TraceContext>) {
+        self.recorder.note_parents(&mut self.parents, contexts);
+    }
 }
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
         self.record.duration = boot_time().since(self.record.began_at);
         self.record.stages = self.stopwatch.stages();
-        self.recorder.record(&self.record);
+        self.recorder.record_under(&self.record, &self.parents);
     }
 }
 
@@ -173,6 +209,7 @@ struct Port {
     name: &'static str,
     slow_after: Nanos,
     audit_log: AuditLog,
+    traces: Option<Traces>,
     state: Mutex<State>,
 }
 
@@ -261,20 +298,20 @@ mod tests {
 
     #[test]
     fn only_the_latest_slow_requests_are_kept_and_no_long_poll() {
-        let requests = Requests::new(Duration::from_nanos(1000), AuditLog::default());
+        let requests = Requests::new(Duration::from_nanos(1000), AuditLog::default(), None);
         let recorder = requests.add_port("etcd");
         let lasting = |nanos| Record { duration: Nanos(nanos), ..Record::new("Put", Caller::default(), Nanos::ZERO) };
         for nanos in (0..2000).chain([999]) {
-            recorder.record(&lasting(nanos));
+            recorder.record(&lasting(nanos), None);
         }
-        recorder.record(&Record { is_long_poll: true, ..lasting(5000) });
+        recorder.record(&Record { is_long_poll: true, ..lasting(5000) }, None);
         let kept = Vec::from_iter(requests.report()[0].slow.iter().map(|record| record.duration.0));
         assert_eq!(kept, Vec::from_iter(2000 - SLOW_RECORDS_MAX as u64..2000));
     }
 
     #[test]
     fn a_cancelled_request_is_recorded_and_a_pool_of_connections_is_one_client() {
-        let requests = Requests::new(Duration::ZERO, AuditLog::default());
+        let requests = Requests::new(Duration::ZERO, AuditLog::default(), None);
         let recorder = requests.add_port("etcd");
         for port in [5000, 5001] {
             drop(recorder.open("Put", Caller { addr: ([192, 0, 2, 1], port).into(), ..Caller::default() }));

@@ -21,8 +21,7 @@ use triune_transport::tcp::Security;
 
 pub use self::clients::PortTls;
 use self::pem::Files;
-pub use self::pem::read_client_config;
-pub(crate) use self::pem::system_client_config;
+pub use self::pem::{read_client_config, system_client_config};
 use self::reload::Reloading;
 pub use self::settings::{ClientAuth, ClientTls, PeerTls};
 pub(crate) use self::subject::public_key;

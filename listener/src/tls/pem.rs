@@ -108,7 +108,10 @@ pub fn read_client_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow
 }
 
 /// Reads the settings of a client that trusts the CA certificates of the operating system.
-pub(crate) fn system_client_config() -> anyhow::Result<ClientConfig> {
+///
+/// # Errors
+/// If the system has none.
+pub fn system_client_config() -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {

@@ -460,6 +460,7 @@ impl Run {
         let mut open = recording::open(&kafka.recorder, ApiKey::Produce, caller, bytes);
         open.record.count = count as u64;
         open.record.outcome_count = count as u64;
+        open.join_traces(requests.iter().flat_map(|(_, request)| recording::trace_contexts(request)));
         let outcome = recording::serve(
             &mut open,
             pin!(client.scope(kafka.produce(&rights, (requests, &order), throttle_time_ms, &mut responses))),

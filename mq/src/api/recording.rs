@@ -7,12 +7,14 @@
 use std::cell::RefCell;
 use std::pin::{Pin, pin};
 
-use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject};
+use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject, TraceContext};
 
 use super::auditing::Change;
 use super::frames::Closed;
 use super::session::Session;
-use crate::wire::{ApiKey, ErrorCode, RequestHeader};
+use crate::Compression;
+use crate::batch::BatchView;
+use crate::wire::{ApiKey, ErrorCode, ProduceRequest, RequestHeader};
 
 /// What a handler has reported about its request.
 #[derive(Default)]
@@ -39,6 +41,16 @@ pub(super) fn open(recorder: &Recorder, api: ApiKey, caller: Caller, bytes: usiz
     request.record.bytes = bytes as u64;
     request.record.is_long_poll = may_wait_long(api);
     request
+}
+
+/// Finds the trace contexts in the headers of a request's records. A trace is not worth decompressing a batch twice, so
+/// compressed batches have none.
+pub(super) fn trace_contexts(request: &ProduceRequest) -> impl Iterator<Item = TraceContext> {
+    let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
+    let batches = partitions.flat_map(|partition| BatchView::all(&partition.records));
+    let records =
+        batches.filter(|batch| batch.compression() == Compression::None).flat_map(|batch| batch.records().flatten());
+    records.filter_map(|record| TraceContext::parse(record.header(TraceContext::HEADER)?))
 }
 
 /// Runs the handler of a request, and gives the record its outcome.

@@ -103,6 +103,11 @@ impl<'a> RecordView<'a> {
         found.map_or(Some(0), |(_, value)| str::from_utf8(value?).ok()?.parse().ok().filter(|time_ms| *time_ms >= 0))
     }
 
+    /// Returns the value of the first header with this name.
+    pub(crate) fn header(&self, name: &str) -> Option<&'a [u8]> {
+        self.headers().find(|(found, _)| *found == name.as_bytes())?.1
+    }
+
     /// Replaces the timestamp with that of a `LogAppendTime` batch. `None` keeps the record's own.
     pub(super) fn with_time(self, timestamp_ms: Option<i64>) -> Self {
         Self { timestamp_ms: timestamp_ms.unwrap_or(self.timestamp_ms), ..self }

@@ -17,6 +17,7 @@ mod metrics;
 mod redis;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -83,9 +84,12 @@ impl Commits {
             return Err(status(KvError::TooManyOps { max }));
         }
         let ttls = etcd::granted_ttls(api, options, &txn).await?;
-        let (transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
+        let (mut transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
 
-        let CallOptions { principal, within, needs_leader } = options.clone();
+        let CallOptions { principal, within, needs_leader, trace } = options.clone();
+        if let Some(context) = trace {
+            trace::pass_on(&mut transaction, context);
+        }
         let result =
             self.commit(transaction, Options { principal: Some(principal), within, needs_leader }, attempt).await;
         let (committed, records) = result.map_err(|error| match error.into() {

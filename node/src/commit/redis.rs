@@ -21,9 +21,12 @@ use triune_kv::mvcc::{
     Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, OpResult, PutOp, RangeOp, Request,
 };
 use triune_kv::store::Sequence;
+use triune_listener::requests::TraceContext;
 use triune_mq::{CommitOffset, Publish, Published};
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
 use triune_txn::source::{SourceError, Sources};
+
+use super::trace;
 
 /// How the reply to each command is made.
 #[derive(Debug)]
@@ -58,6 +61,9 @@ pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Lay
     for (db, args) in &commands {
         replies.push(add(transaction, *db, args)?);
     }
+    if let Some(context) = trace_context(&commands) {
+        trace::pass_on(transaction, context);
+    }
     if !watches.is_empty() || transaction.get::<cache_txn::Txn>().is_some() {
         let cache = transaction.part::<cache_txn::Txn>();
         cache.resp3 = resp3;
@@ -85,6 +91,13 @@ pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, Str
     }
 }
 
+/// Returns the context of the first `TXN.TRACE`, unless it is malformed.
+fn trace_context(commands: &[(u8, Vec<Bytes>)]) -> Option<TraceContext> {
+    let mut all = commands.iter().filter_map(|(_, args)| args.split_first());
+    let (_, args) = all.find(|(name, _)| name.eq_ignore_ascii_case(b"TXN.TRACE"))?;
+    TraceContext::parse(args.first()?)
+}
+
 /// Adds one command to the store that its name selects.
 fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
     let name = args.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
@@ -101,6 +114,8 @@ fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
         // Both read the cursor. `TXN.FORGET` also sets it to 0, which deletes it.
         b"TXN.CURSOR" => cursor(to, rest, None, Reply::Cursor),
         b"TXN.FORGET" => cursor(to, rest, Some(0), Reply::Forgotten),
+        // It concerns the whole transaction, so `translate` reads it.
+        b"TXN.TRACE" => rest.bytes("trace context").map(|_| Reply::Ok),
         _ => {
             let step = cache_txn::Step::any_command(db, args).map_err(|error| error.to_string())?;
             to.push::<cache_txn::Txn>(Branch::Success, step);

@@ -18,6 +18,7 @@ use super::{phases, settings};
 use crate::admin::metrics::Exporter;
 use crate::admin::pages;
 use crate::config::{Listener, PeerTransport, Resolved};
+use crate::traces::TraceExporter;
 #[cfg(feature = "all-stores")]
 use crate::{all_stores, read_through};
 
@@ -55,7 +56,9 @@ pub(crate) async fn assemble(
     connections_max: usize,
     stop: &watch::Receiver<bool>,
 ) -> Result<(Host, Arc<Certificates>), End> {
-    let listeners = settings::listeners(config, connections_max).map_err(End::Refused)?;
+    let mut listeners = settings::listeners(config, connections_max).map_err(End::Refused)?;
+    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::Refused)?;
+    listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
     host.is_read_only = config.is_read_only;
@@ -68,6 +71,9 @@ pub(crate) async fn assemble(
         return Err(End::refused(
             "this data directory has all three stores, but this binary was built with fewer".into(),
         ));
+    }
+    if let Some(exporter) = trace_exporter {
+        host.serve(exporter.run(host.closing()));
     }
     match add_parts(&mut host, config, listeners).await {
         Ok(()) => Ok((host, certificates)),

@@ -47,7 +47,7 @@ pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Re
     let peers = config.tls.peers().map(|tls| (tls, config.peer_port().advertise.clone()));
     let certificates = Arc::new(Certificates::load(config.tls.clients(), peers)?);
     let slow_after = Duration::from_millis(config.node.slow_request_ms.into());
-    Ok(triune_listener::Settings { auth: auth(config)?, certificates, connections_max, slow_after })
+    Ok(triune_listener::Settings { auth: auth(config)?, certificates, connections_max, slow_after, traces: None })
 }
 
 /// Reads the files that the section `auth` names.

@@ -26,7 +26,11 @@ pub(crate) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
 
 /// Starts the tasks that read the sources while this member leads group 0, and adds their metrics.
 pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commits>, history: &SourceHistory) {
-    let sink: Arc<dyn Sink> = Arc::new(StoreSink { commits: Arc::clone(commits), logins: listeners.logins().clone() });
+    let sink: Arc<dyn Sink> = Arc::new(StoreSink {
+        commits: Arc::clone(commits),
+        logins: listeners.logins().clone(),
+        recorder: listeners.requests().add_port("source"),
+    });
     commits.sources.start(host, &sink, Keep { time: history.keep, bytes: history.keep_bytes });
     listeners.collectors().add(Arc::new(SourceMetrics(commits.sources.clone())));
 }

@@ -7,6 +7,7 @@
 //! transaction, it asks `invalidations` which cache keys to delete instead. A *bound* cache key shows a key of the
 //! key-value store. A *group* is one replicated log.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
 use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
+use triune_listener::requests::{self, Caller, Name, Recorder, TraceContext};
 use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
 use triune_member::users::{Account, Accounts, Principal};
@@ -30,6 +32,8 @@ use crate::commit::{CommitError, Commits, Origin};
 pub(super) struct StoreSink {
     pub(super) commits: Arc<Commits>,
     pub(super) logins: Logins,
+    /// Records each batch as one request.
+    pub(super) recorder: Recorder,
 }
 
 #[tonic::async_trait]
@@ -51,10 +55,17 @@ impl Sink for StoreSink {
             return Outcome::Refused("a source cannot use KV.CHECK or TXN commands".into());
         }
 
+        let name = Name::new(source.as_bytes());
+        let mut request = self.recorder.open("commit", Caller { user: name, name, ..Caller::default() });
+        request.record.bytes = calls.iter().flat_map(|call| &call.args).map(|arg| arg.len() as u64).sum();
+        request.join_traces(calls.iter().filter_map(trace_context));
+
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let scripts = Some(Box::new(Scripts::unattended(rules_of_source(&accounts, source))));
         let exec = Exec { principal: Some(principal), commands, scripts, ..Exec::default() };
-        match self.commits.run_commands(transaction, exec, Origin::Source).await {
+        let result = request.stopwatch.time(pin!(self.commits.run_commands(transaction, exec, Origin::Source))).await;
+        request.record.outcome = if result.is_ok() { requests::Outcome::Ok } else { requests::Outcome::Failed };
+        match result {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
             Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),
@@ -123,6 +134,17 @@ impl Sink for StoreSink {
 /// The rights in the cache of the source's user, which must exist. `None` if the source may do everything.
 fn rules_of_source<'a>(accounts: &'a Accounts, source: &str) -> Option<&'a Rules> {
     accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|user| rules_of(user))
+}
+
+/// Returns the context in the header of a record. The SQL functions copy it there from the statement's comment.
+fn trace_context(call: &Call) -> Option<TraceContext> {
+    let [name, _topic, _key, _value, options @ ..] = &call.args[..] else { return None };
+    if name != "MQ.PRODUCE" {
+        return None;
+    }
+    options.array_windows().find_map(|[option, header, value]| {
+        (option == "HEADER" && header == TraceContext::HEADER).then(|| TraceContext::parse(value))?
+    })
 }
 
 /// Whether the call is a command that can make its transaction's guards fail.

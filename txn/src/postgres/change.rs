@@ -52,6 +52,8 @@ pub(super) struct Change<'a> {
     cache_keys: [Option<&'a str>; 2],
     /// A JSON object with Kafka Connect's fields of the `key` and of the `row`.
     schemas: &'a str,
+    /// The trace context of the statement that has made the change.
+    traceparent: Option<&'a str>,
 }
 
 impl<'a> Change<'a> {
@@ -70,6 +72,7 @@ impl<'a> Change<'a> {
             after: at(7),
             cache_keys: [at(8), at(9)],
             schemas: at(11).unwrap_or_default(),
+            traceparent: at(12),
         }
     }
 
@@ -117,6 +120,9 @@ impl<'a> Change<'a> {
         let mut args = vec!["MQ.PRODUCE", self.topic, key.unwrap_or_default(), value.unwrap_or_default()];
         args.extend(key.is_none().then_some("NOKEY"));
         args.extend(value.is_none().then_some("NOVALUE"));
+        if let Some(traceparent) = self.traceparent {
+            args.extend(["HEADER", "traceparent", traceparent]);
+        }
         words(&args)
     }
 

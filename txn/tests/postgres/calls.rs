@@ -143,3 +143,24 @@ async fn a_large_transaction_becomes_parts_in_order() {
     server.sql("SELECT triune.put('k', repeat('x', 400000)) FROM generate_series(1, 5)");
     assert_eq!(drain(&mut outbox).await.iter().map(|part| part.calls.len()).collect::<Vec<_>>(), [2, 2, 1]);
 }
+
+#[tokio::test]
+async fn a_record_gets_the_trace_context_of_its_statement() {
+    let script = r#"CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
+        backfill
+        SELECT triune.publish('t', 'k', 'v'), triune.delete('k') /*db_driver='x',traceparent='CONTEXT'*/;
+        > t k v HEADER traceparent CONTEXT, KV.DEL k
+        INSERT INTO t VALUES (1) /*traceparent='CONTEXT',tracestate='a'*/;
+        > t 1 {"id":1} HEADER traceparent CONTEXT insert
+        BEGIN; SELECT triune.publish('t', 'a', 'v') /*traceparent='CONTEXT'*/; SELECT triune.publish('t', 'b', 'v'); COMMIT;
+        > t a v HEADER traceparent CONTEXT, t b v
+        SET application_name = 'CONTEXT'; SELECT triune.publish('t', 'k', 'v', '{"a": 1}');
+        > t k v HEADER a 1 HEADER traceparent CONTEXT
+        SELECT triune.publish('t', 'k', 'v', '{"traceparent": "own"}') /*traceparent='CONTEXT'*/;
+        > t k v HEADER traceparent own
+        SELECT triune.publish('t', 'short', 'v') /*traceparent='00-0af7651916cd43dd8448eb211c80319c-01'*/;
+        > t short v
+        SELECT triune.publish('t', 'zero', 'v') /*traceparent='00-0af7651916cd43dd8448eb211c80319c-0000000000000000-01'*/;
+        > t zero v"#;
+    check(&script.replace("CONTEXT", "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-03")).await;
+}

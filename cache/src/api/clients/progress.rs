@@ -106,6 +106,8 @@ pub(crate) struct PendingCommand {
     pub(super) messages: Vec<u8>,
     /// Whether the command has gone to the embedder as a commit. It keeps that plan even if slots move.
     pub(super) is_commit: bool,
+    /// The argument of that commit's first `TXN.TRACE`, for the record of the request.
+    pub(super) traceparent: Option<Box<Bytes>>,
     /// Set if the command's batch has scripts.
     pub(super) script: Option<Box<Attempts>>,
     /// What those scripts have done. It is recorded after the command itself.

@@ -5,14 +5,14 @@
 
 use std::pin::Pin;
 
-use triune_listener::requests::{AuditKind, Caller, Load, Name, Outcome, Record, Recorder, Subject};
+use triune_listener::requests::{AuditKind, Caller, Load, Name, Outcome, Record, Recorder, Subject, TraceContext};
 use triune_member::{Stages, Stopwatch};
 
 use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, LogTimes, ServedBatch};
 
 impl CommandSink for Recorder {
     fn served(&mut self, batch: &ServedBatch<'_>) {
-        self.record(&record_of(batch));
+        self.record(&record_of(batch), batch.traceparent.and_then(TraceContext::parse));
     }
 
     fn changed(&mut self, command: &ServedBatch<'_>, kind: ChangeKind, target: &str) {

@@ -56,6 +56,7 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "txn.advance" 4 [WRITE NOSCRIPT] NONE;
         "txn.cursor" 2 [READONLY NOSCRIPT] NONE;
         "txn.forget" 2 [WRITE NOSCRIPT] NONE;
+        "txn.trace" 2 [READONLY NOSCRIPT] NONE;
         "source.wait" 3 [READONLY NOSCRIPT BLOCKING NO_MULTI] NONE;
     },
     commands! { Scripting:

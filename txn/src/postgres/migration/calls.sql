@@ -39,6 +39,34 @@ BEGIN
     RETURN triune.refuse_call(database, args);
 END $$;
 
+-- Returns the W3C trace context of the client's statement, or NULL. Instrumented drivers put it into a comment, as
+-- traceparent='...', or make it the application_name. One statement can have megabytes of text and make a million
+-- calls, so the result is kept until the next one.
+CREATE OR REPLACE FUNCTION triune.trace_context() RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    statement constant text := date_part('epoch', statement_timestamp());
+    context text := current_setting('triune.trace_context', true);
+BEGIN
+    IF split_part(context, ' ', 1) = statement THEN
+        RETURN nullif(split_part(context, ' ', 2), '');
+    END IF;
+    -- What follows the last traceparent=. Without one, split_part returns the whole statement.
+    context := coalesce(
+        nullif(left(split_part(current_query(), 'traceparent=''', -1), 55), left(current_query(), 55)),
+        current_setting('application_name'));
+    IF (starts_with(context, '00-') AND triune.is_trace_context(context)) IS NOT TRUE THEN
+        context := NULL;
+    END IF;
+    PERFORM set_config('triune.trace_context', concat(statement, ' ', context), true);
+    RETURN context;
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.is_trace_context(context text) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN translate(context, '123456789abcdef', repeat('0', 15)) = '00-00000000000000000000000000000000-0000000000000000-00'
+        AND btrim(split_part(context, '-', 2), '0') <> '' AND btrim(split_part(context, '-', 3), '0') <> '';
+END $$;
+
 CREATE OR REPLACE FUNCTION triune.record_options(key bytea, value bytea, headers text, partition bigint)
 RETURNS bytea[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -68,16 +96,27 @@ BEGIN
     RETURN options;
 END $$;
 
+-- A header that the application has given comes before the context of its statement.
+CREATE OR REPLACE FUNCTION triune.trace_option(headers text, context text) RETURNS bytea[] LANGUAGE plpgsql AS $$
+BEGIN
+    IF context IS NULL OR headers::jsonb -> 'traceparent' IS NOT NULL THEN
+        RETURN '{}';
+    END IF;
+    RETURN ARRAY['HEADER', 'traceparent', convert_to(context, 'UTF8')];
+END $$;
+
 CREATE OR REPLACE FUNCTION triune.append_record(topic text, key bytea, value bytea, headers text, partition bigint)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    context constant text := triune.trace_context();
 BEGIN
     IF NOT triune.is_topic(topic) THEN
         RETURN triune.refuse_topic(topic);
-    ELSIF key IS NOT NULL AND value IS NOT NULL AND headers IS NULL AND partition IS NULL THEN
+    ELSIF key IS NOT NULL AND value IS NOT NULL AND headers IS NULL AND partition IS NULL AND context IS NULL THEN
         RETURN triune.append(0, ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), key, value], false);
     END IF;
     RETURN triune.append(0, ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), coalesce(key, ''), coalesce(value, '')]
-                            || triune.record_options(key, value, headers, partition), false);
+                            || triune.record_options(key, value, headers, partition) || triune.trace_option(headers, context), false);
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.append_command(database bigint, command bytea[])

@@ -228,7 +228,8 @@ BEGIN
         INSERT INTO triune.changes (draws_seq, db, command_at, subject, change)
         SELECT row_number() OVER () = 1, %s, %s,
             CASE WHEN event.op IS NOT NULL THEN hashtextextended(event.key, %s) END,
-            ARRAY[%L, %L, %L, event.op, event.key, %s, event.after, event.old_cache_key, event.new_cache_key, %L, %L]
+            ARRAY[%L, %L, %L, event.op, event.key, %s, event.after, event.old_cache_key, event.new_cache_key, %L, %L,
+                (SELECT triune.trace_context())]
         FROM (%s) AS was FULL JOIN (%s) AS is_now USING (nth),
             LATERAL (SELECT was.image IS NOT NULL AND is_now.image IS NOT NULL AND was.key IS NOT DISTINCT FROM is_now.key) AS same (key),
             LATERAL (VALUES

@@ -252,7 +252,7 @@ BEGIN
     UPDATE triune.calls SET change = CASE
         WHEN move.source IS NULL THEN triune.without_record(calls.change)
         -- The cache keys stay in their places.
-        ELSE (SELECT moved.change[1 : 7] || calls.change[8 : 9] || moved.change[10 : 11]
+        ELSE (SELECT moved.change[1 : 7] || calls.change[8 : 9] || moved.change[10 : 12]
               FROM triune.calls AS moved WHERE moved.txn = calls.txn AND moved.n = move.source) END
     FROM (
         SELECT txn, place, places[step] AS source FROM walks, unnest(places, steps) AS pairs (place, step)

@@ -58,7 +58,7 @@ BEGIN
     -- What waits for Triune: a command in `args`, or the change of a tracked row. The elements of `change` are
     --   1 the table, 2 the topic, 3 the format, 4 the operation (c, u, d, r, or NULL for no record), 5 the key,
     --   6 and 7 the row before and after, 8 and 9 the old and the new cache key, 10 why it cannot be published,
-    --   11 the schemas of the key and the row.
+    --   11 the schemas of the key and the row, 12 the trace context of the statement.
     -- `subject` is a hash of the track and the key, and `command_at` identifies the client's command.
     CREATE TABLE triune.calls (
         txn         bigint   NOT NULL DEFAULT triune.current_txn(),

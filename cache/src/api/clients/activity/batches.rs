@@ -64,6 +64,8 @@ pub struct ServedBatch<'a> {
     pub duration: Nanos,
     /// The parts of that time. Commands that have waited for nothing have spent all of it applying.
     pub times: LogTimes,
+    /// The argument of a transaction's `TXN.TRACE`. It is not checked.
+    pub traceparent: Option<&'a [u8]>,
 }
 
 /// The batch that is being answered. It is empty between the steps of the server.
@@ -212,6 +214,7 @@ impl<'a> ServedBatch<'a> {
             began_at,
             duration: now.since(began_at),
             times,
+            traceparent: pending.traceparent.as_ref().map(|bytes| &bytes[..]),
         }
     }
 }

@@ -63,12 +63,21 @@ impl Clients {
         let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
         let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
         conn.pending.is_commit = true;
+        conn.pending.traceparent = commands.iter().find_map(|(_, args)| traceparent_of(args)).map(Box::new);
         let by = conn.proven_user();
         let resp3 = conn.protocol == Protocol::Resp3;
         let scripts = self.scripts_of_commit(conn, &commands);
         let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands, scripts };
         self.router.effects.push(Effect::Commit(call, request));
         Err(Stop::Wait)
+    }
+}
+
+/// Returns the argument if the command is `TXN.TRACE`.
+fn traceparent_of(args: &[Bytes]) -> Option<Bytes> {
+    match args {
+        [name, traceparent] if name.eq_ignore_ascii_case(b"txn.trace") => Some(traceparent.clone()),
+        _ => None,
     }
 }
 

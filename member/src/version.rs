@@ -17,9 +17,9 @@ pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
     /// The lowest version that this binary understands. Development builds with other formats used the numbers below.
-    pub const OLDEST: Self = Self(27);
+    pub const OLDEST: Self = Self(29);
     /// The cluster can have a name.
-    pub const CLUSTER_NAME: Self = Self(28);
+    pub const CLUSTER_NAME: Self = Self(30);
     /// The highest version that this binary understands.
     pub const NEWEST: Self = Self::CLUSTER_NAME;
 }

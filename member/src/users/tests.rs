@@ -136,7 +136,8 @@ fn a_login_ends_with_its_password_or_its_user_and_does_not_return() {
     ] {
         let restored =
             edit(&ended, "u", |user| (user.disabled, user.passwords) = (false, vec![password("0")])).unwrap();
-        assert_eq!([ended.resolve(&login), restored.resolve(&login)], [Err(AuthError::InvalidToken); 2]);
+        assert_eq!(ended.resolve(&login), Err(AuthError::InvalidToken));
+        assert_eq!(restored.resolve(&login), Err(AuthError::InvalidToken));
     }
 }
 

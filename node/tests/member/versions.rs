@@ -50,11 +50,11 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
     let mut c = old_cluster("raft", 10_000);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
-        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 27;"));
+        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 29;"));
     }
     restart(&mut c, 2, NEW);
     restart(&mut c, 1, OLD);
-    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 27;"));
+    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 29;"));
     restart(&mut c, 1, NEW);
     c.stop(1);
     assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
@@ -68,7 +68,7 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     (0..3).for_each(|n| restart(&mut c, n, NEW));
     c.run_for(secs(5));
     let entries = c.log_len();
-    assert!(refusal(c.call(0, set_name("shop"))).contains("version 28, but the cluster has 27;"));
+    assert!(refusal(c.call(0, set_name("shop"))).contains("version 30, but the cluster has 29;"));
     c.run_for(secs(1));
     assert_eq!(c.log_len(), entries);
 
@@ -143,7 +143,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 13, "members of two releases could not connect");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 14, "members of two releases could not connect");
     assert_eq!(triune_cache::Batch::REVISION, 7, "log a new revision only from a new cluster version on");
 }
 

@@ -14,7 +14,7 @@ use std::thread;
 
 use triune_cache::partition::StepResult;
 use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
-use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject};
+use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject, TraceContext, Traces};
 use triune_member::api::{Call, Output, Reply, Request, Timeline};
 use triune_member::{Bridge, Port, PortError};
 use triune_transport::{GroupId, Nanos};
@@ -24,7 +24,8 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     let bridge = Arc::new(Bridge::default());
     bridge.connect(Box::new(AnswersAtOnce(Arc::downgrade(&bridge))));
     // No request is slow, however busy this machine is.
-    let requests = Requests::new(Nanos::MAX.into(), Default::default(), None);
+    // Traces are exported, but the caller does not record this one.
+    let requests = Requests::new(Nanos::MAX.into(), Default::default(), Some(Traces::new(Default::default())));
     let recorder = requests.add_port("etcd");
     let plain = || cost_of(async { bridge.ask(Call::Health).await.unwrap() });
     // The first call makes the bridge's table.
@@ -34,6 +35,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     for number in 0..2000 {
         let recorded = cost_of(async {
             let mut open = recorder.open("Put", caller(number));
+            open.join_traces([TraceContext { trace_id: 1, span_id: 1, flags: 0 }]);
             open.stopwatch.time(pin!(bridge.ask(Call::Health))).await.unwrap();
             assert_eq!(open.stopwatch.stages().syncing, SYNC);
             recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);

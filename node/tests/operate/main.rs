@@ -55,6 +55,7 @@ mod single_sign_on;
 mod slots;
 mod sources;
 mod tls;
+mod traces;
 mod users;
 mod zones;
 

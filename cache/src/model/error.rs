@@ -77,5 +77,7 @@ pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
+/// Precedes the reason in the reply to an `EXEC` that has had no effect.
+pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
 /// The reply while a replicated log has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

@@ -1,11 +1,14 @@
 //! Marks the gRPC calls that go into the [audit log](triune_listener::requests::AuditLog), and says what they change.
 //!
-//! A call is marked before it runs, so a client cannot avoid its entry by hanging up. Refused calls need no mark.
+//! A call is marked before it runs, so a client cannot avoid its entry by hanging up. Only a caller with the right
+//! to the change gets a mark. Any other could otherwise push older entries out, with calls that fail for another reason.
 
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Request, Response, Status};
+use triune_listener::login::Logins;
 use triune_listener::requests::{AuditKind, Name, Record, Subject};
+use triune_member::users::{Access, Account, Principal, Resource};
 
 use super::large::Encoded;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
@@ -13,9 +16,11 @@ use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::etcdserverpb::response_op::Response as StepResult;
 use crate::pb::etcdserverpb::{self as pb};
 
-/// Marks a call that administers the cluster, or compacts its history. `message` is its request.
-pub(super) fn mark_change(record: &mut Record, message: &Bytes) {
-    if let Some(target) = target_of(record.operation, message) {
+/// Marks a call that administers the cluster, or compacts its history. Each of them needs the role `root`.
+pub(super) fn mark_change(record: &mut Record, logins: &Logins, request: &Request<Bytes>) {
+    if let Some(target) = target_of(record.operation, request.get_ref())
+        && is_allowed(logins, request, |_| false)
+    {
         record.audit =
             Some(if record.operation == "Compact" { AuditKind::Deletion } else { AuditKind::Administration });
         record.subject = (!target.is_empty()).then(|| Subject::Text(Name::new(target.as_bytes())));
@@ -23,10 +28,12 @@ pub(super) fn mark_change(record: &mut Record, message: &Bytes) {
 }
 
 /// Marks a request that can delete a range, and returns it.
-pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, request: Request<M>) -> Request<M> {
-    if let Some(start) = request.get_ref().deleted_range() {
+pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, logins: &Logins, request: Request<M>) -> Request<M> {
+    if let Some(pb::DeleteRangeRequest { key, range_end, .. }) = request.get_ref().deleted_range()
+        && is_allowed(logins, &request, |account| account.allows(Access::Write, Resource::Keys(key, range_end)))
+    {
         record.audit = Some(AuditKind::Deletion);
-        record.subject = Some(Subject::Key(None, Name::new(start)));
+        record.subject = Some(Subject::Key(None, Name::new(key)));
     }
     request
 }
@@ -44,6 +51,12 @@ pub(super) fn weigh_deletion<M: HasDeleted>(
     result
 }
 
+/// Whether the caller has the role `root`, or else passes `check`.
+fn is_allowed<M>(logins: &Logins, request: &Request<M>, check: impl FnOnce(&Account) -> bool) -> bool {
+    let anonymous = Principal::default();
+    logins.accounts().authorize(request.extensions().get().unwrap_or(&anonymous), check).is_ok()
+}
+
 /// Describes what a method changes, without any password. Returns `None` for other methods and malformed requests.
 fn target_of(method: &str, message: &Bytes) -> Option<String> {
     Some(match method {
@@ -54,7 +67,8 @@ fn target_of(method: &str, message: &Bytes) -> Option<String> {
         }
         "UserGrantRole" | "UserRevokeRole" => {
             let pb::AuthUserGrantRoleRequest { user, role } = parse(message)?;
-            format!("user {user}, role {role}")
+            // The role comes first, so that a long name of a user cannot cut it off.
+            format!("role {role}, user {user}")
         }
         "RoleGrantPermission" => {
             let pb::AuthRoleGrantPermissionRequest { name, perm } = parse(message)?;
@@ -91,18 +105,18 @@ fn range(key: &[u8], range_end: &[u8]) -> String {
 
 /// A request that may delete keys.
 pub(super) trait Deletes {
-    /// Returns the start of the first range that it can delete. A single key is no range.
-    fn deleted_range(&self) -> Option<&Bytes>;
+    /// Returns its first deletion of a range. A single key is no range.
+    fn deleted_range(&self) -> Option<&pb::DeleteRangeRequest>;
 }
 
 impl Deletes for pb::DeleteRangeRequest {
-    fn deleted_range(&self) -> Option<&Bytes> {
-        (!self.range_end.is_empty()).then_some(&self.key)
+    fn deleted_range(&self) -> Option<&pb::DeleteRangeRequest> {
+        (!self.range_end.is_empty()).then_some(self)
     }
 }
 
 impl Deletes for pb::TxnRequest {
-    fn deleted_range(&self) -> Option<&Bytes> {
+    fn deleted_range(&self) -> Option<&pb::DeleteRangeRequest> {
         self.success.iter().chain(&self.failure).find_map(|step| match step.request.as_ref()? {
             Step::RequestDeleteRange(deletion) => deletion.deleted_range(),
             Step::RequestTxn(nested) => nested.deleted_range(),

@@ -14,6 +14,7 @@ use triune_member::api::AuthError;
 use super::framing::Incoming;
 use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::{METHODS, etcdserverpb as pb};
+use crate::store::QUEUE_PREFIX;
 
 /// Begins the record of a call. Its user is not known yet.
 pub(super) fn open<'a>(recorder: &'a Recorder, path: &str, incoming: &Incoming) -> OpenRequest<'a> {
@@ -36,8 +37,16 @@ pub(super) fn open<'a>(recorder: &'a Recorder, path: &str, incoming: &Incoming) 
 
 /// Notes the key that a request names, and returns the request.
 pub(super) fn note_key<M: NamesKey>(record: &mut Record, request: Request<M>) -> Request<M> {
-    record.subject = request.get_ref().first_key().map(|key| Subject::Key(None, Name::new(key)));
+    record.subject = request.get_ref().first_key().map(|key| Subject::Key(None, Name::new(without_headers(key))));
     request
+}
+
+/// A key that addresses a topic can have the values of a record's headers, each after a semicolon.
+fn without_headers(key: &[u8]) -> &[u8] {
+    if !key.starts_with(QUEUE_PREFIX.as_bytes()) {
+        return key;
+    }
+    key.split(|byte| *byte == b';').next().unwrap_or(key)
 }
 
 /// Notes the result of a call, and counts the use of its key.

@@ -147,7 +147,7 @@ async fn dispatch(
         _ => incoming.message(&etcd.buffers).await?,
     };
     record.bytes = request.get_ref().len() as u64;
-    mark_change(record, request.get_ref());
+    mark_change(record, logins, &request);
     // A client could open many calls while its token holds, and send their messages later.
     if logins.issuer().is_some() && request.extensions().get().is_some_and(has_expired) {
         return Err(status(AuthError::Token(TokenError::Expired)));
@@ -170,12 +170,12 @@ async fn dispatch(
         "/etcdserverpb.KV/Put" => etcd.put(note_key(record, decode(request)?)).await.and_then(unary),
         "/etcdserverpb.KV/DeleteRange" => {
             let request = note_key(record, decode(request)?);
-            let result = etcd.delete_range(mark_deletion(record, request)).await;
+            let result = etcd.delete_range(mark_deletion(record, logins, request)).await;
             weigh_deletion(record, result).and_then(unary)
         }
         "/etcdserverpb.KV/Txn" => {
             let request = note_key(record, decode(request)?);
-            let result = etcd.txn(mark_deletion(record, request)).await;
+            let result = etcd.txn(mark_deletion(record, logins, request)).await;
             weigh_deletion(record, result).and_then(unary)
         }
         "/etcdserverpb.KV/Compact" => etcd.compact(decode(request)?).await.and_then(unary),

@@ -52,6 +52,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed member keeps answering clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for queued messages to peers.
@@ -301,6 +302,8 @@ impl Lifecycle {
                 return End::Refused(error.context("cannot record the removal in the data directory"));
             }
         } else if first_fatal.is_none() && driver.exit().is_none() {
+            let last_tasks = std::mem::take(self.host.last_tasks.get_mut());
+            let _late = timeout(LAST_TASKS_TIMEOUT, futures_util::future::join_all(last_tasks)).await;
             self.drain(&driver).await;
         }
         // The driver may have failed during the drain.

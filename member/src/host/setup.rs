@@ -65,6 +65,8 @@ pub struct Host {
     pub(super) servers: JoinSet<()>,
     /// The tasks to spawn when the member runs. The lock only lets a reference to the host cross threads.
     pub(super) tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// The tasks that run when a graceful shutdown begins.
+    pub(super) last_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
     /// The receivers of the frames that bypass the log.
     pub(super) routes: Vec<(ServiceId, Arc<dyn Service>)>,
     pub(super) services: Vec<Box<dyn HostedService>>,
@@ -106,6 +108,7 @@ impl Host {
             closing: watch::Sender::new(false),
             servers: JoinSet::new(),
             tasks: Mutex::default(),
+            last_tasks: Mutex::default(),
             routes: Vec::new(),
             services: Vec::new(),
         })
@@ -141,6 +144,12 @@ impl Host {
     /// Runs `task` while the member runs.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.get_mut().push(Box::pin(task));
+    }
+
+    /// Runs `task` when a graceful shutdown begins, while the member still takes writes. The shutdown waits up to a
+    /// second for all such tasks together.
+    pub fn before_stop(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.last_tasks.get_mut().push(Box::pin(task));
     }
 
     /// Passes the frames that other members send under `id` to `service`, without the log.

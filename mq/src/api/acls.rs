@@ -15,7 +15,9 @@ use triune_member::api::{AuthError, Refusal};
 use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
 
 use super::KafkaApi;
+use super::auditing::{change_of_rights, describe_acl};
 use super::errors::Rejection;
+use super::recording::note_changes;
 use super::rights::{CLUSTER_NAME, Need, Rights};
 use crate::store::rights::{ACL_NAMESPACE, Acl, Target};
 use crate::wire::{
@@ -57,9 +59,10 @@ impl KafkaApi {
             granted.insert(user, self.grant_acls(by, user, permissions).await.map_err(Rejection::from));
         }
 
-        let results = checks.into_iter().map(|user| {
+        let results = checks.into_iter().zip(&request.creations).map(|(user, binding)| {
             let (error_code, error_message) =
                 self.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
+            audit(binding, error_code);
             AclResult { error_code, error_message }
         });
         CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
@@ -116,8 +119,10 @@ impl KafkaApi {
                 )),
                 None => revoked.get(entry.user).cloned().unwrap_or(Ok(())),
             });
+            let binding = entry.binding();
+            audit(&binding, error_code);
             let AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission_type } =
-                entry.binding();
+                binding;
             DeletedAcl {
                 error_code,
                 error_message,
@@ -177,6 +182,13 @@ impl KafkaApi {
         }
         logins.change(by, Op::Grant(Role { name, permissions })).await.map(drop)
     }
+}
+
+/// Notes for the audit log that the creation or deletion of an ACL was answered with `code`.
+fn audit(binding: &AclBinding, code: ErrorCode) {
+    let AclBinding { principal, operation, resource_type, resource_name, pattern_type, .. } = binding;
+    let target = describe_acl(principal, *operation, *resource_type, resource_name, *pattern_type == PREFIXED);
+    note_changes(change_of_rights(target, code));
 }
 
 impl Entry<'_> {

@@ -1,16 +1,18 @@
 //! Finds what a request changes, for the [audit log](triune_listener::requests::AuditLog).
 //!
 //! One request can name many topics, of which the user may change only some. So most changes are taken from the
-//! operations that go to the log, which have passed the check of the rights. Only the changes of users are taken from
-//! the request, because they need the role `root` as a whole.
+//! operations that go to the log, which have passed the check of the rights. The handlers for users and ACLs
+//! report their changes themselves.
 
 use triune_listener::requests::{AuditKind, Outcome};
 use triune_member::api::{Call, Refusal};
 use triune_member::store::Ops;
 
+use crate::consumer_group::ConsumerGroupReply;
+use crate::share::ShareReply;
 use crate::store::rights::{Need, Target};
 use crate::store::{Op, QueueReply};
-use crate::wire::Request;
+use crate::wire::ErrorCode;
 use crate::{TopicChange, consumer_group, share};
 
 /// One entry for the audit log.
@@ -22,25 +24,22 @@ pub(super) struct Change {
     pub(super) outcome: Option<Outcome>,
 }
 
-/// Lists the changes of users and rights in a request, without their secrets. Any other request has none.
-pub(super) fn changes_of_request(request: &Request) -> Vec<Change> {
-    match request {
-        Request::CreateAcls(request) => {
-            administration(request.creations.iter().map(|acl| {
-                describe_acl(Some(&acl.principal), acl.operation, acl.resource_type, Some(&acl.resource_name))
-            }))
-        }
-        Request::DeleteAcls(request) => administration(request.filters.iter().map(|acl| {
-            describe_acl(acl.principal.as_ref(), acl.operation, acl.resource_type, acl.resource_name.as_ref())
-        })),
-        Request::AlterUserScramCredentials(request) => {
-            let deletions = request.deletions.iter().map(|it| format!("{}: delete the password", it.name));
-            administration(
-                deletions.chain(request.upsertions.iter().map(|it| format!("{}: set the password", it.name))),
-            )
-        }
-        _ => Vec::new(),
-    }
+/// Describes a change of a user or an ACL that was answered with `code`. A denied one only makes its request a refusal.
+pub(super) fn change_of_rights(target: String, code: ErrorCode) -> Option<Change> {
+    let outcome = match code {
+        ErrorCode::NONE => Outcome::Ok,
+        ErrorCode::CLUSTER_AUTHORIZATION_FAILED => return None,
+        ErrorCode::REQUEST_TIMED_OUT => Outcome::Unanswered,
+        _ => Outcome::Failed,
+    };
+    Some(Change { kind: AuditKind::Administration, target, outcome: Some(outcome) })
+}
+
+/// Describes an ACL. The name of a prefix ends with `*`.
+pub(super) fn describe_acl(principal: &str, operation: i8, resource_type: i8, name: &str, is_prefix: bool) -> String {
+    let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == operation).map_or("unknown", |(_, word)| word);
+    let target = Target::ALL.into_iter().find(|(it, _)| *it as i8 == resource_type).map_or("unknown", |(_, word)| word);
+    format!("{need} on {target} {name}{} for {principal}", if is_prefix { "*" } else { "" })
 }
 
 /// Lists the changes in a call to the member. It allocates nothing for a call without any.
@@ -89,6 +88,12 @@ pub(super) fn with_outcomes(
         let outcome = match result {
             Ok(QueueReply::Topics(results)) => results.get(at)?.is_ok().then_some(Outcome::Ok),
             Ok(QueueReply::StartOffsets(results)) => results.get(at)?.is_ok().then_some(Outcome::Ok),
+            Ok(QueueReply::ConsumerGroup(reply)) if let ConsumerGroupReply::Code(code) = **reply => {
+                (code == ErrorCode::NONE).then_some(Outcome::Ok)
+            }
+            Ok(QueueReply::Share(reply)) if let ShareReply::Code(code) = **reply => {
+                (code == ErrorCode::NONE).then_some(Outcome::Ok)
+            }
             Ok(_) => return Some(change),
             Err(refusal) if refusal.is_outcome_unknown() => Some(Outcome::Unanswered),
             Err(_) => Some(Outcome::Failed),
@@ -106,12 +111,4 @@ fn describe_topic_change(change: &TopicChange) -> String {
     parts.extend(change.partitions.map(|_| "partitions"));
     parts.extend(change.assignments.first().map(|_| "replicas"));
     format!("{}: {}", change.name, parts.join(", "))
-}
-
-/// Describes an ACL, or a filter of ACLs, in which a missing part matches any.
-fn describe_acl(principal: Option<&String>, operation: i8, resource_type: i8, name: Option<&String>) -> String {
-    let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == operation).map_or("any", |(_, word)| word);
-    let target = Target::ALL.into_iter().find(|(it, _)| *it as i8 == resource_type).map_or("any", |(_, word)| word);
-    let [principal, name] = [principal, name].map(|part| part.map_or("any", String::as_str));
-    format!("{principal}: {need} on {target} {name}")
 }

@@ -39,7 +39,7 @@ use super::run_order::{Line, RunOrder};
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, auditing, recording, request_stamp};
+use super::{KafkaApi, recording, request_stamp};
 use crate::store::limits;
 use crate::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
@@ -204,11 +204,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             Ok((header, request)) => {
                 let caller = recording::caller(&self.session, &header);
                 let mut open = recording::open(&self.kafka.recorder, header.key, caller, bytes);
-                let changes = auditing::changes_of_request(&request);
                 let outcome = recording::serve(&mut open, pin!(self.handle_decoded(header, request))).await;
-                if open.record.outcome != Outcome::Denied {
-                    recording::audit(&open, changes);
-                }
                 open.record.bytes += self.output.writer.output_bytes() as u64;
                 outcome
             }
@@ -388,9 +384,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         bucket: Option<&Bucket>,
         ending: &mut Result<(), Closed>,
     ) -> Result<Run, Closed> {
-        let rights = authorize(&mut self.session, ApiKey::Produce)?;
-        let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
         let caller = recording::caller(&self.session, &first.0);
+        let rights = authorize(&mut self.session, ApiKey::Produce).inspect_err(|_| {
+            let mut refused = recording::open(&self.kafka.recorder, ApiKey::Produce, caller, record_bytes(&first.1));
+            refused.record.outcome = Outcome::Denied;
+        })?;
+        let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
         let mut requests = vec![first];
         // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && requests.len() < RUN_REQUESTS_MAX {

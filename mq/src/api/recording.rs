@@ -77,7 +77,7 @@ pub(super) async fn serve(
 }
 
 /// Makes an entry in the audit log for each change of a request that has ended.
-pub(super) fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
+fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
     for Change { kind, target, outcome } in changes {
         // These changes were allowed, even if another part of the request was not.
         let of_request =
@@ -89,7 +89,7 @@ pub(super) fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
 }
 
 /// Notes changes that the current request has sent to the log.
-pub(super) fn note_changes(changes: impl Iterator<Item = Change>) {
+pub(super) fn note_changes(changes: impl IntoIterator<Item = Change>) {
     let _outside_a_request = NOTES.try_with(|notes| notes.borrow_mut().changes.extend(changes));
 }
 

@@ -11,7 +11,9 @@ use triune_member::users::{Accounts, Password, Principal, User};
 
 use super::KafkaApi;
 use super::acls::role_of;
+use super::auditing::change_of_rights;
 use super::errors::{Kind, Rejection, code_of};
+use super::recording::note_changes;
 use super::rights::{Need, Rights};
 use super::topics::distinct;
 use crate::wire::{
@@ -76,6 +78,8 @@ impl KafkaApi {
                 Err(code) => Err(Rejection::from(code)),
             };
             let (error_code, error_message) = self.outcome(edited);
+            let action = if changes.iter().any(|(_, new)| new.is_some()) { "set" } else { "delete" };
+            note_changes(change_of_rights(format!("{action} the password of {name}"), error_code));
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
         }
         AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }

@@ -19,7 +19,7 @@ use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
 use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
-use triune_listener::requests::{self, Caller, Name, Recorder, TraceContext};
+use triune_listener::requests::{self, AuditKind, Caller, Name, Recorder, Subject, TraceContext};
 use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
 use triune_member::users::{Account, Accounts, Principal};
@@ -59,6 +59,11 @@ impl Sink for StoreSink {
         let mut request = self.recorder.open("commit", Caller { user: name, name, ..Caller::default() });
         request.record.bytes = calls.iter().flat_map(|call| &call.args).map(|arg| arg.len() as u64).sum();
         request.join_traces(calls.iter().filter_map(trace_context));
+        if let Some(call) = calls.iter().find(|call| empties_a_database(call)) {
+            let target = format!("{} in database {}", String::from_utf8_lossy(&call.args.join(&b' ')), call.db);
+            request.record.audit = Some(AuditKind::Deletion);
+            request.record.subject = Some(Subject::Text(Name::new(target.as_bytes())));
+        }
 
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let scripts = Some(Box::new(Scripts::unattended(rules_of_source(&accounts, source))));
@@ -145,6 +150,11 @@ fn trace_context(call: &Call) -> Option<TraceContext> {
     options.array_windows().find_map(|[option, header, value]| {
         (option == "HEADER" && header == TraceContext::HEADER).then(|| TraceContext::parse(value))?
     })
+}
+
+fn empties_a_database(call: &Call) -> bool {
+    let Some(name) = call.args.first() else { return false };
+    ["FLUSHALL", "FLUSHDB", "SWAPDB"].iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
 }
 
 /// Whether the call is a command that can make its transaction's guards fail.

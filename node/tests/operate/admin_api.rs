@@ -197,12 +197,17 @@ fn post(addr: &str, path: &str, body: &str) -> (u16, Value) {
 
 /// Makes a call of etcd's JSON gateway with the login `name:password`. It must succeed.
 pub fn etcd_call_as(addr: &str, path: &str, login: &str, body: &str) {
+    let (status, answer) = try_etcd_call_as(addr, path, login, body);
+    assert_eq!(status, 200, "{answer}");
+}
+
+/// Like [`etcd_call_as`], and returns the status and the answer.
+pub fn try_etcd_call_as(addr: &str, path: &str, login: &str, body: &str) -> (u16, Value) {
     let (name, password) = login.split_once(':').unwrap();
     let login = json!({ "name": name, "password": password }).to_string();
     let (_, answer) = request(addr, "POST /v3/auth/authenticate", "", &login);
     let token = format!("Authorization: {}\r\n", answer["token"].as_str().unwrap());
-    let (status, answer) = request(addr, &format!("POST /v3/{path}"), &token, body);
-    assert_eq!(status, 200, "{answer}");
+    request(addr, &format!("POST /v3/{path}"), &token, body)
 }
 
 /// Returns the response to a `GET` with the login `name:password`.

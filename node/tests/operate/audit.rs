@@ -11,7 +11,7 @@ use triune_kv::pb::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest};
 use triune_mq::AUDIT_TOPIC;
 use triune_mq::wire::ErrorCode;
 
-use crate::admin_api::etcd_call_as;
+use crate::admin_api::{etcd_call_as, try_etcd_call_as};
 use crate::harness::{Cluster, Server, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::records::{command, find, json, secured_member};
@@ -91,13 +91,16 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
     run("audit", "anna").unwrap_err();
     let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
     redis.call("AUTH ida wrong;AUTH hunter2 ida;AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*");
+    redis.call("ACL SETUSER cy >correct hunter2;CONFIG SET maxmemory correct hunter2 1");
     assert!(redis.call("AUTH ben hunter2;GET secret").contains("NOPERM"));
 
     for [operation, user, outcome, target] in [
         ["DeleteTopics", "anna", "ok", "orders"],
-        ["UserGrantRole", "root", "ok", "user ida, role auditor"],
+        ["UserGrantRole", "root", "ok", "role auditor, user ida"],
         ["RoleGrantPermission", "root", "ok", "role topics, readwrite .triune/mq/ to .triune/mq0"],
-        ["acl|setuser", "root", "ok", "ben"],
+        ["acl|setuser", "root", "ok", "ben on +get ~ben*"],
+        ["acl|setuser", "root", "failed", "cy"],
+        ["config|set", "root", "failed", "maxmemory"],
         ["GET", "anna", "denied", "/api/audit"],
         ["get", "ben", "denied", "secret"],
     ] {
@@ -156,9 +159,39 @@ fn a_repair_does_not_wait_for_its_entry_and_a_client_cannot_avoid_one() {
 
     // A socket that is closed with an unread reply is reset.
     assert_eq!(redis.call("CLIENT PAUSE 60000 WRITE"), "+OK");
-    let mut hasty = TcpStream::connect(&addr).unwrap();
-    hasty.write_all(b"PING\r\nFLUSHALL\r\n").unwrap();
-    hasty.peek(&mut [0]).unwrap();
-    drop(hasty);
-    entry(&cluster, 0, "audit", &[("operation", "flushall"), ("outcome", "unanswered")]);
+    for (line, operation) in [("FLUSHALL", "flushall"), ("TXN.EXEC 1 FLUSHDB", "flushdb")] {
+        let mut hasty = TcpStream::connect(&addr).unwrap();
+        hasty.write_all(format!("PING\r\n{line}\r\n").as_bytes()).unwrap();
+        hasty.peek(&mut [0]).unwrap();
+        drop(hasty);
+        entry(&cluster, 0, "audit", &[("operation", operation), ("outcome", "unanswered")]);
+    }
+}
+
+#[test]
+fn a_user_without_rights_makes_only_refusals_which_an_orderly_stop_writes() {
+    let mut cluster = secured_member(&[]);
+    let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+    until("the cache serves", || redis.call("AUTH root hunter2;SET a 1").ends_with("+OK +OK").then_some(()));
+    redis.call("ACL SETUSER ben on >hunter2 +@all -set ~ben*;AUTH ben hunter2");
+    let etcd = cluster.endpoints()[0].clone();
+    try_etcd_call_as(&etcd, "maintenance/alarm", "ben:hunter2", r#"{"action": 1, "alarm": 99}"#);
+    // The key is `.triune/mq/t/;secret=hunter2/k`.
+    try_etcd_call_as(&etcd, "kv/put", "ben:hunter2", r#"{"key": "LnRyaXVuZS9tcS90LztzZWNyZXQ9aHVudGVyMi9r"}"#);
+    assert!(redis.call("TXN.EXEC 3 SET ben 1").contains("NOPERM"));
+    assert!(redis.call(r#"EVAL "return redis.call('set', 'ben', 1)" 0"#).contains("can't run"));
+    let mut kafka = Client::connect(&cluster.kafka_addrs()[0]);
+    kafka.send(&produce("orders", batch("value")));
+    assert!(kafka.is_closed());
+
+    cluster.terminate(0);
+    until("the member stops", || cluster.exited(0));
+    cluster.launch(0);
+    cluster.await_ready(0);
+    let entries = json(&cluster, 0, &format!("audit --limit=99 {ROOT}"))["entries"].clone();
+    for operation in ["Put", "txn.exec", "eval", "Produce"] {
+        assert!(find(&entries, &[("operation", operation), ("kind", "refusal")]).is_some(), "{operation}: {entries}");
+    }
+    assert_eq!(find(&entries, &[("operation", "Alarm")]), None);
+    assert!(!entries.to_string().contains("hunter2"), "{entries}");
 }

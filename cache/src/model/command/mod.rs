@@ -26,9 +26,10 @@ pub(crate) use keys::{Extent, KeySpec};
 pub(crate) use rights::Rights;
 pub(crate) use slot_stats::SlotQuery;
 
-use crate::model::error::Error;
+use crate::model::error::{Error, printable};
 use crate::model::families::streams::read::Read;
 use crate::model::families::{CommandKind, Handler};
+use crate::model::number::parse_int;
 
 /// A row of the command table.
 #[derive(Debug)]
@@ -255,6 +256,16 @@ impl Command {
 /// Borrows stored arguments in the form that a parser returns.
 pub(crate) fn slices(args: &[Bytes]) -> Vec<&[u8]> {
     args.iter().map(|arg| &**arg).collect()
+}
+
+/// Splits the words that follow a count of `TXN.EXEC` into that many and the rest. The error is a reply.
+pub(crate) fn split_command<'a, T>(count: &[u8], words: &'a [T]) -> Result<(&'a [T], &'a [T]), String> {
+    let Some(count @ 1..) = parse_int(count).and_then(|count| usize::try_from(count).ok()) else {
+        let found = printable(count);
+        return Err(format!("ERR expected the number of words of the next command, but found '{found}'"));
+    };
+    let too_few = || format!("ERR the count {count} exceeds the number of words after it, {}", words.len());
+    words.split_at_checked(count).ok_or_else(too_few)
 }
 
 /// Hashes a name for [`Command::find`]. Setting bit 5 makes upper and lower case equal.

@@ -1,6 +1,7 @@
 //! The events of one kind that a member has not written to the audit log yet. Repetitions share one event.
 
 use std::collections::VecDeque;
+use std::net::{IpAddr, Ipv6Addr};
 
 use triune_transport::Nanos;
 
@@ -33,6 +34,19 @@ impl Event {
         Self { began_at, port, operation, caller, subject, outcome, count: outcome_count.max(1) }
     }
 
+    /// Returns the host's address. One machine can use all addresses of an IPv6 /64, so those count as one host.
+    fn host(&self) -> IpAddr {
+        match self.caller.addr.ip().to_canonical() {
+            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64)).into(),
+            ip => ip,
+        }
+    }
+
+    /// Whether this is a wrong password or token, and not a request without a right.
+    fn is_login(&self) -> bool {
+        self.operation == "login"
+    }
+
     fn is_repeated_by(&self, other: &Self) -> bool {
         let request = |it: &Self| (it.port, it.operation, it.outcome, it.subject);
         let client = |it: &Self| (it.caller.addr.ip(), it.caller.user, it.caller.name);
@@ -47,7 +61,7 @@ impl Backlog {
 
     pub(super) fn add(&mut self, kind: AuditKind, event: Event) {
         // The order of changes matters, so only the last one can be repeated.
-        let candidates = if kind == AuditKind::Refusal { REFUSALS_MAX } else { 1 };
+        let candidates = if kind == AuditKind::Refusal { 2 * REFUSALS_MAX } else { 1 };
         if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
             earlier.count += event.count;
         } else if self.has_room_for(kind, &event) {
@@ -77,16 +91,17 @@ impl Backlog {
         if kind != AuditKind::Refusal {
             return self.events.len() < CHANGES_MAX;
         }
-        // One host's flood must not hide the refusals of another.
-        let of_host = self.events.iter().filter(|it| it.caller.addr.ip() == event.caller.addr.ip());
-        self.events.len() < REFUSALS_MAX && of_host.count() < HOST_REFUSALS_MAX
+        // One host's flood must not hide the refusals of another, and cheap requests must not hide guessed passwords.
+        let alike = || self.events.iter().filter(|it| it.is_login() == event.is_login());
+        alike().count() < REFUSALS_MAX && alike().filter(|it| it.host() == event.host()).count() < HOST_REFUSALS_MAX
     }
 }
 
 /// An event takes about 500 bytes.
 const CHANGES_MAX: usize = 10_000;
+/// The most failed logins, and the most other refusals.
 const REFUSALS_MAX: usize = 64;
-const HOST_REFUSALS_MAX: usize = 16;
+const HOST_REFUSALS_MAX: usize = 8;
 const BATCH_EVENTS_MAX: usize = 256;
 
 #[cfg(test)]
@@ -112,8 +127,25 @@ mod tests {
         let [flood @ .., other_host, dropped] = &events[..] else { panic!("{events:?}") };
         assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; HOST_REFUSALS_MAX]);
         assert!(other_host.is_repeated_by(&event(2, 0)));
-        assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
+        assert_eq!((dropped.operation, dropped.count), ("dropped", 9200));
         assert!(backlog.take(Nanos::ZERO).is_empty());
+    }
+
+    #[test]
+    fn a_flood_from_one_ipv6_network_hides_neither_a_login_nor_another_network() {
+        let from = |network, host| Caller {
+            addr: ([0x2001, 0xdb8, 0, network, 0, 0, 0, host], 5000).into(),
+            ..Caller::default()
+        };
+        let mut backlog = Backlog::default();
+        let mut add = |operation, caller| {
+            backlog.add(AuditKind::Refusal, Event::new(None, &Record::new(operation, caller, Nanos::ZERO)));
+        };
+        (0..1000).for_each(|host| add("get", from(1, host)));
+        add("login", from(1, 0));
+        add("set", from(2, 0));
+        let operations = Vec::from_iter(backlog.take(Nanos::ZERO).iter().map(|event| event.operation));
+        assert_eq!(operations[HOST_REFUSALS_MAX..], ["login", "set", "dropped"]);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use triune_member::api::{Call, Refusal};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
@@ -51,6 +51,10 @@ struct Shared {
 struct Queue {
     backlog: Mutex<Backlog>,
     has_events: Notify,
+    /// Notified when the member is about to stop.
+    must_hurry: Notify,
+    /// Whether a batch has left the backlog, and is not confirmed yet.
+    is_writing: AtomicBool,
 }
 
 impl AuditLog {
@@ -68,6 +72,7 @@ impl AuditLog {
             };
             host.spawn(writer.run());
         }
+        host.before_stop(self.clone().flush());
         self.0.is_started.store(true, Ordering::Relaxed);
     }
 
@@ -100,6 +105,17 @@ impl AuditLog {
         page.counter("triune_audit_dropped", "Requests that the audit log has only counted", dropped);
     }
 
+    /// Ends the writers' pauses, and waits until they have emptied the backlog.
+    async fn flush(self) {
+        for queue in &self.0.queues {
+            queue.must_hurry.notify_one();
+        }
+        let is_busy = |queue: &Queue| queue.backlog.lock().len() > 0 || queue.is_writing.load(Ordering::Acquire);
+        while self.0.queues.iter().any(is_busy) {
+            sleep(CHANGES_PAUSE).await;
+        }
+    }
+
     fn queue(&self, kind: AuditKind) -> &Queue {
         self.0.queues.get(kind as usize).expect("each kind has a queue")
     }
@@ -121,8 +137,10 @@ impl Writer {
         // The store compares an ID only with that of the member's last batch, which may be from an earlier run.
         let mut id = triune_member::clock::wall_ms() << 16;
         loop {
+            self.set_writing(true);
             self.unconfirmed = self.take_entries();
             if self.unconfirmed.is_empty() {
+                self.set_writing(false);
                 self.log.queue(self.kind).has_events.notified().await;
                 continue;
             }
@@ -138,9 +156,16 @@ impl Writer {
                 sleep(RETRY_PAUSE).await;
             }
             self.unconfirmed.clear();
+            self.set_writing(false);
+
             // Equal events of this time become one entry, and all share one write.
-            sleep(if self.kind == AuditKind::Refusal { REFUSALS_PAUSE } else { CHANGES_PAUSE }).await;
+            let pause = if self.kind == AuditKind::Refusal { REFUSALS_PAUSE } else { CHANGES_PAUSE };
+            let _is_stopping = timeout(pause, self.log.queue(self.kind).must_hurry.notified()).await;
         }
+    }
+
+    fn set_writing(&self, is_writing: bool) {
+        self.log.queue(self.kind).is_writing.store(is_writing, Ordering::Release);
     }
 
     fn take_entries(&self) -> Vec<AuditEntry> {

@@ -125,13 +125,18 @@ impl Drop for OpenRequest {
         let (kind, target) = match body {
             _ if self.record.outcome == Outcome::Denied => (AuditKind::Refusal, self.path.clone()),
             // Only the body of a change is read, and only after its client was admitted.
-            Some(body) => (AuditKind::Administration, format!("{} {}", self.path, String::from_utf8_lossy(body))),
+            Some(body) => (AuditKind::Administration, format!("{} {}", self.path, compact(body))),
             None => return,
         };
         self.record.caller.user = Name::new(user);
         self.record.subject = Some(Subject::Text(Name::new(target.as_bytes())));
         self.log.add(kind, Some("admin"), &self.record);
     }
+}
+
+/// Writes JSON without its white space, which could push all that matters beyond the end of an entry.
+fn compact(body: &[u8]) -> String {
+    serde_json::from_slice::<serde_json::Value>(body).map(|json| json.to_string()).unwrap_or_default()
 }
 
 const PAGE_BYTES: usize = 128 << 10;

@@ -10,6 +10,7 @@ use triune_transport::Nanos;
 use crate::Command;
 use crate::api::clients::connection::Connection;
 use crate::memory::messages::LogTimes;
+use crate::model::error::DISCARDED;
 
 /// Takes a server's reports about its commands. It runs between commands, so it must be quick.
 pub trait CommandSink: fmt::Debug + Send {
@@ -120,7 +121,8 @@ impl Batches {
     /// Notes that the reply to the last command is this error, without the leading `-`.
     pub(crate) fn add_error(&mut self, error: &[u8]) {
         self.errors += 1;
-        self.is_denied |= ["NOAUTH ", "NOPERM ", "WRONGPASS "].iter().any(|code| error.starts_with(code.as_bytes()));
+        let reason = error.strip_prefix(DISCARDED.as_bytes()).unwrap_or(error);
+        self.is_denied |= DENIALS.iter().any(|start| reason.starts_with(start.as_bytes()));
     }
 
     /// Reports the commands that were added, if any. Unless they have waited, they began at `began_at`.
@@ -219,6 +221,8 @@ impl<'a> ServedBatch<'a> {
     }
 }
 
+/// How the errors about a login or a right begin.
+const DENIALS: [&str; 4] = ["NOAUTH ", "NOPERM ", "WRONGPASS ", "ERR The user executing the script can't "];
 /// On average, one of this many commands is sampled.
 const SAMPLE_EVERY: u64 = 32;
 const KEY_BYTES_MAX: usize = 128;

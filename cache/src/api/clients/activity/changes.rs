@@ -5,12 +5,13 @@ use super::batches::ChangeKind;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::memory::messages::Tally;
-use crate::model::command::slices;
+use crate::model::command::{slices, split_command};
 use crate::{Command, Parser};
 
 impl Clients {
     /// Reports a command that has its reply, if it is such a change. `error` is that reply without the leading `-`.
     pub(super) fn audit(&mut self, conn: &Connection, command: &'static Command, args: &[&[u8]], error: Option<&[u8]>) {
+        let args = if error.is_some() { without_secrets(command, args) } else { args };
         if let Some((kind, target)) = change_of(command, args, conn.db) {
             let has_failed = Some(error.is_some());
             self.activity.batches.change(conn, self.router.time.now, (kind, command, &target), has_failed);
@@ -35,7 +36,8 @@ impl Clients {
         }
         let now = self.router.time.now;
         let mut report = |command: &'static Command, args: &[&[u8]]| {
-            if let Some((kind, target)) = change_of(command, args, conn.db).filter(|_| conn.may_run(command, args)) {
+            let change = change_of(command, without_secrets(command, args), conn.db);
+            if let Some((kind, target)) = change.filter(|_| conn.may_run(command, args)) {
                 self.activity.batches.change(conn, now, (kind, command, &target), None);
             }
         };
@@ -55,6 +57,11 @@ impl Clients {
                 && let Ok(command) = Command::resolve(&args)
             {
                 report(command, &args);
+                for inner in commands_in(command, &args) {
+                    if let Ok(command) = Command::resolve(inner) {
+                        report(command, inner);
+                    }
+                }
             }
             at += args.consumed;
         }
@@ -72,7 +79,7 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
         "flushall" => (ChangeKind::Deletion, String::new()),
         "flushdb" => (ChangeKind::Deletion, format!("database {db}")),
         "swapdb" => (ChangeKind::Deletion, join(operands)),
-        "acl|setuser" => (ChangeKind::Administration, join(operands.take(1))),
+        "acl|setuser" => (ChangeKind::Administration, join(operands.filter(|rule| !is_password_rule(rule)))),
         "config|set" => (ChangeKind::Administration, join(operands.step_by(2))),
         "acl|deluser" | "client|kill" | "client|pause" | "function|delete" => {
             (ChangeKind::Administration, join(operands))
@@ -81,6 +88,28 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
             (ChangeKind::Administration, String::new())
         }
         _ => return None,
+    })
+}
+
+/// Cuts `ACL SETUSER` and `CONFIG SET` after their first operand. Unless they have succeeded, a part of an unquoted
+/// password can stand in any later place.
+fn without_secrets<'a>(command: &Command, args: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
+    if matches!(command.name, "acl|setuser" | "config|set") { args.get(..3).unwrap_or(args) } else { args }
+}
+
+/// Whether a rule of `ACL SETUSER` adds or removes a password or its hash.
+fn is_password_rule(rule: &[u8]) -> bool {
+    matches!(rule.first(), Some(b'>' | b'<' | b'#' | b'!'))
+}
+
+/// Returns the commands in a `TXN.EXEC`. Any other command has none.
+fn commands_in<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [&'a [u8]]> {
+    let mut words = args.get(1..).filter(|_| command.name == "txn.exec").unwrap_or_default();
+    std::iter::from_fn(move || {
+        let (count, rest) = words.split_first()?;
+        let (inner, later) = split_command(count, rest).ok()?;
+        words = later;
+        Some(inner)
     })
 }
 

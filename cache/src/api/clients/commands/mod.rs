@@ -23,7 +23,6 @@ pub(crate) use self::acl_log::{AclLog, Refusal};
 pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::Figures;
-pub(crate) use self::multi::DISCARDED;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;

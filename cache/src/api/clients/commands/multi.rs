@@ -30,11 +30,11 @@ use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_e
 use crate::api::clients::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::memory::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
-use crate::model::command::slices;
-use crate::model::error::printable;
+use crate::model::command::{slices, split_command};
+use crate::model::error::DISCARDED;
 use crate::model::partition::SlotMap;
 use crate::store::txn::Watched;
-use crate::{Batch, Class, Command, Flags, Watch, encode_request, parse_int, slot};
+use crate::{Batch, Class, Command, Flags, Watch, encode_request, slot};
 
 /// A transaction divided by class.
 struct Plan {
@@ -179,7 +179,7 @@ impl Clients {
 
     fn queue_and_run(&mut self, conn: &mut Connection, command: &Command, mut words: &[&[u8]]) -> Result<(), Stop> {
         while let Some((count, rest)) = words.split_first() {
-            let (args, later) = split_command(count, rest).map_err(discarded)?;
+            let (args, later) = split_command(count, rest).map_err(|error| discarded(error.into()))?;
             self.queue_checked(conn, args).map_err(discarded)?;
             words = later;
         }
@@ -387,16 +387,6 @@ fn is_never_queued(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
 }
 
-/// Splits the words that follow a count of `TXN.EXEC` into that many and the rest.
-fn split_command<'a, T>(count: &[u8], words: &'a [T]) -> Result<(&'a [T], &'a [T]), Stop> {
-    let Some(count @ 1..) = parse_int(count).and_then(|count| usize::try_from(count).ok()) else {
-        let found = printable(count);
-        return Err(format!("ERR expected the number of words of the next command, but found '{found}'").into());
-    };
-    let too_few = || Stop::from(format!("ERR the count {count} exceeds the number of words after it, {}", words.len()));
-    words.split_at_checked(count).ok_or_else(too_few)
-}
-
 /// Whether a watched key has changed its class or its group. Its versions are then not comparable.
 fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
     conn.has_void_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
@@ -535,8 +525,5 @@ fn discarded(stop: Stop) -> Stop {
     let Stop::Error(reason) = stop else { return stop };
     Stop::Error([DISCARDED.as_bytes(), &*reason].concat())
 }
-
-/// Precedes the reason in the reply to an `EXEC` that has had no effect.
-pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
 const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
     call. This command is no longer allowed for the following reason";

@@ -62,11 +62,14 @@ fn token_status(reason: TokenError) -> Status {
     }
 }
 
+/// Begins the error of `Authenticate` for a wrong password, and for a refused token in its place.
+pub(super) const LOGIN_FAILED: &str = "etcdserver: authentication failed";
+
 /// Like [`status_of`], for `Authenticate`. There a token is the password, and another login would not help.
 pub(super) fn login_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Auth(AuthError::Token(reason)) if reason != TokenError::KeysUnavailable => {
-            Status::invalid_argument(format!("etcdserver: authentication failed: {reason}"))
+            Status::invalid_argument(format!("{LOGIN_FAILED}: {reason}"))
         }
         refusal => status_of(&refusal),
     }

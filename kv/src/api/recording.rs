@@ -11,6 +11,7 @@ use tonic::{Code, Request, Status};
 use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject, TraceContext};
 use triune_member::api::AuthError;
 
+use super::errors::LOGIN_FAILED;
 use super::framing::Incoming;
 use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::{METHODS, etcdserverpb as pb};
@@ -67,9 +68,9 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
 fn is_denial(status: &Status) -> bool {
     match status.code() {
         Code::PermissionDenied | Code::Unauthenticated => true,
-        // etcd has this code for a missing login and for a wrong password.
+        // etcd has this code for a missing login and for a wrong password, which may be a token.
         Code::InvalidArgument => {
-            [AuthError::UserEmpty, AuthError::Failed].iter().any(|it| status.message().ends_with(&it.to_string()))
+            status.message().ends_with(&AuthError::UserEmpty.to_string()) || status.message().starts_with(LOGIN_FAILED)
         }
         _ => false,
     }

@@ -8,8 +8,11 @@
 
 use std::future::ready;
 
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Extensions, Request, Response, Status, Streaming};
+use triune_listener::http::client;
+use triune_listener::requests::{AuditKind, Caller, Outcome, Record};
 use triune_member::api::{AuthError, Header, Refusal};
+use triune_member::clock::boot_time;
 
 use super::errors::status_of;
 use super::large::{self, LARGE_BYTES};
@@ -48,7 +51,10 @@ impl pb::watch_server::Watch for EtcdApi {
             // change of the users answers `NotReady`, so that the client tries another.
             return match logins.if_ready(extensions.get().copied().unwrap_or(error)) {
                 AuthError::NotReady => Err(status(AuthError::NotReady)),
-                error => Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out)))),
+                error => {
+                    audit_refusal(self, &extensions);
+                    Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out))))
+                }
             };
         }
         let stream = retry_busy(|| ready(self.open_watch(needs_leader))).await?;
@@ -61,6 +67,14 @@ impl pb::watch_server::Watch for EtcdApi {
 /// Whether a response has so many events that another thread should encode it.
 pub(super) const fn is_large(response: &pb::WatchResponse) -> bool {
     response.events.len() >= LARGE_EVENTS
+}
+
+/// Makes the entry for a stream without a valid login. The call itself succeeds, so its record makes none.
+fn audit_refusal(etcd: &EtcdApi, extensions: &Extensions) {
+    let caller =
+        Caller { addr: client(extensions).map_or(Caller::default().addr, |it| it.remote), ..Caller::default() };
+    let record = Record { outcome: Outcome::Denied, ..Record::new("Watch", caller, boot_time()) };
+    etcd.recorder.audit(AuditKind::Refusal, &record);
 }
 
 /// Serves a client without a valid login. As in etcd, it learns the reason when it creates a watch.

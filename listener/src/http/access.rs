@@ -88,7 +88,7 @@ where
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
         let logins = Logins::from_ref(state);
-        Self::identify(&logins, request).await.map_err(|error| reject(error, "log in as one of the users\n"))
+        identify_for_page(&logins, request, "log in as one of the users\n").await
     }
 }
 
@@ -100,11 +100,21 @@ where
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
         let logins = Logins::from_ref(state);
-        let visitor = Visitor::identify(&logins, request).await.map_err(|error| reject(error, ADVICE))?;
+        let visitor = identify_for_page(&logins, request, ADVICE).await?;
         let is_root = visitor.account.as_ref().is_none_or(|account| account.is_root());
         let is_allowed = is_root || (request.method == Method::GET && visitor.may_monitor());
         if is_allowed { Ok(Self) } else { Err(reject(AuthError::PermissionDenied, ADVICE)) }
     }
+}
+
+/// Finds out who asks for a page, or returns the refusal.
+async fn identify_for_page(logins: &Logins, request: &Parts, advice: &'static str) -> Result<Visitor, Response> {
+    let identified = Visitor::identify(logins, request).await;
+    // A page has no record from which the audit log could learn of the refusal.
+    if let Err(AuthError::Token(reason)) = &identified {
+        logins.audit_failure(remote_ip(&request.extensions), Some(&reason.to_string()));
+    }
+    identified.map_err(|error| reject(error, advice))
 }
 
 fn reject(error: AuthError, advice: &'static str) -> Response {

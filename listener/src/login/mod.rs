@@ -284,7 +284,7 @@ impl Logins {
     }
 
     /// Checks a token of the issuer. A repeat costs only a lookup. A signature cannot be guessed, so a refusal delays
-    /// nobody.
+    /// nobody. The caller makes the entry in the audit log, usually with the record of its request.
     ///
     /// # Errors
     /// [`AuthError::Token`] with the reason, or [`AuthError::NotReady`].
@@ -299,7 +299,7 @@ impl Logins {
             Ok(principal) => Ok(principal),
             Err(TokenError::NoRights) if !self.is_ready() => Err(AuthError::NotReady),
             Err(reason) => {
-                self.record_refused_token(from, reason);
+                self.count_failure(|total| tracing::warn!(%from, %reason, total, "login failed"));
                 Err(reason.into())
             }
         }
@@ -321,14 +321,6 @@ impl Logins {
             Ok(verified) => issuer.remember(token, verified, &*self.catch_up().await),
             Err(TokenError::UnknownKey) if issuer.is_stale() => Err(TokenError::KeysUnavailable),
             Err(reason) => Err(reason),
-        }
-    }
-
-    fn record_refused_token(&self, from: IpAddr, reason: TokenError) {
-        let total = self.state.failures.fetch_add(1, Ordering::Relaxed) + 1;
-        let now_s = boot_time().as_millis() / 1_000;
-        if self.state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
-            tracing::warn!(%from, %reason, total, "login failed");
         }
     }
 
@@ -364,24 +356,27 @@ impl Logins {
             Err(WrongPassword::Unknown) => None,
         };
         attempt.fail(guess);
-        self.record_failure(from, name);
-        self.audit_failure(from, name);
+
+        // An unknown name may be a password that was typed into the wrong field.
+        let accounts = self.accounts();
+        let user = accounts.user(name).map(|account| account.user.name.as_str());
+        self.count_failure(|total| tracing::warn!(%from, user = user.unwrap_or("(unknown)"), total, "login failed"));
+        self.audit_failure(from, user);
         Err(AuthError::Failed)
     }
 
-    fn record_failure(&self, from: IpAddr, name: &[u8]) {
+    /// Counts a failed login. `log` gets the new total, and runs at most once a second.
+    fn count_failure(&self, log: impl FnOnce(u64)) {
         let total = self.state.failures.fetch_add(1, Ordering::Relaxed) + 1;
         let now_s = boot_time().as_millis() / 1_000;
         if self.state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
-            // An unknown name may be a password that was typed into the wrong field.
-            let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
-            tracing::warn!(%from, user, total, "login failed");
+            log(total);
         }
     }
 
-    fn audit_failure(&self, from: IpAddr, name: &[u8]) {
-        // An unknown name may be a password that was typed into the wrong field.
-        let subject = self.accounts().user(name).map(|_| Subject::Text(Name::new(name)));
+    /// Makes the entry `login` in the audit log. `target` must hold no secret.
+    pub(crate) fn audit_failure(&self, from: IpAddr, target: Option<&str>) {
+        let subject = target.map(|text| Subject::Text(Name::new(text.as_bytes())));
         let record = Record::new("login", Caller { addr: (from, 0).into(), ..Caller::default() }, boot_time());
         self.state.audit_log.add(AuditKind::Refusal, None, &Record { subject, outcome: Outcome::Denied, ..record });
     }

@@ -158,6 +158,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // A request that waits for its quota must not occupy memory that other clients need.
             if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
                 if self.session.has_expired() {
+                    record_refusal(self.kafka, &self.session, &header);
                     return Err(Closed::TokenExpired);
                 }
                 self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
@@ -193,12 +194,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     async fn handle(&mut self, frame: Bytes) -> Result<(), Closed> {
         if self.session.expects_raw_token() {
-            let token = self.session.authenticate(&frame).await.map_err(|error| Closed::LoginFailed(error.code))?;
-            self.output.writer.raw_token(&token);
-            return Ok(());
+            return self.handle_raw_token(&frame).await;
         }
         let bytes = frame.len();
         match self.decode(frame) {
+            Ok((header, _)) if needs_login(header.key) && self.session.has_expired() => {
+                record_refusal(self.kafka, &self.session, &header);
+                Err(Closed::TokenExpired)
+            }
             // Each run has a record of its own.
             Ok((header, request @ Request::Produce(_))) => self.handle_decoded(header, request).await,
             Ok((header, request)) => {
@@ -216,6 +219,22 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 Ok(())
             }
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Serves a step of a login that has no header, as after a handshake in version 0.
+    async fn handle_raw_token(&mut self, frame: &[u8]) -> Result<(), Closed> {
+        match self.session.authenticate(frame).await {
+            Ok(token) => {
+                self.output.writer.raw_token(&token);
+                Ok(())
+            }
+            Err(error) => {
+                let key = ApiKey::SaslAuthenticate;
+                let header = RequestHeader { key, version: 0, correlation_id: 0, client_id: Bytes::new() };
+                record_refusal(self.kafka, &self.session, &header);
+                Err(Closed::LoginFailed(error.code))
+            }
         }
     }
 
@@ -255,7 +274,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 out.response(&header, &response);
                 response.error_code
             }
-            _ if self.session.has_expired() => return Err(Closed::TokenExpired),
             request => {
                 if self.session.rights().is_none() {
                     // The user that a certificate names may be newer than this member's table.
@@ -384,12 +402,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         bucket: Option<&Bucket>,
         ending: &mut Result<(), Closed>,
     ) -> Result<Run, Closed> {
-        let caller = recording::caller(&self.session, &first.0);
-        let rights = authorize(&mut self.session, ApiKey::Produce).inspect_err(|_| {
-            let mut refused = recording::open(&self.kafka.recorder, ApiKey::Produce, caller, record_bytes(&first.1));
-            refused.record.outcome = Outcome::Denied;
-        })?;
+        let rights = authorize(&mut self.session, ApiKey::Produce);
+        let rights = rights.inspect_err(|_| record_refusal(self.kafka, &self.session, &first.0))?;
         let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
+        let caller = recording::caller(&self.session, &first.0);
         let mut requests = vec![first];
         // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && requests.len() < RUN_REQUESTS_MAX {
@@ -763,6 +779,16 @@ fn is_before_2_10(version: &str) -> bool {
 /// Returns the session's rights, or closes the connection if they do not cover `api`.
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
     session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
+}
+
+const fn needs_login(api: ApiKey) -> bool {
+    !matches!(api, ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate)
+}
+
+/// Records a request that is refused before it has a record of its own.
+fn record_refusal(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHeader) {
+    let mut request = kafka.recorder.open(header.key.name(), recording::caller(session, header));
+    request.record.outcome = Outcome::Denied;
 }
 
 fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {

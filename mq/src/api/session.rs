@@ -9,7 +9,7 @@
 //! 2. A connection gets one attempt. It has no rights during the attempt, and is closed if that fails.
 //! 3. The rights are looked up again only when the user table has changed.
 //! 4. After a login with a token of the issuer, the client may start again, as the same subject (KIP-368). Once the token
-//!    has ended, any other request closes the connection. Until one arrives it stays open, as clients expect.
+//!    has ended, a request that needs a login closes the connection. Until then it stays open, as clients expect.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

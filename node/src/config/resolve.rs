@@ -355,7 +355,7 @@ impl Texts<'_> {
 
     /// Checks the settings that need or exclude each other.
     fn check_pairs(&self) -> Result<(), ConfigError> {
-        const REQUIRES: [(&str, &str); 13] = [
+        const REQUIRES: [(&str, &str); 14] = [
             ("tls.cert", "tls.key"),
             ("tls.key", "tls.cert"),
             ("tls.ca", "tls.cert"),
@@ -367,6 +367,7 @@ impl Texts<'_> {
             ("oidc.issuer", "auth.root_password_file"),
             ("oidc.audience", "oidc.issuer"),
             ("oidc.jwks_url", "oidc.issuer"),
+            ("oidc.ca", "oidc.issuer"),
             ("oidc.bearer_file", "oidc.issuer"),
             ("oidc.roles_claim", "oidc.issuer"),
             ("oidc.role_prefix", "oidc.roles_claim"),

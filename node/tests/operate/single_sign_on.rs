@@ -1,5 +1,6 @@
 //! Tokens of an OpenID Connect issuer on every port. `scripts/single-sign-on` adds stock clients, TLS and Kubernetes.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -23,10 +24,12 @@ use triune_mq::wire::{ErrorCode, FetchRequest, SaslAuthenticateRequest, SaslHand
 use crate::connections::create;
 use crate::harness::{Cluster, PATIENCE, Server, triune, until};
 use crate::kafka::client::{Client as Kafka, batch, fetch, produce, values};
+use crate::records::find;
 use crate::redis::Redis;
 use crate::{channel, runtime};
 
 const EXPIRED: &str = "-NOAUTH Authentication required: the token has expired.";
+const ROOT: &str = "--user=root:secret";
 
 #[test]
 fn a_token_gives_its_roles_on_every_port_and_nothing_else() {
@@ -108,6 +111,70 @@ fn a_bad_token_is_refused_with_the_reason_and_is_never_logged() {
     site.cluster.await_log(0, "the token has expired");
     let log = site.cluster.log_text(0);
     assert!(bad.iter().all(|(token, _)| !log.contains(signature(token))));
+}
+
+#[test]
+fn each_refused_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name_there() {
+    let site = Site::start(&["--oidc-allow-root=true"]);
+    let (redis_addr, kafka_addr) = (&site.cluster.redis_addrs()[0], &site.cluster.kafka_addrs()[0]);
+    let bad = site.issuer.token(json!({ "aud": "other" }));
+    assert!(Redis::open(redis_addr).unwrap().call(&format!("AUTH {bad} {bad}")).starts_with("-WRONGPASS"));
+    log_in(&mut Kafka::connect(kafka_addr), &bad).unwrap_err();
+    // After a handshake in version 0, the token has no header.
+    let mut ancient = Kafka::connect(kafka_addr);
+    ancient.call_in_version(0, &SaslHandshakeRequest { mechanism: "OAUTHBEARER".into() });
+    let message = bearer_message(&bad);
+    ancient.0.write_all(&[&(message.len() as u32).to_be_bytes(), message.as_bytes()].concat()).unwrap();
+    assert!(ancient.is_closed());
+    site.authenticate(&bad).unwrap_err();
+    site.put(&bad, "app").unwrap_err();
+    runtime().block_on(async {
+        let mut client = WatchClient::new(channel(&site.cluster.endpoints()[0]));
+        let mut watch = client.watch(with(&bad, tokio_stream::iter([create("app")]))).await.unwrap().into_inner();
+        assert!(watch.message().await.unwrap().unwrap().canceled);
+    });
+    for path in ["/api/status", "/metrics"] {
+        assert!(site.page(path, &bad).starts_with("HTTP/1.0 401"), "{path}");
+    }
+
+    let anna = site.issuer.token(json!({}));
+    assert!(site.redis(&anna).call("GET local").starts_with("-NOPERM"));
+    site.kafka(&anna).metadata("local", false);
+    site.put(&anna, "local").unwrap_err();
+    assert!(site.page("/api/status", &anna).starts_with("HTTP/1.0 403"));
+    site.await_audit(
+        "refusal",
+        &[
+            "- login - 1",
+            "admin GET - 1",
+            "admin GET oidc:anna 1",
+            "etcd Authenticate - 1",
+            "etcd Put - 1",
+            "etcd Put oidc:anna 1",
+            "etcd Watch - 1",
+            "kafka Metadata oidc:anna 1",
+            "kafka SaslAuthenticate - 2",
+            "redis auth - 1",
+            "redis get oidc:anna 1",
+        ],
+    );
+
+    let admin = site.issuer.token(json!({ "sub": "ida", "groups": ["root"] }));
+    assert_eq!(site.redis(&admin).call("ACL SETUSER ben"), "+OK");
+    for command in ["topic create orders", "user remove ben", "cluster-name shop"] {
+        site.command(&admin, command).unwrap();
+    }
+    for port in ["redis", "kafka", "etcd", "admin"] {
+        let fields = [("port", port), ("user", "oidc:ida")];
+        until(&format!("{port} has an entry of the subject"), || find(&site.audit("administration"), &fields));
+    }
+    let top = site.run("top", ROOT).unwrap();
+    assert!(top.contains("oidc:ida"), "{top}");
+
+    let acl_log = site.redis(&admin).call("ACL LOG");
+    for kept in [site.audit("refusal").to_string(), acl_log] {
+        assert!(!kept.contains("eyJ"), "{kept}");
+    }
 }
 
 #[test]
@@ -196,6 +263,9 @@ fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() 
     assert_eq!(idle.call(&format!("AUTH {lasting};LLEN app")), "+OK :0");
     log_in(&mut idle_kafka, &lasting).unwrap();
     assert_eq!(idle_kafka.fetch("app", 0, 0).unwrap(), ["record"]);
+
+    let fields = [("operation", "Produce"), ("user", "oidc:anna")];
+    until("the late Produce has an entry", || find(&site.audit("refusal"), &fields));
 }
 
 /// One member that trusts an issuer. The role `app` and the local user `local` may use the names that begin like theirs.
@@ -235,7 +305,28 @@ impl Site {
     }
 
     fn as_root(&self, words: &str) {
-        self.run(words, "--user=root:secret").unwrap();
+        self.run(words, ROOT).unwrap();
+    }
+
+    /// Returns the audit log's entries of one kind.
+    fn audit(&self, kind: &str) -> Value {
+        let text = self.run(&format!("audit --kind={kind} --limit=999 --json"), ROOT).unwrap();
+        serde_json::from_str::<Value>(&text).unwrap()["entries"].take()
+    }
+
+    /// Waits until the entries of one kind stand for as many requests as `expected`, and compares them. Each text has the
+    /// port, the operation, the user and the count.
+    fn await_audit(&self, kind: &str, expected: &[&str]) {
+        let total: u64 = expected.iter().map(|text| text.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum();
+        let counts = until("all requests have their entries", || {
+            let mut counts = BTreeMap::<String, u64>::new();
+            for entry in self.audit(kind).as_array().unwrap() {
+                let request = ["port", "operation", "user"].map(|field| entry[field].as_str().unwrap_or("-")).join(" ");
+                *counts.entry(request).or_default() += entry["count"].as_u64().unwrap();
+            }
+            (counts.values().sum::<u64>() >= total).then_some(counts)
+        });
+        assert_eq!(Vec::from_iter(counts.iter().map(|(request, count)| format!("{request} {count}"))), expected);
     }
 
     fn command(&self, token: &str, words: &str) -> Result<String, String> {
@@ -287,9 +378,12 @@ impl Site {
 /// Logs in with OAUTHBEARER, for the first time or again. Returns the lifetime in ms, or the error's text.
 fn log_in(kafka: &mut Kafka, token: &str) -> Result<i64, String> {
     assert_eq!(kafka.call(&SaslHandshakeRequest { mechanism: "OAUTHBEARER".into() }).error_code, ErrorCode::NONE);
-    let auth_bytes = format!("n,,\x01auth=Bearer {token}\x01logicalCluster=a\x01\x01").into();
-    let response = kafka.call_newest(&SaslAuthenticateRequest { auth_bytes });
+    let response = kafka.call_newest(&SaslAuthenticateRequest { auth_bytes: bearer_message(token).into() });
     response.error_message.map_or(Ok(response.session_lifetime_ms), Err)
+}
+
+fn bearer_message(token: &str) -> String {
+    format!("n,,\x01auth=Bearer {token}\x01logicalCluster=a\x01\x01")
 }
 
 fn with<T>(token: &str, message: T) -> Request<T> {

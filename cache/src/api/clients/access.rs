@@ -116,16 +116,14 @@ impl Clients {
                 UserResult::Token { subject, lifetime, grace } => {
                     let ends_at = self.router.time.now.after(lifetime);
                     let expiry = Expiry { ends_at, grace_ends_at: ends_at.after(grace) };
-                    if let Some(login) = Login::of_subject(&self.users, &subject, Some(expiry)) {
-                        self.set_login(conn, login);
-                        return Ok(());
-                    }
+                    // The subject may have lost its rights while the token was checked.
+                    let Some(login) = Login::of_subject(&self.users, &subject, Some(expiry)) else {
+                        return Err(self.refuse_token(conn, "the token's subject has no role, or is disabled"));
+                    };
+                    self.set_login(conn, login);
+                    return Ok(());
                 }
-                UserResult::TokenRejected(reason) => {
-                    // The name beside a token means nothing, and a client may have put the token there too.
-                    self.log_failed_login(conn, b"(token)");
-                    return Err(format!("WRONGPASS {reason}").into());
-                }
+                UserResult::TokenRejected(reason) => return Err(self.refuse_token(conn, &reason)),
                 _ => {}
             }
         }
@@ -139,6 +137,12 @@ impl Clients {
         let proven = needs_password;
         self.set_login(conn, Login::new(&self.users, &user, proven));
         Ok(())
+    }
+
+    fn refuse_token(&mut self, conn: &Connection, reason: &str) -> Stop {
+        // The name beside a token means nothing, and a client may have put the token there too.
+        self.log_failed_login(conn, b"(token)");
+        format!("WRONGPASS {reason}").into()
     }
 
     fn set_login(&mut self, conn: &mut Connection, login: Login) {

@@ -166,18 +166,23 @@ impl Issuer {
 
     /// Keeps the keys current, until the future is dropped.
     pub(super) async fn follow(&self) {
+        let mut last_error = None;
         loop {
             let began = Instant::now();
             let loaded = timeout(LOAD_TIME_MAX, fetch::keys(&self.settings)).await;
             let loaded = loaded.context("the issuer did not answer in time").flatten();
             let has_failed = loaded.is_err();
-            match loaded {
-                Ok(keys) => self.set_keys(keys),
-                Err(error) if !self.is_stale() => {
-                    let error = format!("{error:#}");
-                    tracing::warn!(error, "cannot load the issuer's keys; only known keys work until that succeeds");
+            match loaded.map_err(|error| format!("{error:#}")) {
+                Ok(keys) => {
+                    self.set_keys(keys);
+                    last_error = None;
                 }
-                Err(error) => tracing::debug!(error = format!("{error:#}"), "still cannot load the issuer's keys"),
+                Err(error) if last_error.as_ref() == Some(&error) => {}
+                // An issuer that returns may fail for another reason, so the log must not keep only the first.
+                Err(error) => {
+                    tracing::warn!(error, "cannot load the issuer's keys; only known keys work until that succeeds");
+                    last_error = Some(error);
+                }
             }
             self.last_load.send_replace(Some(Load { began, has_failed }));
 

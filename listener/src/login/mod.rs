@@ -312,16 +312,8 @@ impl Logins {
             let (issuer, token) = (Arc::clone(issuer), token.to_vec());
             self.blocking(move || issuer.verify(&token)).await
         };
-        let mut verdict = verify().await;
-        if matches!(verdict, Err(TokenError::UnknownKey)) {
-            issuer.reload().await;
-            verdict = verify().await;
-        }
-        match verdict {
-            Ok(verified) => issuer.remember(token, verified, &*self.catch_up().await),
-            Err(TokenError::UnknownKey) if issuer.is_stale() => Err(TokenError::KeysUnavailable),
-            Err(reason) => Err(reason),
-        }
+        let verified = issuer.with_current_keys(verify).await?;
+        issuer.remember(token, verified, &*self.catch_up().await)
     }
 
     /// Returns `refusal` if this member's table has been current, and otherwise [`AuthError::NotReady`].

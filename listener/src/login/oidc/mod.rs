@@ -155,13 +155,28 @@ impl Issuer {
         Ok(principal)
     }
 
-    /// Waits for a load of the keys that begins after this call.
-    pub(super) async fn reload(&self) {
+    /// Runs `verify`, which calls [`Self::verify`]. While it finds no key, it runs again after each load, up to the
+    /// first one that begins after this call. [`Self::follow`] limits how long that takes.
+    pub(super) async fn with_current_keys<T, F>(&self, verify: impl Fn() -> F) -> Result<T, TokenError>
+    where
+        F: Future<Output = Result<T, TokenError>>,
+    {
         let called = Instant::now();
         let mut loads = self.last_load.subscribe();
-        self.needs_keys.notify_one();
-        let loaded = loads.wait_for(|load| load.is_some_and(|load| load.began >= called));
-        let _timed_out = timeout(LOAD_GAP + LOAD_TIME_MAX, loaded).await.is_err();
+        loop {
+            // An earlier load may bring the key, but it may also have asked just before the key was published.
+            let current = loads.borrow_and_update().filter(|load| load.began >= called);
+            match (verify().await, current) {
+                (Err(TokenError::UnknownKey), None) => {
+                    self.needs_keys.notify_one();
+                    let _sender_lives = loads.changed().await.is_ok();
+                }
+                (Err(TokenError::UnknownKey), Some(load)) if load.has_failed => {
+                    return Err(TokenError::KeysUnavailable);
+                }
+                (verdict, _) => return verdict,
+            }
+        }
     }
 
     /// Keeps the keys current, until the future is dropped.

@@ -164,6 +164,39 @@ fn a_remembered_token_follows_the_roles_and_ends_with_its_key() {
     assert_eq!(roles(table(3, &["a", "b"])), None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_login_waits_for_its_key_as_long_as_necessary_and_no_longer() {
+    // One load is running when the login arrives, and the next one follows. Both are slow.
+    let slowest = 2 * LOAD_TIME_MAX + LOAD_GAP;
+    for (published, expected) in [
+        ([Some(1), Some(1)], (None, LOAD_TIME_MAX)),
+        ([Some(2), Some(1)], (None, slowest)),
+        ([Some(2), Some(2)], (Some(TokenError::UnknownKey), slowest)),
+        ([Some(2), None], (Some(TokenError::KeysUnavailable), slowest)),
+    ] {
+        let issuer = Issuer::new(settings()).unwrap();
+        let token = token(json!({}), json!({ "exp": wall_ms() / 1_000 + 3_600 }));
+        let start = Instant::now();
+        let loads = async {
+            for key in published {
+                let began = Instant::now();
+                sleep(LOAD_TIME_MAX).await;
+                if let Some(key) = key {
+                    issuer.set_keys(keys(&[jwk(key)]));
+                }
+                issuer.last_load.send_replace(Some(Load { began, has_failed: key.is_none() }));
+                sleep(LOAD_GAP).await;
+            }
+        };
+        let login = async {
+            sleep(Duration::from_millis(1)).await;
+            let verdict = issuer.with_current_keys(|| async { issuer.verify(&token) }).await;
+            (verdict.err(), start.elapsed())
+        };
+        assert_eq!(tokio::join!(loads, login).1, expected, "{published:?}");
+    }
+}
+
 #[test]
 fn keys_never_come_over_plain_http_from_another_machine() {
     let accepts = |url: &str| Issuer::new(OidcSettings { jwks_url: Some(url.into()), ..settings() }).is_ok();

@@ -83,8 +83,10 @@ impl Target {
     pub(super) async fn connect(&self, endpoint: &str) -> anyhow::Result<Channel> {
         let dialer = Dialer::new(endpoint, self.credentials.tls()?)?;
         let timeout = Duration::from_secs(self.timeout.max(1));
-        let built = Endpoint::from_shared(format!("{}://{}", dialer.scheme(), dialer.addr))
-            .with_context(|| format!("{endpoint} is not a valid host:port"))?;
+        let invalid = || format!("{endpoint} is not a valid host:port");
+        // The dialer does the TLS. With `https` here, tonic would want to do it too, so only the requests get that scheme.
+        let built = Endpoint::from_shared(format!("http://{}", dialer.addr)).with_context(invalid)?;
+        let built = built.origin(format!("{}://{}", dialer.scheme(), dialer.addr).parse().with_context(invalid)?);
 
         let probed = tokio::time::timeout(timeout, wrong_protocol(&dialer)).await;
         match probed.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {

@@ -43,6 +43,7 @@ tests:
       - {series: 'triune_source_rejections{job="triune", instance="a", source="shop"}', values: 0x180}
       - {series: 'triune_clock_skew_seconds{job="triune", instance="a"}', values: -0.2x180}
       - {series: 'triune_tls_reload_failed{job="triune", instance="a"}', values: 0x50 1 0x130}
+      - {series: 'triune_oidc_reload_failed{job="triune", instance="a"}', values: 0x50 1 0x130}
       # A second cluster, with a shorter log and one election.
       - {series: 'up{job="crm-triune", instance="d"}', values: 1x180}
       - {series: 'triune_groups_leaderless{job="crm-triune", instance="d"}', values: 0x50 1 0x130}
@@ -269,6 +270,17 @@ tests:
           - {value: 1, labels: '{alertname="TriuneRecordsDamaged", job="triune", instance="a"}'}
           - {value: 1, labels: '{alertname="TriuneClockSkew", job="triune", instance="b"}'}
           - {value: 1, labels: '{alertname="TriuneCertificateUnusable", job="triune", instance="c"}'}
+
+  - name: one member cannot load the issuer's keys, and another has recovered
+    interval: 1m
+    input_series:
+      - {series: 'triune_oidc_reload_failed{job="triune", instance="a"}', values: 1x10}
+      - {series: 'triune_oidc_reload_failed{job="triune", instance="b"}', values: 1x7 0x2}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneIssuerKeysUnavailable", job="triune", instance="a"}'}
 
   - name: a certificate is about to expire
     interval: 1m

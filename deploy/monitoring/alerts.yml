@@ -249,6 +249,14 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its new TLS files, and could not restart."
           runbook: docs/operating/monitoring.md#triunecertificateunusable
 
+      - alert: TriuneIssuerKeysUnavailable
+        expr: triune_oidc_reload_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot load the issuer's keys, and would refuse tokens after a restart or a change of the key."
+          runbook: docs/operating/monitoring.md#triuneissuerkeysunavailable
+
       # The second condition keeps a short-lived certificate quiet while it is renewed in time.
       - alert: TriuneCertificateExpiring
         expr: |

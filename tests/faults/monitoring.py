@@ -1,7 +1,7 @@
 """Checks deploy/monitoring against a real Prometheus that scrapes two clusters. `scripts/check-monitoring` runs it.
 
 The job `triune` has default settings, a PostgreSQL source and a light load. The job `triune-shop` is idle, and has three
-groups, TLS and users. Its user and its scrape configuration are those that docs/operating/monitoring.md prints.
+groups, TLS, users and an issuer. Its user and its scrape configuration are those that docs/operating/monitoring.md prints.
 
 Most alerts wait for minutes before they fire. So a healthy cluster must not even have a pending alert, and most faults
 end when their alert is pending.
@@ -17,9 +17,10 @@ import time
 import urllib.parse
 import urllib.request
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from cluster import HOST, MEMBERS, Cluster
+from cluster import HOST, MEMBERS, Cluster, background
 from postgres import Postgres
 
 ROOT = Path(__file__).parents[2]
@@ -107,6 +108,18 @@ class Prometheus:
             assert not re.search(r"<|  |^ | \.", summary), f"a label is missing in: {summary}"
 
 
+class EmptyKeySet(BaseHTTPRequestHandler):
+    """Stands in for an issuer, so that the members have the metrics of single sign-on."""
+
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b'{"keys": []}')
+
+    def log_message(self, *_):
+        pass
+
+
 def start_secure(cluster):
     def new_certificate(name, *options):
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}-key.pem"]
@@ -118,6 +131,9 @@ def start_secure(cluster):
     (cluster.directory / "root-password").write_text("secret")
     cluster.flags += ["--tls-ca=ca.pem", "--tls-cert=member.pem", "--tls-key=member-key.pem"]
     cluster.flags += ["--root-password-file=root-password"]
+    issuer = ThreadingHTTPServer((HOST, next(cluster.free_ports)), EmptyKeySet)
+    background(issuer.serve_forever)
+    cluster.flags += ["--oidc-issuer=test", "--oidc-audience=triune", f"--oidc-jwks-url=http://{HOST}:{issuer.server_port}"]
     for member in MEMBERS:
         cluster.start(member, cwd=cluster.directory)
     login = {"ETCDCTL_ENDPOINTS": cluster.addresses("etcd")[0], "ETCDCTL_CACERT": "ca.pem", "ETCDCTL_USER": "root:secret"}

@@ -31,6 +31,7 @@ ip link set lo up
 # The binary is built already.
 cargo() { [[ $* == build ]] && mkdir -p target/debug && ln -s "$(command -v triune)" target/debug; }
 another_terminal() {
+    rm -f dev.out
     "$@" &>dev.out &
     dev=$!
     until grep -q 'txn$' dev.out 2>/dev/null; do kill -0 $dev; sleep 0.1; done
@@ -47,15 +48,13 @@ kcat() {
 }
 """
 
-# The database that the SQL examples assume. PostgreSQL refuses to run as root.
-DATABASE = """
+# The server that the SQL examples assume. PostgreSQL refuses to run as root.
+POSTGRES = """
 export PGHOST=localhost
 postgres_runs() { unshare --map-user=1 --map-group=1 "$TRIUNE_POSTGRES_DIR/$1" "${@:2}"; }
 postgres_runs initdb --no-sync --auth=trust --encoding=UTF8 --username=root db >&2
 postgres_runs pg_ctl start --wait --pgdata=db --options="-c unix_socket_directories=" >&2
 psql() { "$TRIUNE_POSTGRES_DIR/psql" "$@"; }
-psql postgres -c 'CREATE DATABASE shop'
-psql shop -c "CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new')"
 """
 # The third record is the backfill's.
 EFFECTS = """until psql -XAtc 'SELECT backfill FROM triune.tracked' shop | grep -qx done; do sleep 0.1; done
@@ -65,19 +64,24 @@ redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen j
 
 def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
-    security = page("docs/operating/security.md", "### Turn authentication on", "### Rights")
+    users = page("docs/operating/users.md")
+    transactions = page("docs/using/transactions.md") + page("docs/using/transactions-etcd.md")
+    queue = page("docs/using/queue.md") + page("docs/using/queue-consumers.md")
+    shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own write", languages="sh|sql")
     return {
-        "readme": (page("README.md"), r"order/1\npaid\npaid\npaid\n.*the three stores agree\n"),
-        "guide": (page("docs/using/guide.md"), r"world\nSUCCESS\n.*leader.*triune start .*m4"),
+        "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n.*the three stores agree\n"),
+        "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nSUCCESS\n.*COMMIT\n.*ROLLBACK\n"),
+        "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
         "security": (
-            security + AS_ANNA + page("docs/using/transactions.md"),
+            users + AS_ANNA + transactions,
             r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",
         ),
+        "queue": ("another_terminal triune dev\n" + queue, r"placed\npaid\n.*payments"),
         "sql": (
-            DATABASE + sources + page("README.md", languages="sql") + EFFECTS,
+            POSTGRES + shop + sources + page("README.md", languages="sql") + EFFECTS,
             r'OK\npaid\n1\n({[^\n]*"paid".*?\n){3}$',
         ),
     }

@@ -66,7 +66,7 @@ def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
     users = page("docs/operating/users.md")
     transactions = page("docs/using/transactions.md") + page("docs/using/transactions-etcd.md")
-    queue = page("docs/using/queue.md") + page("docs/using/queue-consumers.md")
+    stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "queue", "queue-consumers"))
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own write", languages="sh|sql")
     return {
@@ -79,7 +79,7 @@ def sessions():
             users + AS_ANNA + transactions,
             r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",
         ),
-        "queue": ("another_terminal triune dev\n" + queue, r"placed\npaid\n.*payments"),
+        "stores": ("another_terminal triune dev\n" + stores, r"running\nOK\n2\n.*placed\npaid\n.*payments"),
         "sql": (
             POSTGRES + shop + sources + page("README.md", languages="sql") + EFFECTS,
             r'OK\npaid\n1\n({[^\n]*"paid".*?\n){3}$',

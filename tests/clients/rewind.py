@@ -15,16 +15,15 @@ import json
 import os
 import shutil
 import signal
-import ssl
 import sys
 import time
-import urllib.request
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
 from subprocess import run
 
-from cluster import HOST, PATIENCE_SECONDS, Cluster
+from cluster import PATIENCE_SECONDS, Cluster
+from kube_apiserver import ApiServer
 
 JAVA, CONFLUENT_KAFKA, FRANZ_GO = sys.argv[1:]
 FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3"]
@@ -113,28 +112,15 @@ class Watch:
         return None if self.has(values) else self.host.log("watch").splitlines()[-2]
 
 
-class ApiServer:
+class ConfigMaps:
+    """The objects of a kube-apiserver that keeps them in `cluster`."""
+
     def __init__(self, host, cluster):
-        self.host, self.port, self.existing = host, next(host.free_ports), set()
-        (host.directory / "tokens").write_text("admin,admin,1,system:masters\n")
-        run(["openssl", "genrsa", "-out", host.directory / "accounts.pem", "2048"], check=True, capture_output=True)
-        servers = ",".join(f"http://{address}" for address in cluster.addresses("etcd"))
-        flags = f"""--etcd-servers={servers} --secure-port={self.port} --bind-address={HOST} --advertise-address={HOST}
-            --cert-dir=certificates --token-auth-file=tokens --service-cluster-ip-range=10.1.0.0/24
-            --service-account-issuer=test --service-account-key-file=accounts.pem
-            --service-account-signing-key-file=accounts.pem --endpoint-reconciler-type=none"""
-        host.spawn("kube-apiserver", ["kube-apiserver", *flags.split()], cwd=host.directory)
-        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
+        self.host, self.server, self.existing = host, ApiServer(host, cluster.addresses("etcd")), set()
         self.write(names("kept", 5))
 
     def call(self, query="", body=None):
-        """Returns the response, or None if the call fails."""
-        url = f"https://{HOST}:{self.port}/api/v1/namespaces/default/configmaps{query}"
-        headers = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
-        request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
-        with suppress(OSError), urllib.request.urlopen(request, context=self.tls, timeout=10) as response:
-            return json.load(response)
+        return self.server.call(f"/api/v1/namespaces/default/configmaps{query}", body)
 
     def write(self, values):
         for name in values:
@@ -155,7 +141,7 @@ class ApiServer:
 class Clients:
     def __init__(self, host, cluster):
         self.host = host
-        self.consumers, self.watch, self.api = Consumers(host, cluster), Watch(host, cluster), ApiServer(host, cluster)
+        self.consumers, self.watch, self.api = Consumers(host, cluster), Watch(host, cluster), ConfigMaps(host, cluster)
         self.consumers.await_commits()
 
     def see(self, values):

@@ -17,8 +17,10 @@ from contextlib import suppress
 from subprocess import Popen
 
 from containers import Sandbox, sh, until
+from kube_apiserver import TOKEN, prepare
 
-SERVER, TOKEN = "https://127.0.0.1:6443", "admin"
+PORT = 6443
+SERVER = f"https://127.0.0.1:{PORT}"
 UNVERIFIED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED.check_hostname, UNVERIFIED.verify_mode = False, ssl.CERT_NONE
 
@@ -48,19 +50,14 @@ def start_control_plane(directory, triune):
         with open(directory / f"{name}.log", "w") as log:
             Popen(command, stdout=log, stderr=log, cwd=directory)
 
-    (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
-    sh("openssl", "genrsa", "-out", directory / "accounts.pem", 2048)
     os.environ["KUBECONFIG"] = str(directory / "kubeconfig")
     sh("kubectl", "config", "set-cluster", "test", f"--server={SERVER}", "--insecure-skip-tls-verify")
     sh("kubectl", "config", "set-credentials", "test", f"--token={TOKEN}")
     sh("kubectl", "config", "set-context", "test", "--cluster=test", "--user=test")
     sh("kubectl", "config", "use-context", "test")
     spawn("store", triune, "start", "--listeners=etcd", "--data-dir=store")
-    flags = """--etcd-servers=http://127.0.0.1:2379 --cert-dir=certificates --token-auth-file=tokens
-        --service-cluster-ip-range=10.1.0.0/24 --service-account-issuer=test --service-account-key-file=accounts.pem
-        --service-account-signing-key-file=accounts.pem --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
-        --authorization-mode=RBAC --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection"""
-    spawn("kube-apiserver", "kube-apiserver", *flags.split())
+    flags = "--authorization-mode=RBAC --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection"
+    spawn("kube-apiserver", *prepare(directory, ["127.0.0.1:2379"], PORT), *flags.split())
     until("the API server is ready", lambda: passes(f"{SERVER}/readyz"))
     flags = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
     spawn(

@@ -9,21 +9,21 @@ twice a second for that long, and exits with an error if one fails.
 import base64
 import json
 import os
-import ssl
 import sys
 import threading
 import time
-import urllib.request
 from collections import Counter
-from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from subprocess import run
 
 from cluster import HOST, Cluster
+from kube_apiserver import ApiServer
 
 PROGRAMS = Path(__file__).parent
-LIFETIME_SECONDS = 15
+# Clients log in again shortly before the end. With a shorter lifetime, a busy machine would make them late.
+LIFETIME_SECONDS = 30
+GRACE_SECONDS = 8
 RUN_SECONDS = 3 * LIFETIME_SECONDS + 5
 
 
@@ -109,14 +109,14 @@ def clients(home):
     }
     with Cluster(proxied=False) as cluster:
         issuer = Issuer(cluster)
-        start(cluster, f"--oidc-issuer={issuer.url}", "--oidc-roles-claim=groups", "--oidc-grace-s=5")
+        start(cluster, f"--oidc-issuer={issuer.url}", "--oidc-roles-claim=groups", f"--oidc-grace-s={GRACE_SECONDS}")
         etcdctl = ["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "role"]
         output(*etcdctl, "add", "app")
         for space in ["app", ".triune/cache/*/", ".triune/channel/", ".triune/mq/", ".triune/group/"]:
             output(*etcdctl, "grant-permission", "app", "readwrite", space, "--prefix")
 
         environment = os.environ | {"PYTHONPATH": f"{home}/python", "NODE_PATH": f"{home}/node_modules"}
-        running = {}
+        running, earliest_end = {}, time.monotonic() + RUN_SECONDS
         for port, commands in programs.items():
             for name, command in commands.items():
                 if port == "kafka":
@@ -124,50 +124,44 @@ def clients(home):
                 arguments = [name, ",".join(cluster.addresses(port)), f"{issuer.url}/token/{name}", str(RUN_SECONDS)]
                 running[name] = cluster.spawn(name, command + arguments, env=environment)
 
+        ports = [cluster.addresses(port)[0] for port in ("redis", "etcd")]
+        command = [sys.executable, "-B", PROGRAMS / "expiry.py", *ports, f"{issuer.url}/token/expiry", str(GRACE_SECONDS)]
+        expiry = cluster.spawn("expiry", command, env=environment)
+
         cluster.until("each client has its second token", lambda: all(issuer.issued[name, "key-0.pem"] > 1 for name in running))
         issuer.add_key()
-        cluster.until("the clients end", lambda: all(process.poll() == 0 for process in running.values()))
+        assert time.monotonic() + LIFETIME_SECONDS < earliest_end, "the clients would not outlive the tokens of the old key"
+        cluster.until("the clients end", lambda: all(process.poll() == 0 for process in [*running.values(), expiry]))
         for name in running:
             old, new = (issuer.issued[name, key["kid"]] for key in issuer.keys)
             assert new > 0, f"{name} has not used the new key"
             print(f"ok: {name}: no call failed, with {old} tokens of the old key and {new} of the new one")
+        print((cluster.directory / "expiry.out").read_text(), end="")
         assert not any("eyJ" in cluster.log(f"m{member}") for member in cluster.members), "a member has logged a token"
 
 
-class ApiServer:
-    """A kube-apiserver that keeps its objects in the cluster `host`."""
+class ServiceAccounts(ApiServer):
+    """A kube-apiserver with three service accounts, which keeps its objects in the cluster `host`."""
 
-    ACCOUNTS = "/api/v1/namespaces/default/serviceaccounts"
+    PATH = "/api/v1/namespaces/default/serviceaccounts"
 
     def __init__(self, host):
-        port = next(host.free_ports)
-        self.url, self.ca = f"https://{HOST}:{port}", host.directory / "certificates/apiserver.crt"
-        (host.directory / "tokens").write_text("admin,admin,1,system:masters\n")
-        output("openssl", "genrsa", "-out", host.directory / "accounts.pem", 2048)
-        flags = f"""--etcd-servers=http://{host.addresses("etcd")[0]} --secure-port={port} --bind-address={HOST}
-            --advertise-address={HOST} --cert-dir=certificates --token-auth-file=tokens --authorization-mode=RBAC
-            --service-cluster-ip-range=10.1.0.0/24 --service-account-issuer={self.url} --endpoint-reconciler-type=none
-            --service-account-key-file=accounts.pem --service-account-signing-key-file=accounts.pem"""
-        host.spawn("kube-apiserver", ["kube-apiserver", *flags.split()], cwd=host.directory)
-        host.until("kube-apiserver is ready", lambda: self.call("/readyz"))
+        super().__init__(host, host.addresses("etcd"), "--authorization-mode=RBAC")
+        # This binding lets all service accounts read the discovery document and the keys.
+        binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:service-account-issuer-discovery"
+        host.until("kube-apiserver has its default roles", lambda: self.call(binding))
         for name in "triune", "web", "stranger":
-            host.until(f"{name} exists", lambda: self.call(self.ACCOUNTS, {"metadata": {"name": name}}))
-
-    def call(self, path, body=None):
-        """Returns the response, or None if the call fails."""
-        headers = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
-        request = urllib.request.Request(self.url + path, body and json.dumps(body).encode(), headers)
-        with suppress(OSError), urllib.request.urlopen(request, context=ssl.create_default_context(cafile=self.ca), timeout=10) as response:
-            return response.read()
+            create = {"metadata": {"name": name}}
+            host.until(f"{name} exists", lambda: self.call(self.PATH, create) or self.call(f"{self.PATH}/{name}"))
 
     def token(self, account, *audiences):
-        return json.loads(self.call(f"{self.ACCOUNTS}/{account}/token", {"spec": {"audiences": audiences}}))["status"]["token"]
+        return self.call(f"{self.PATH}/{account}/token", {"spec": {"audiences": audiences}})["status"]["token"]
 
 
 def kubernetes(_):
     with Cluster(["--listeners=etcd,admin"], proxied=False, size=1) as store:
         store.start_all()
-        api = ApiServer(store)
+        api = ServiceAccounts(store)
         with Cluster(proxied=False, size=1) as cluster:
             # The discovery document needs a login, and this is none.
             (bearer := cluster.directory / "bearer").write_text("stale")

@@ -96,9 +96,17 @@ func (redisTokens) Subscribe(listener auth.CredentialsListener) (auth.Credential
 	return auth.NewBasicCredentials("default", newToken()), func() error { return nil }, nil
 }
 
+// Without a limit, the pool opens another connection after each token, and never uses one that has logged in again.
 func goRedis() func() {
-	client := redis.NewClient(&redis.Options{Addr: addresses[0], StreamingCredentialsProvider: redisTokens{}, MaxRetries: -1})
-	return func() { check(client.Incr(ctx, name).Err()) }
+	options := redis.Options{Addr: addresses[0], StreamingCredentialsProvider: redisTokens{}, MaxRetries: -1, MaxActiveConns: 1}
+	client := redis.NewClient(&options)
+	first := must(client.ClientID(ctx).Result())
+	return func() {
+		check(client.Incr(ctx, name).Err())
+		if must(client.ClientID(ctx).Result()) != first {
+			log.Panic("the client has another connection")
+		}
+	}
 }
 
 // etcdTokens gives each call the newest token.
@@ -117,7 +125,7 @@ func etcd() func() {
 	go renew(func(token string) { tokens.Store(token) })
 	config := clientv3.Config{Endpoints: addresses, DialOptions: []grpc.DialOption{grpc.WithPerRPCCredentials(tokens)}}
 	client, other := must(clientv3.New(config)), must(clientv3.New(config))
-	lease := must(client.Grant(ctx, 10)).ID
+	lease := must(client.Grant(ctx, 20)).ID
 	must(client.KeepAlive(ctx, lease))
 	first := must(client.Get(ctx, "app")).Header.Revision + 1
 	lasting := client.Watch(ctx, "app", clientv3.WithRev(first))

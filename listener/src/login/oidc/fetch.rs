@@ -3,18 +3,17 @@
 //! It follows no redirect and uses no proxy. Plain HTTP is allowed only to this machine.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
-use axum::body::{Body, to_bytes};
 use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
-use hyper_util::rt::TokioIo;
+use bytes::Bytes;
 use rustls::ClientConfig;
 use serde_json::Value;
-use tokio::net::TcpStream;
-use triune_transport::tcp::Stream;
 
 use super::OidcSettings;
 use super::verify::KeySet;
+use crate::http;
 use crate::tls::{read_client_config, system_client_config};
 
 /// Checks what can be checked without a request.
@@ -44,7 +43,7 @@ struct Requester {
     /// The URL of the keys, or else of the discovery document.
     first: Url,
     /// `None` if `first` is plain HTTP.
-    tls: Option<ClientConfig>,
+    tls: Option<Arc<ClientConfig>>,
     authorization: Option<HeaderValue>,
 }
 
@@ -65,40 +64,23 @@ impl Requester {
             let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
             authorization = Some(value.with_context(|| format!("{} must have one line with a token", file.display()))?);
         }
-        Ok(Self { first, tls, authorization })
+        Ok(Self { first, tls: tls.map(Arc::new), authorization })
     }
 
     async fn get(&self, url: &Url) -> anyhow::Result<Value> {
         self.exchange(url).await.with_context(|| format!("cannot get {}", url.uri))
     }
 
-    async fn exchange(&self, Url { uri, host, addr, .. }: &Url) -> anyhow::Result<Value> {
-        let mut request = Request::get(uri.path_and_query().map_or("/", |it| it.as_str()))
-            .header(header::HOST, host)
+    async fn exchange(&self, url: &Url) -> anyhow::Result<Value> {
+        let mut request = Request::get(&url.uri)
             .header(header::ACCEPT, "application/json, application/jwk-set+json")
             .header(header::USER_AGENT, "triune");
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let request = request.body(Body::empty())?;
-
-        let socket = TcpStream::connect(addr).await?;
-        let stream = match &self.tls {
-            Some(tls) => {
-                Stream::connect_tls(socket, tls.clone().into(), addr).await.context("TLS failed; check oidc.ca")?
-            }
-            None => socket.into(),
-        };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // The block owns `sender`. Its end therefore ends the connection, and a failure of that ends the block.
-        let reading = async move {
-            let response = sender.send_request(request).await?;
-            let status = response.status();
-            ensure!(status == StatusCode::OK, "the status is {status}");
-            Ok(to_bytes(Body::new(response.into_body()), DOCUMENT_BYTES_MAX).await?)
-        };
-        let (body, _closed) = tokio::join!(reading, connection);
-        serde_json::from_slice(&body?).context("the answer is not JSON")
+        let response = http::exchange(request.body(Bytes::new())?, self.tls.as_ref()).await?;
+        ensure!(response.status() == StatusCode::OK, "the status is {}", response.status());
+        serde_json::from_slice(response.body()).context("the answer is not JSON")
     }
 }
 
@@ -106,10 +88,6 @@ impl Requester {
 struct Url {
     uri: Uri,
     is_https: bool,
-    /// The value of the header `Host`.
-    host: String,
-    /// `host:port`.
-    addr: String,
 }
 
 impl Url {
@@ -122,9 +100,6 @@ impl Url {
             name == "localhost" || name.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let is_https = uri.scheme_str() == Some("https");
         ensure!(is_https || (uri.scheme_str() == Some("http") && is_loopback), "{text} must use https");
-        let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-        Ok(Self { uri, is_https, host: authority.to_string(), addr: format!("{name}:{port}") })
+        Ok(Self { uri, is_https })
     }
 }
-
-const DOCUMENT_BYTES_MAX: usize = 1 << 20;

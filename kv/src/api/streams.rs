@@ -162,7 +162,7 @@ mod tests {
         let bridge = Arc::new(Bridge::default());
         let inbox = Arc::new(Inbox { len_max, requests: Mutex::default() });
         bridge.connect(Box::new(Sender(Arc::clone(&inbox))));
-        (EtcdApi::new(triune_listener::login::Logins::new(bridge, Default::default()), EtcdConfig::default()), inbox)
+        (EtcdApi::new(Logins::new(bridge, Default::default()), EtcdConfig::default()), inbox)
     }
 
     /// Waits in virtual time until the API is idle, then empties the inbox and answers its calls in reverse order.

@@ -107,12 +107,12 @@ fn the_client_key_and_topic_with_the_most_load_come_first() {
         let is_complete = top["clients"][0]["members"] == serde_json::json!(["m0", "m1"])
             && top["keys"][0]["name"] == "hot"
             && find(&top["keys"], &[("port", "etcd"), ("name", "quiet")]).is_some()
-            && top["topics"][1]["name"] == "quiet";
+            && top["topics"][1]["name"] == "quiet"
+            && command(&cluster, 2, "top").unwrap().lines().nth(1)?.ends_with("crawler");
         is_complete.then_some(top)
     });
     assert_eq!(top["clients"][0]["client_name"], "crawler", "{top}");
     assert_eq!(top["topics"][0]["name"], "large", "{top}");
-    assert!(command(&cluster, 2, "top").unwrap().lines().nth(1).unwrap().ends_with("crawler"));
 }
 
 #[test]

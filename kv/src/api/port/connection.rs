@@ -148,8 +148,8 @@ mod tests {
         }
         let bystander = begin(&other, "/started");
         settle().await;
-        tokio::spawn(serve(busy_socket, routes.clone(), std::future::pending()));
-        tokio::spawn(serve(other_socket, routes, std::future::pending()));
+        tokio::spawn(serve(busy_socket, routes.clone(), 16 << 10, std::future::pending()));
+        tokio::spawn(serve(other_socket, routes, 16 << 10, std::future::pending()));
 
         let served_first = count(bystander).await;
         assert!(served_first < CALLS / 8, "the other connection waited for {served_first} calls");

@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# OpenTelemetry's Java agent 2.34.0 with pgJDBC 42.7.15: the SQL commenter writes the context of the span AROUND a statement,
+# not that of the statement's own span, even for a plain Statement. Outside any span it writes no comment, although the statement
+# has a span. Whatever continues the trace from the comment therefore stands beside the statement, or is cut off from it.
+# Seen: "inside a span, the comment names Main.work; outside, there is no comment; spans of statements: 2".
+# Needs micromamba, mvn and a JDK. Fails if the behaviour changes.
+set -euo pipefail
+dir=$(mktemp -d)
+chmod 777 "$dir"
+cd "$dir"
+as_owner=()
+((EUID != 0)) || as_owner=(setpriv --reuid=nobody --regid=nogroup --clear-groups)
+trap '"${as_owner[@]}" pg/bin/pg_ctl -s -D data -m immediate stop || true; rm -rf "$dir"' EXIT
+micromamba create -qy --always-copy -p "$dir/pg" -c conda-forge postgresql=18 >/dev/null
+for jar in org.postgresql:postgresql:42.7.15 io.opentelemetry.javaagent:opentelemetry-javaagent:2.34.0; do
+    mvn -q -B dependency:copy -Dartifact=$jar -DoutputDirectory=. -Dmdep.stripVersion
+done
+port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
+"${as_owner[@]}" pg/bin/initdb --no-sync --auth=trust --username=postgres data >/dev/null
+"${as_owner[@]}" pg/bin/pg_ctl -s -D data -l data/log -o "-p $port -h 127.0.0.1 -k ''" start
+
+cat >Main.java <<'END'
+import java.sql.*;
+
+public class Main {
+    static String query(Connection connection) throws SQLException {
+        var result = connection.createStatement().executeQuery("SELECT current_query()");
+        result.next();
+        return result.getString(1);
+    }
+
+    static String work(Connection connection) throws SQLException {
+        return query(connection);
+    }
+
+    public static void main(String[] arguments) throws SQLException {
+        var connection = DriverManager.getConnection(arguments[0]);
+        System.out.println("inside " + work(connection));
+        System.out.println("outside " + query(connection));
+    }
+}
+END
+javac Main.java
+java -javaagent:opentelemetry-javaagent.jar -Dotel.traces.exporter=console -Dotel.{metrics,logs}.exporter=none \
+    '-Dotel.instrumentation.methods.include=Main[work]' -Dotel.instrumentation.jdbc.experimental.sqlcommenter.enabled=true \
+    -cp .:postgresql.jar Main "jdbc:postgresql://127.0.0.1:$port/postgres?user=postgres" >queries 2>spans
+
+id=$(grep ^inside queries | grep -oP "traceparent='00-\w{32}-\K\w{16}")
+named=$(grep -oP "'\K[^']+(?=' : \w{32} $id)" spans)
+outside=$(grep ^outside queries | grep -q traceparent && echo a || echo no)
+seen="inside a span, the comment names $named; outside, there is $outside comment; spans of statements: $(grep -c ' CLIENT ' spans)"
+echo "$seen"
+[ "$seen" = "inside a span, the comment names Main.work; outside, there is no comment; spans of statements: 2" ]

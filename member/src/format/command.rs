@@ -297,7 +297,7 @@ mod tests {
         let envelope = Envelope {
             needs_prepare: true,
             follows: Envelope::FOLLOWS_MAX,
-            version: ClusterVersion::NEWEST,
+            version: ClusterVersion::CLUSTER_NAME,
             group: GroupId(3),
             id: CommandId { session: 5, seq: 7 },
             acked_below: 6,
@@ -308,6 +308,9 @@ mod tests {
         let mut buf = BytesMut::new();
         envelope.put(&mut buf);
         assert_eq!(buf.len(), ENVELOPE_BYTES);
+        let released = "1e00ffff030000000500000000000000070000000000000006000000000000000b000000000000000d00000000\
+            000000efffffffffffffff";
+        assert_eq!(format!("{buf:x}"), released);
         buf.extend_from_slice(b"head");
         let mut bytes = buf.freeze();
         assert_eq!(Envelope::take(&mut bytes), Ok(envelope));

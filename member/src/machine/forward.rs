@@ -447,7 +447,7 @@ mod tests {
                 accused: Some(NodeId(5)),
                 breaks: 6,
             }),
-            Forward::Version(ClusterVersion::NEWEST),
+            Forward::Version(ClusterVersion::CLUSTER_NAME),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),
@@ -469,6 +469,13 @@ mod tests {
             assert!(is_forward(message.channel(), &frame));
             assert_eq!(decode(frame), Some((GroupId(2), message)));
         }
+    }
+
+    /// Never change a line of the file. A new kind of message adds one, and so does a new sample.
+    #[test]
+    fn messages_have_the_released_bytes() {
+        let lines = String::from_iter(samples().iter().map(|message| format!("{:x}\n", encode(GroupId(2), message))));
+        assert!(lines == include_str!("forward.hex"), "the messages are now:\n{lines}");
     }
 
     #[test]

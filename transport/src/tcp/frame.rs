@@ -205,6 +205,12 @@ mod tests {
     }
 
     #[test]
+    fn a_frame_has_the_released_bytes() {
+        let released = "0700000001030000245ff0e07061796c6f6164";
+        assert_eq!(format!("{:x}", Bytes::from(wire(Channel::Forward, b"payload"))), released);
+    }
+
+    #[test]
     fn frames_survive_any_split() {
         let big = vec![7; 200_000];
         let sent = [(Channel::Heartbeat, &b""[..]), (Channel::Log, &b"entry"[..]), (Channel::Forward, &big[..])];

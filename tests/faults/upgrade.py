@@ -1,4 +1,4 @@
-"""Usage: upgrade.py GROUPS
+"""Usage: upgrade.py GROUPS | FIXTURE
 
 Replaces the binary of one member at a time, under load: from TRIUNE_EARLIER to TRIUNE, back, and forward again. Then it
 raises the cluster version. `scripts/upgrade` runs it.
@@ -9,6 +9,9 @@ raises the cluster version. `scripts/upgrade` runs it.
 3. `triune cluster-name` is refused until the version is raised, and that needs all members. Then the load goes on in a
    topic on new data groups.
 4. From then on, the earlier build refuses the data and the cluster.
+
+With the folder of a fixture, the cluster starts from the data directories of that release, and must keep their contents.
+Only 1 and 2 are checked then, because the two builds may have the same cluster version.
 """
 
 import base64
@@ -23,12 +26,14 @@ import time
 import traceback
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 import redis
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+import fixture
 from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster, background
 
 EARLIER, LATER = os.environ["TRIUNE_EARLIER"], os.environ["TRIUNE"]
@@ -142,6 +147,16 @@ class Upgrade:
         self.cluster.until("each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS)
         self.check_the_earlier_build_is_refused()
         self.check_records()
+        print("no call failed:", {client.name: client.done for client in self.clients})
+
+    def run_from(self, folder):
+        self.create_topic(NEW_TOPIC)
+        for binary in LATER, EARLIER, LATER:
+            for member in MEMBERS:
+                self.restart(member, binary)
+        print(self.command("upgrade", "finish").stdout)
+        self.check_records()
+        fixture.check_contents(folder, self.cluster, "the upgraded cluster")
         print("no call failed:", {client.name: client.done for client in self.clients})
 
     def create_topic(self, name):
@@ -267,6 +282,11 @@ def encode(text):
 
 
 if __name__ == "__main__":
-    flags = [f"--groups={sys.argv[1]}", f"--cache-memory-databases={MEMORY_DATABASE}"]
-    with Cluster(flags, proxied=False) as cluster:
-        Upgrade(cluster).run()
+    if sys.argv[1].isdigit():
+        flags = [f"--groups={sys.argv[1]}", f"--cache-memory-databases={MEMORY_DATABASE}"]
+        with Cluster(flags, proxied=False) as cluster:
+            Upgrade(cluster).run()
+    else:
+        with fixture.new_cluster() as cluster:
+            fixture.unpack(Path(sys.argv[1]), cluster)
+            Upgrade(cluster).run_from(Path(sys.argv[1]))

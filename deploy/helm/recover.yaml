@@ -11,7 +11,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: triune
-      image: triune:0.2.0
+      image: triune:0.3.0
       args: [recover, --force-new-cluster, --data-dir=/data/member]
       securityContext:
         allowPrivilegeEscalation: false

@@ -145,6 +145,10 @@ pub fn main() -> ExitCode {
             output::print_line(String::from_utf8_lossy(&script).trim_end());
             ExitCode::SUCCESS
         }
+        Action::Manual { folder } => match clap_mangen::generate_to(Cli::command(), &folder) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => run::start::fail(&anyhow::anyhow!("cannot write to {}: {error}", folder.display())),
+        },
         #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
     }
@@ -272,6 +276,11 @@ enum Action {
     Completion {
         /// The shell that will run the script
         shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command
+    Manual {
+        /// An existing folder, such as /usr/local/share/man/man1
+        folder: PathBuf,
     },
     /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
     #[cfg(feature = "sim")]

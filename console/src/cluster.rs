@@ -13,6 +13,7 @@ use triune_member::Topology;
 use triune_member::system::MemberRecord;
 
 use crate::archive::Archive;
+use crate::commits::{CommitCounts, sum_by_origin};
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
 use crate::survival::Survival;
@@ -42,6 +43,9 @@ pub struct Cluster {
     pub problems: Vec<Problem>,
     /// What has happened, newest first. A member remembers its last hundred until it stops.
     pub events: Vec<Event>,
+    /// The transactions across stores, since the members that have answered were started. The JSON form leaves them out.
+    #[serde(skip)]
+    pub commits: Vec<CommitCounts>,
 }
 
 /// One member of a [`Cluster`]. Its figures are `None` if it has not answered.
@@ -68,7 +72,7 @@ pub struct Member {
     pub disk_used_bytes: Option<u64>,
     /// The free space in the file system of the member's data directory.
     pub disk_free_bytes: Option<u64>,
-    /// The last five minutes of `kv`, `cache`, `mq` and `log`, oldest first. The JSON form leaves them out.
+    /// The last hour of each port, of `commit` and of `log`, oldest first. The JSON form leaves them out.
     #[serde(skip)]
     pub series: BTreeMap<String, VecDeque<Point>>,
 }
@@ -111,6 +115,7 @@ impl Cluster {
             archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
             problems: merge_problems(reported.chain(silent).chain(slow)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
+            commits: sum_by_origin(current().flat_map(|report| &report.commits)),
             members,
         }
     }

@@ -1,6 +1,7 @@
 //! Adds the console to a member. The *console* is a set of read-only web pages about the cluster. [`Console`] is the
-//! crate's entry: it has the pages, and two descriptions that the admin API and the metrics use too. `Cluster`
-//! describes the members, and `Groups` says which of them store each *group* (a replicated log).
+//! crate's entry: it has the pages, and the descriptions that the admin API and the metrics use too. `Cluster`
+//! describes the members, and `Groups` says which of them store each *group* (a replicated log). The others are about
+//! requests.
 
 use std::sync::Arc;
 
@@ -12,10 +13,13 @@ use triune_member::host::Host;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
+use crate::audit::{AuditEntries, AuditFilter};
 use crate::cluster::Cluster;
+use crate::commits::CommitFigures;
 use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
+use crate::requests::{Hottest, RequestPoll, SlowRequests};
 use crate::status_poll::StatusPoll;
 
 /// One member's console. A clone shares it.
@@ -25,11 +29,18 @@ pub struct Console(Site);
 impl Console {
     /// Makes the member record its rates and events, and report them to the others. Every member needs this, even one that
     /// serves no pages. The member must have the key-value store and the queue.
-    pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
-        let recorder = Recorder::new(host, listeners);
+    pub fn add(
+        host: &mut Host,
+        listeners: &Listeners,
+        cache: CacheService,
+        sources: Sources,
+        commits: Arc<dyn CommitFigures>,
+    ) -> Self {
+        let recorder = Recorder::new(host, listeners, commits);
         let queue = Arc::new(Inspector::add(host));
         Self(Site {
             status_poll: Arc::new(StatusPoll::add(host, recorder)),
+            requests: RequestPoll::add(host, listeners),
             logins: listeners.logins().clone(),
             queue,
             cache,
@@ -54,6 +65,24 @@ impl Console {
     /// If the member has not joined a cluster, is stopping, or does not answer within two seconds.
     pub async fn groups(&self) -> Result<Groups, Refusal> {
         self.0.status_poll.recorder.groups().await
+    }
+
+    /// Asks all members for their latest slow requests, and waits up to two seconds. The caller checks the rights.
+    pub async fn slow_requests(&self) -> SlowRequests {
+        self.0.requests.slow().await
+    }
+
+    /// Asks all members for their hottest clients, keys and topics, likewise.
+    pub async fn hottest(&self) -> Hottest {
+        self.0.requests.hottest().await
+    }
+
+    /// Returns the latest entries of the audit log that match. It needs no leader. The caller checks the rights.
+    ///
+    /// # Errors
+    /// If the member refuses a read.
+    pub async fn audit(&self, filter: &AuditFilter) -> Result<AuditEntries, Refusal> {
+        filter.read(&self.0.logins).await
     }
 
     /// Returns the pages, for [`triune_listener::http::serve`]. They ask for a login while authentication is enabled.

@@ -1,38 +1,50 @@
 //! Web pages that show a whole cluster from any member. They only read.
 //!
 //! ```text
-//! each member:       its status, every 2 s ─▶ Recorder: five minutes of rates, and recent events ─▶ Report
+//! each member:       its status, every 2 s ─▶ Recorder: an hour of rates and percentiles, and events ─▶ Report
 //! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, admin API
-//!                    its own replicas ─▶ Groups, topics, consumer groups, keys
+//!                    each member's records of requests, likewise ─▶ slow requests, clients, admin API
+//!                    its own replicas ─▶ Groups, topics, consumer groups, keys, audit log
 //! ```
 //! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.
 //! 2. While nobody looks, the members send each other nothing for the console. Only SQL sources are checked all the
 //!    time, by the leader.
 //! 3. Each store checks a visitor's rights as it does on its own port.
 //! 4. Stored bytes reach a page only as escaped text, and the content security policy forbids inline scripts.
+//! 5. A request for a page does a bounded amount of work. A longer search is a series of requests.
 //!
 //! Add a [`Console`] to a member that has all three stores, and serve its [routes](Console::routes) on an HTTP port. It is not
-//! a time series database: for more than five minutes, scrape the metrics.
+//! a time series database: for more than an hour, scrape the metrics.
 
 mod archive;
+mod audit;
+mod blocking;
 mod cluster;
+mod commits;
 mod console;
 mod groups;
+mod history;
+mod json;
+mod markup;
 mod overview;
 mod pages;
 mod plot;
 mod problems;
 mod recorder;
 mod report;
+mod requests;
 mod status_poll;
 mod survival;
 mod text;
 
 pub use archive::{Archive, StandbyMember};
+pub use audit::{AuditEntries, AuditEntry, AuditFilter};
 pub use cluster::{Cluster, Member};
+pub use commits::{CommitCounts, CommitFigures};
 pub use console::Console;
 pub use groups::{Group, Groups, Share};
 pub use overview::overview_html;
 pub use report::{Event, Point, Problem, Role};
+pub use requests::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
 pub use survival::Survival;
 pub use text::{size, utc};

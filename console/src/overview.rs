@@ -1,14 +1,18 @@
-//! Renders the console's first page from a [`Cluster`]: problems, members, plots and events.
+//! Renders the console's first page from a [`Cluster`]: problems, members, one commit, plots and events.
 
-use maud::{Markup, html};
+use maud::{Markup, Render as _, html};
 
 use crate::cluster::{Cluster, Member};
-use crate::plot::{plot, swatch};
-use crate::report::{LOG, Role};
-use crate::text::utc;
+use crate::commits::CommitCounts;
+use crate::markup::Column::{Name, Number, Text};
+use crate::markup::{Row, table};
+use crate::plot::{Plotter, Quantity, swatch};
+use crate::report::{COMMIT, Event, LOG, Role};
+use crate::text::{count, utc};
 
 /// Renders the content of the first page. It takes some milliseconds, so keep it off the member's runtime.
 pub fn overview_html(cluster: &Cluster) -> String {
+    let plotter = Plotter::new(cluster);
     let page = html! {
         p.dim { (cluster.summary()) }
         @if cluster.problems.is_empty() { p.well { "No problems." } }
@@ -17,48 +21,71 @@ pub fn overview_html(cluster: &Cluster) -> String {
         }
         h2 { "Members" }
         (members(&cluster.members))
-        h2 { "The last five minutes" }
+
+        h2 { "One commit" }
+        p.dim { "Transactions that change several stores at once. The table counts them since each member started." }
+        div.commits {
+            (commits(&cluster.commits))
+            div.panel { (plotter.plot("Transactions per second", COMMIT, Quantity::Rate)) }
+            div.panel { (plotter.plot(LATENCY, COMMIT, Quantity::Latency)) }
+        }
+
+        h2 { "The last " (plotter.span_ms / 60_000) " minutes" }
+        p.dim { "Each member has its colour. A thick line is the 99th percentile, and a thin one the median." }
         div.plots {
-            @for (series, rate, latency) in PLOTS {
-                div {
-                    (plot(cluster, rate, series, |point| Some(point.rate)))
-                    (plot(cluster, latency, series, |point| point.mean_ms))
+            @for (series, rate) in PLOTS {
+                div.panel {
+                    (plotter.plot(rate, series, Quantity::Rate))
+                    (plotter.plot(LATENCY, series, Quantity::Latency))
                 }
             }
         }
         h2 { "Events" }
-        table id="events" {
-            tr { th { "Time (UTC)" } th { "Event" } th { "Noticed by" } }
-            @for event in cluster.events.iter().take(EVENTS_MAX) {
-                tr { td.whole { (utc(event.at_ms)) } td { (event.text) } td.dim { (event.members.join(", ")) } }
-            }
-        }
+        (events(&cluster.events))
     };
     page.into_string()
 }
 
 fn members(members: &[Member]) -> Markup {
-    // These are the columns from "Groups led" to "Disk free" in `Member::COLUMNS`.
-    let is_number = |column| (3..=8).contains(&column);
-    html! {
-        table id="members" {
-            tr { @for (at, heading) in Member::COLUMNS.iter().enumerate() { th.number[is_number(at)] { (heading) } } }
-            @for (index, member) in members.iter().enumerate() {
-                tr.bad[member.role == Role::Unreachable] {
-                    @for (at, cell) in member.cells().iter().enumerate() {
-                        td.whole.number[is_number(at)] { @if at == 0 { (swatch(index)) } (cell) }
-                    }
-                }
-            }
-        }
-    }
+    let columns = Member::COLUMNS.map(|heading| match heading {
+        "Name" | "Role" | "Version" | "Peer address" => Name(heading),
+        _ => Number(heading),
+    });
+    let row = |(index, member): (usize, &Member)| {
+        let mut cells = member.cells().map(|cell| cell.render());
+        let [name, ..] = &mut cells;
+        *name = html! { (swatch(index)) (name) };
+        Row { cells, is_bad: member.role == Role::Unreachable }
+    };
+    table("members", columns, members.iter().enumerate().map(row))
 }
 
-/// The name of each series, with the captions of its two plots.
-const PLOTS: [(&str, &str, &str); 4] = [
-    ("kv", "Key-value requests per second", "Mean time of a request, in ms"),
-    ("cache", "Cache commands per second", "Mean time of a command, in ms"),
-    ("mq", "Produce requests per second", "Mean time to produce, in ms"),
-    (LOG, "Log syncs per second", "Mean time of a sync, in ms"),
+fn commits(commits: &[CommitCounts]) -> Markup {
+    let row = |CommitCounts { origin, committed, guard_failed, refused, unknown }: &CommitCounts| {
+        let origin = match origin.as_str() {
+            "etcd" => "etcd clients",
+            "redis" => "Redis clients",
+            "source" => "SQL, in batches",
+            other => other,
+        };
+        [origin.to_owned(), count(*committed), count(*guard_failed), count(*refused), count(*unknown)]
+            .map(|it| it.render())
+    };
+    let columns = [Name("From"), Number("Committed"), Number("Guard failed"), Number("Refused"), Number("Unknown")];
+    table("commits", columns, commits.iter().map(row))
+}
+
+fn events(events: &[Event]) -> Markup {
+    let row = |event: &Event| [utc(event.at_ms).render(), event.text.render(), event.members.join(", ").render()];
+    table("events", [Name("Time (UTC)"), Text("Event"), Name("Noticed by")], events.iter().take(EVENTS_MAX).map(row))
+}
+
+/// The name of each series, with the caption of its rate.
+const PLOTS: [(&str, &str); 4] = [
+    ("etcd", "etcd requests per second"),
+    ("redis", "Redis commands per second"),
+    ("kafka", "Kafka requests per second"),
+    (LOG, "Log syncs per second"),
 ];
+const LATENCY: &str = "Their time in ms, p99 and p50";
 const EVENTS_MAX: usize = 50;

@@ -1,30 +1,146 @@
-//! Draws the last five minutes as SVG, with a line for each member.
+//! Draws up to an hour as SVG, with a line for each member.
+//!
+//! A plot also carries its values as text, which `plots.js` shows under the pointer.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
 
 use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
 
-use crate::cluster::Cluster;
-use crate::report::{HISTORY_MS, INTERVAL_MS, Point};
+use crate::cluster::{Cluster, Member};
+use crate::report::{HISTORY_MS, Point, SLOT_MS};
+use crate::text::{decimal, utc};
 
-/// Minutes since now, and a value.
-type Line = Vec<(f32, f32)>;
+/// What a plot shows of the points.
+#[derive(Clone, Copy)]
+pub(crate) enum Quantity {
+    Rate,
+    /// The 99th percentile as a thick line, and the median as a thin one.
+    Latency,
+}
 
-/// Draws one `value` of the points of one `series`, for all members.
-pub(crate) fn plot(cluster: &Cluster, caption: &str, series: &str, value: fn(&Point) -> Option<f32>) -> Markup {
-    let lines = cluster.members.iter().map(|member| {
-        let points = member.series.get(series).into_iter().flatten();
-        let aged = points.filter_map(|point| Some((cluster.at_ms.saturating_sub(point.at_ms), value(point)?)));
-        aged.filter(|(age_ms, _)| *age_ms <= HISTORY_MS).map(|(age_ms, value)| (-minutes(age_ms), value)).collect()
-    });
-    let lines: Vec<Line> = lines.collect();
-    let latest = cluster.members.iter().zip(&lines).filter_map(|(member, line)| Some((&member.name, line.last()?.1)));
-    let latest = Vec::from_iter(latest.map(|(name, value)| format!("{name} {}", label(&value))));
-    html! {
-        figure {
-            figcaption { (caption) }
-            // The drawing has only numbers, and no text from outside.
-            div role="img" aria-label={ "Latest: " (latest.join(", ")) } { (PreEscaped(draw(&lines).unwrap_or_default())) }
+/// Draws the plots of one cluster, all over the same time.
+pub(crate) struct Plotter<'a> {
+    cluster: &'a Cluster,
+    /// The time that the plots cover.
+    pub(crate) span_ms: u64,
+}
+
+/// One value of one member, over time.
+struct Line {
+    colour: RGBColor,
+    width: u32,
+    /// Each time in ms since 1970, with the value.
+    values: Vec<(u64, f32)>,
+}
+
+impl<'a> Plotter<'a> {
+    /// Chooses the shortest span that has all points, so that the plots of a new cluster are not nearly empty.
+    pub(crate) fn new(cluster: &'a Cluster) -> Self {
+        let firsts = cluster.members.iter().flat_map(|member| member.series.values()).filter_map(|it| it.front());
+        let age_ms = firsts.map(|point| cluster.at_ms.saturating_sub(point.at_ms)).max().unwrap_or(0);
+        let mut spans_ms = [5, 15, 30].into_iter().map(|minutes| minutes * 60_000);
+        Self { cluster, span_ms: spans_ms.find(|span_ms| age_ms <= *span_ms).unwrap_or(HISTORY_MS) }
+    }
+
+    pub(crate) fn plot(&self, caption: &str, series: &str, quantity: Quantity) -> Markup {
+        let mut lines = Vec::new();
+        // The text for each member, by the slot.
+        let mut texts = BTreeMap::<u64, Vec<String>>::new();
+        for (index, member) in self.cluster.members.iter().enumerate() {
+            let points = self.points(member, series);
+            let line = |width, value: fn(&Point) -> Option<f32>| {
+                let values = points.iter().filter_map(|point| Some((point.at_ms, value(point)?))).collect();
+                Line { colour: colour(index), width, values }
+            };
+            match quantity {
+                Quantity::Rate => lines.push(line(2, |point| Some(point.rate))),
+                Quantity::Latency => lines.extend([line(1, |point| point.p50_ms), line(2, |point| point.p99_ms)]),
+            }
+            for point in points {
+                let text = quantity.describe(point).map(|text| format!("{}  {text}", member.name));
+                texts.entry(point.at_ms / SLOT_MS).or_default().extend(text);
+            }
         }
+
+        let (svg, area) = self.draw(&lines).unwrap_or_default();
+        let latest = texts.values().rfind(|texts| !texts.is_empty()).map_or("none".into(), |texts| texts.join("; "));
+        html! {
+            figure {
+                figcaption { (caption) }
+                // The drawing has only numbers, and no text from outside.
+                div.plot role="img" aria-label={ "Latest: " (latest) } data-tips=(self.tips(&texts, &area)) { (PreEscaped(svg)) }
+            }
+        }
+    }
+
+    fn points<'m>(&self, member: &'m Member, series: &str) -> Vec<&'m Point> {
+        let is_recent = |point: &&Point| self.cluster.at_ms.saturating_sub(point.at_ms) <= self.span_ms;
+        member.series.get(series).into_iter().flatten().filter(is_recent).collect()
+    }
+
+    /// Returns JSON with a pair for each slot: its place in the drawing, from 0 to 1, and its text.
+    fn tips(&self, texts: &BTreeMap<u64, Vec<String>>, area: &Range<i32>) -> String {
+        let tip = |(slot, texts): (&u64, &Vec<String>)| {
+            let end_ms = self.cluster.at_ms.min((slot + 1) * SLOT_MS);
+            let share = 1.0 + self.minutes_since_now(end_ms) / minutes(self.span_ms);
+            let place = (area.start as f32 + share * area.len() as f32) / WIDTH as f32;
+            let values = if texts.is_empty() { "none".into() } else { texts.join("\n") };
+            ((place * 1e4).round() / 1e4, format!("{} UTC\n{values}", utc(end_ms)))
+        };
+        serde_json::to_string(&Vec::from_iter(texts.iter().map(tip))).expect("it has only numbers and strings")
+    }
+
+    /// Returns the SVG and the horizontal pixels between its axes, or `None` if the library fails.
+    fn draw(&self, lines: &[Line]) -> Option<(String, Range<i32>)> {
+        let values = lines.iter().flat_map(|line| &line.values).map(|(_, value)| *value);
+        let highest = values.filter(|value| value.is_finite()).fold(0.0, f32::max);
+        let top = if highest > 0.0 { highest.max(0.01) * 1.1 } else { 1.0 };
+        let grid = RGBColor(128, 128, 128).mix(0.25);
+        let age = |minutes: &f32| if *minutes > -0.5 { "now".into() } else { format!("{minutes:.0} min") };
+
+        let mut svg = String::new();
+        let area = SVGBackend::with_string(&mut svg, (WIDTH, 140)).into_drawing_area();
+        let mut chart = ChartBuilder::on(&area)
+            .margin(8)
+            .margin_right(14)
+            .x_label_area_size(18)
+            .y_label_area_size(38)
+            .build_cartesian_2d(-minutes(self.span_ms)..0.0, 0.0..top)
+            .ok()?;
+        let mut mesh = chart.configure_mesh();
+        mesh.disable_x_mesh().max_light_lines(0).bold_line_style(grid).axis_style(grid).label_style(("sans-serif", 13));
+        mesh.x_labels(4).x_label_formatter(&age).y_labels(5).y_label_formatter(&label).draw().ok()?;
+        for Line { colour, width, values } in lines {
+            // A gap means that the member did not run, or had no requests to time.
+            for run in values.chunk_by(|a, b| (a.0 / SLOT_MS).abs_diff(b.0 / SLOT_MS) <= 1) {
+                // A single point makes no line, so it is drawn as a dot.
+                let dot_size = if run.len() == 1 { *width } else { 0 };
+                let run = run.iter().map(|(at_ms, value)| (self.minutes_since_now(*at_ms), *value));
+                let style = colour.filled().stroke_width(*width);
+                chart.draw_series(LineSeries::new(run, style).point_size(dot_size)).ok()?;
+            }
+        }
+        let (pixels, _) = chart.plotting_area().get_pixel_range();
+        area.present().ok()?;
+        drop((chart, area));
+        Some((svg, pixels))
+    }
+
+    /// Returns 0 or less.
+    fn minutes_since_now(&self, at_ms: u64) -> f32 {
+        -minutes(self.cluster.at_ms.saturating_sub(at_ms))
+    }
+}
+
+impl Quantity {
+    /// Returns `None` for the latency of no requests.
+    fn describe(self, point: &Point) -> Option<String> {
+        Some(match self {
+            Self::Rate => format!("{}/s", decimal(point.rate)),
+            Self::Latency => format!("p99 {} ms, p50 {} ms", decimal(point.p99_ms?), decimal(point.p50_ms?)),
+        })
     }
 }
 
@@ -32,41 +148,6 @@ pub(crate) fn plot(cluster: &Cluster, caption: &str, series: &str, value: fn(&Po
 pub(crate) fn swatch(member: usize) -> Markup {
     let RGBColor(red, green, blue) = colour(member);
     html! { svg.swatch viewBox="0 0 2 2" aria-hidden="true" { circle cx="1" cy="1" r="1" fill=(format!("rgb({red},{green},{blue})")) {} } }
-}
-
-/// Returns the SVG, or `None` if the library fails.
-fn draw(lines: &[Line]) -> Option<String> {
-    let highest = lines.iter().flatten().map(|(_, value)| *value).filter(|value| value.is_finite()).fold(0.0, f32::max);
-    let grid = RGBColor(128, 128, 128).mix(0.25);
-    let mut svg = String::new();
-    {
-        let area = SVGBackend::with_string(&mut svg, (300, 140)).into_drawing_area();
-        let mut chart = ChartBuilder::on(&area)
-            .margin(8)
-            .margin_right(14)
-            .x_label_area_size(18)
-            .y_label_area_size(38)
-            .build_cartesian_2d(
-                -minutes(HISTORY_MS)..0.0,
-                0.0..if highest > 0.0 { highest.max(0.01) * 1.1 } else { 1.0 },
-            )
-            .ok()?;
-        let age = |minutes: &f32| if *minutes > -0.5 { "now".into() } else { format!("{minutes:.0} min") };
-        let mut mesh = chart.configure_mesh();
-        mesh.disable_x_mesh().max_light_lines(0).bold_line_style(grid).axis_style(grid).label_style(("sans-serif", 13));
-        mesh.x_labels(6).x_label_formatter(&age).y_labels(5).y_label_formatter(&label).draw().ok()?;
-        for (member, line) in lines.iter().enumerate() {
-            // A gap means that the member did not run, or had no requests to time.
-            for run in line.chunk_by(|a, b| b.0 - a.0 < minutes(3 * INTERVAL_MS)) {
-                // A single point makes no line, so it is drawn as a dot.
-                let (stroke_width, dot_size) = if run.len() == 1 { (1, 2) } else { (2, 0) };
-                let style = colour(member).filled().stroke_width(stroke_width);
-                chart.draw_series(LineSeries::new(run.iter().copied(), style).point_size(dot_size)).ok()?;
-            }
-        }
-        area.present().ok()?;
-    }
-    Some(svg)
 }
 
 fn minutes(ms: u64) -> f32 {
@@ -89,3 +170,6 @@ fn colour(member: usize) -> RGBColor {
     let (red, green, blue) = COLOURS.get(member % COLOURS.len()).copied().unwrap_or_default();
     RGBColor(red, green, blue)
 }
+
+/// The width of the drawing in its own pixels. The browser scales it.
+const WIDTH: u32 = 300;

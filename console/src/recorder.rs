@@ -1,4 +1,4 @@
-//! Samples one member every two seconds, and keeps its recent rates and events in memory.
+//! Samples one member every two seconds, and keeps its recent rates, latencies and events in memory.
 //!
 //! Every member has a [`Recorder`]. When `status_poll.rs` asks, it makes a [`Report`] of that history and of its present
 //! state. *Events* are the differences between two samples, such as a new leader or a problem that has ended.
@@ -7,7 +7,7 @@
 //! member table, and its leader counts as the cluster's. A *data group* holds only partitions of the queue, on some of
 //! the members. A *source* is a SQL database whose transactions take effect in Triune.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join, join3};
 use parking_lot::Mutex;
 use triune_listener::Listeners;
-use triune_listener::metrics::Collectors;
+use triune_listener::requests::Requests;
 use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
-use triune_member::host::{Host, Metrics, Totals};
+use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MembershipReply;
 use triune_member::{Bridge, Topology};
@@ -25,9 +25,11 @@ use triune_mq::store::{MqStore, Query, QueueReply};
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
+use crate::commits::CommitFigures;
 use crate::groups::Groups;
+use crate::history::{History, Reading};
 use crate::problems;
-use crate::report::{Event, HISTORY_MS, INTERVAL_MS, LOG, Point, Problem, Report, Role, Series};
+use crate::report::{COMMIT, Event, LOG, Problem, Report, Role};
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -35,8 +37,9 @@ pub(crate) struct Recorder {
     /// The handle through which tasks call the member's state machine.
     pub(crate) bridge: Arc<Bridge>,
     disk: Arc<Metrics>,
-    collectors: Collectors,
-    series: Mutex<Series>,
+    requests: Requests,
+    commits: Arc<dyn CommitFigures>,
+    history: Mutex<History>,
     events: Mutex<VecDeque<Event>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
     source_reports: Mutex<Vec<source::Report>>,
@@ -52,13 +55,14 @@ struct Facts {
 }
 
 impl Recorder {
-    pub(crate) fn new(host: &Host, listeners: &Listeners) -> Self {
+    pub(crate) fn new(host: &Host, listeners: &Listeners, commits: Arc<dyn CommitFigures>) -> Self {
         Self {
             name: host.settings().name.clone(),
             bridge: Arc::clone(host.bridge()),
             disk: Arc::clone(host.metrics()),
-            collectors: listeners.collectors().clone(),
-            series: Mutex::default(),
+            requests: listeners.requests().clone(),
+            commits,
+            history: Mutex::default(),
             events: Mutex::default(),
             source_reports: Mutex::default(),
         }
@@ -68,17 +72,11 @@ impl Recorder {
     pub(crate) async fn run(self: Arc<Self>) {
         self.note(format!("{} started, version {}", self.name, env!("CARGO_PKG_VERSION")));
         let mut facts = Facts::default();
-        let mut totals = self.totals();
-        let mut sampled = Instant::now();
+        let started = Instant::now();
+        self.read_timers(Duration::ZERO);
         loop {
-            tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
-            let before = std::mem::replace(&mut totals, self.totals());
-            let elapsed = sampled.elapsed();
-            sampled += elapsed;
-            for (name, now) in &totals {
-                // A series that is new in this sample is compared with itself, so it begins at a rate of 0.
-                self.add_point(name, point(self.now_ms(), before.get(name).copied().unwrap_or(*now), *now, elapsed));
-            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.read_timers(started.elapsed());
 
             let (status, groups) = join(self.bridge.status(), self.placed_groups()).await;
             let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
@@ -136,7 +134,8 @@ impl Recorder {
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
             problems: self.problems(status.as_deref(), groups.as_ref()),
             events: self.events.lock().clone(),
-            series: self.series.lock().clone(),
+            series: self.history.lock().series(),
+            commits: self.commits.counts(),
         }
     }
 
@@ -213,19 +212,21 @@ impl Recorder {
         *kept = reports;
     }
 
-    /// Returns the number and the time of all requests so far, for each store and for the log's syncs.
-    fn totals(&self) -> BTreeMap<&'static str, Totals> {
-        self.collectors.requests().into_iter().chain([(LOG, self.disk.wal_sync_timer.totals())]).collect()
-    }
-
-    fn add_point(&self, name: &str, point: Point) {
-        let mut series = self.series.lock();
-        push_within(series.entry(name.into()).or_default(), point, (HISTORY_MS / INTERVAL_MS) as usize);
+    fn read_timers(&self, uptime: Duration) {
+        let at_ms = self.now_ms();
+        let others = [(COMMIT, self.commits.timings()), (LOG, self.disk.wal_sync_timer.read())];
+        for (name, timings) in self.requests.timings().into_iter().chain(others) {
+            self.history.lock().add(name, Reading { at_ms, uptime, timings });
+        }
     }
 
     fn note(&self, text: String) {
         let event = Event { at_ms: self.now_ms(), text, members: vec![self.name.clone()] };
-        push_within(&mut self.events.lock(), event, EVENTS_MAX);
+        let mut events = self.events.lock();
+        if events.len() == EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back(event);
     }
 }
 
@@ -256,21 +257,7 @@ impl Facts {
     }
 }
 
-/// Makes a point of two samples. The totals can fall, because a client can reset those of the cache.
-fn point(at_ms: u64, before: Totals, now: Totals, elapsed: Duration) -> Point {
-    let count = now.count.saturating_sub(before.count);
-    let micros = now.micros.saturating_sub(before.micros);
-    let mean_ms = (count > 0).then(|| micros as f32 / 1_000.0 / count as f32);
-    Point { at_ms, rate: count as f32 / elapsed.as_secs_f32(), mean_ms }
-}
-
-fn push_within<T>(items: &mut VecDeque<T>, item: T, len_max: usize) {
-    if items.len() == len_max {
-        items.pop_front();
-    }
-    items.push_back(item);
-}
-
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two questions about the sources, each of which costs a query in every database.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(5);

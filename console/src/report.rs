@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
+use crate::commits::CommitCounts;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -27,6 +28,7 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<Problem>,
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,
+    pub(crate) commits: Vec<CommitCounts>,
 }
 
 impl Report {
@@ -41,7 +43,7 @@ impl Report {
     }
 }
 
-/// The points of each store and of the [`LOG`], oldest first.
+/// The points of each port, of [`COMMIT`] and of the [`LOG`], oldest first.
 pub(crate) type Series = BTreeMap<String, VecDeque<Point>>;
 
 /// A member's role in group 0, which has the member table.
@@ -89,7 +91,7 @@ pub struct Event {
     pub members: Vec<String>,
 }
 
-/// The operations of about two seconds.
+/// The operations of up to 20 seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub struct Point {
     /// The end of the interval, in ms since 1970.
@@ -98,6 +100,10 @@ pub struct Point {
     pub rate: f32,
     /// The mean duration of an operation. `None` if there were none.
     pub mean_ms: Option<f32>,
+    /// The duration that half of them have not exceeded.
+    pub p50_ms: Option<f32>,
+    /// The duration that 99 % of them have not exceeded.
+    pub p99_ms: Option<f32>,
 }
 
 impl fmt::Display for Role {
@@ -108,7 +114,9 @@ impl fmt::Display for Role {
 
 /// The name of the series of syncs.
 pub(crate) const LOG: &str = "log";
+/// The name of the series of transactions across stores.
+pub(crate) const COMMIT: &str = "commit";
 /// How far back the points reach.
-pub(crate) const HISTORY_MS: u64 = 300_000;
+pub(crate) const HISTORY_MS: u64 = 3_600_000;
 /// The time between two points.
-pub(crate) const INTERVAL_MS: u64 = 2_000;
+pub(crate) const SLOT_MS: u64 = 20_000;

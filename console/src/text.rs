@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use time::OffsetDateTime;
+use time::{Date, Month, OffsetDateTime};
 
 /// Groups the digits in threes.
 pub(crate) fn count(number: impl Into<i128>) -> String {
@@ -24,6 +24,18 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// Writes a rate or a time with about three digits, as in `0.25`, `12.5` and `1,250`.
+pub(crate) fn decimal(number: impl Into<f64>) -> String {
+    let number = number.into();
+    let decimals = match number {
+        99.95.. => return count(number.round() as i128),
+        9.995.. => 1,
+        0.1.. => 2,
+        _ => 3,
+    };
+    format!("{number:.decimals$}").trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
 pub(crate) fn duration(ms: u64) -> String {
     match ms / 1_000 {
         0..120 => format!("{:.1} s", ms as f64 / 1_000.0),
@@ -42,16 +54,33 @@ pub fn utc(ms: impl Into<i128>) -> String {
     }
 }
 
+/// Reads a time such as `2026-12-31T16:23` or `2026-12-31 16:23:24`, and returns it in ms since 1970.
+pub(crate) fn parse_utc(text: &str) -> Option<i64> {
+    let (year, rest) = text.split_once('-')?;
+    let numbers: Vec<u8> = rest.split(['-', 'T', ' ', ':']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let (&[month, day, hour, minute], [] | [_]) = numbers.split_first_chunk()? else { return None };
+    let second = numbers.get(4).copied().unwrap_or(0);
+    let date = Date::from_calendar_date(year.parse().ok()?, Month::try_from(month).ok()?, day).ok()?;
+    Some(date.with_hms(hour, minute, second).ok()?.assume_utc().unix_timestamp() * 1_000)
+}
+
 /// Shows the beginning of stored bytes. What is not printable text is escaped as in Rust.
 pub(crate) fn preview(bytes: &[u8]) -> String {
+    excerpt(bytes, PREVIEW_BYTES_MAX)
+}
+
+/// Like [`preview`], for at most `bytes_max` bytes.
+pub(crate) fn excerpt(bytes: &[u8], bytes_max: usize) -> String {
+    let is_inside_char = |at: &usize| bytes.get(*at).is_some_and(|byte| byte & 0xc0 == 0x80);
+    let end = (bytes_max.saturating_sub(3)..=bytes_max).rev().find(|at| !is_inside_char(at)).unwrap_or(bytes_max);
     let mut text = String::new();
-    for chunk in bytes.get(..PREVIEW_BYTES_MAX).unwrap_or(bytes).utf8_chunks() {
+    for chunk in bytes.get(..end).unwrap_or(bytes).utf8_chunks() {
         for char in chunk.valid().chars() {
             if matches!(char, '"' | '\'') { text.push(char) } else { text.extend(char.escape_debug()) }
         }
         let _infallible = write!(text, "{}", chunk.invalid().escape_ascii());
     }
-    if bytes.len() > PREVIEW_BYTES_MAX { format!("{text}… ({})", size(bytes.len() as u64)) } else { text }
+    if bytes.len() > end { format!("{text}… ({})", size(bytes.len() as u64)) } else { text }
 }
 
 const PREVIEW_BYTES_MAX: usize = 1_024;
@@ -67,6 +96,10 @@ mod tests {
             ["0", "999", "1,000", "-100", "-1,234,567"]
         );
         assert_eq!([0, 1_023, 20_480, 1 << 21, 3 << 29].map(size), ["0 B", "1023 B", "20 KiB", "2 MiB", "1.5 GiB"]);
+        assert_eq!(
+            [0.0, 0.0254, 0.25, 10.0, 12.54, 99.99, 1_250.4].map(decimal),
+            ["0", "0.025", "0.25", "10", "12.5", "100", "1,250"]
+        );
     }
 
     #[test]
@@ -75,8 +108,19 @@ mod tests {
     }
 
     #[test]
+    fn a_time_is_read_with_or_without_seconds() {
+        assert_eq!(["1970-01-02T00:01", "1970-01-02 00:01:01"].map(parse_utc), [Some(86_460_000), Some(86_461_000)]);
+        for text in
+            ["", "1970-01-02", "1970-02-30T00:00", "1970-01-02T24:00", "1970-01-02T00:00:00:00", "99999-1-1 0:0"]
+        {
+            assert_eq!(parse_utc(text), None, "{text}");
+        }
+    }
+
+    #[test]
     fn invisible_characters_and_invalid_bytes_are_escaped() {
         assert_eq!(preview(&["\"é\n\u{202e}".as_bytes(), b"\xff"].concat()), r#""é\n\u{202e}\xff"#);
         assert!(preview(&[b'a'; 4_096]).ends_with("a… (4 KiB)"));
+        assert_eq!(excerpt("aéé".as_bytes(), 4), "aé… (5 B)");
     }
 }

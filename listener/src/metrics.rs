@@ -15,18 +15,12 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
 use triune_member::api::{Header, Status};
-use triune_member::host::Totals;
 
 /// A store or a port that has metrics.
 #[async_trait]
 pub trait Collector: Send + Sync {
     /// Adds the metrics to a scrape. `member` is `None` while the member does not answer.
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>);
-
-    /// Returns the name of a store and its requests on this member, if this collector times them. It must be quick.
-    fn requests(&self) -> Option<(&'static str, Totals)> {
-        None
-    }
 }
 
 /// The collectors of one member. A clone shares them.
@@ -37,11 +31,6 @@ impl Collectors {
     /// Includes `collector` in all later scrapes.
     pub fn add(&self, collector: Arc<dyn Collector>) {
         self.0.lock().push(collector);
-    }
-
-    /// Returns [`Collector::requests`] of every collector that times any.
-    pub fn requests(&self) -> Vec<(&'static str, Totals)> {
-        self.0.lock().iter().filter_map(|collector| collector.requests()).collect()
     }
 
     /// Asks each collector in turn, and returns the page that they have filled.

@@ -17,7 +17,7 @@ use triune_listener::Listeners;
 use triune_member::api::{Call, Header, Refusal};
 use triune_member::host::Host;
 
-use crate::admin::api::{AdminApi, RequestPoll};
+use crate::admin::api::AdminApi;
 use crate::admin::metrics::placement::PlacementMetrics;
 use crate::backup::serve::{self, Backups};
 use crate::commit::Commits;
@@ -52,7 +52,7 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     }
     cache.set_commits(Arc::clone(&commits) as _);
 
-    let console = Console::add(host, listeners, cache, commits.sources.clone());
+    let console = Console::add(host, listeners, cache, commits.sources.clone(), commits.metrics.clone());
     if !config.sources.is_empty() {
         console.watch_sources(host);
     }
@@ -60,7 +60,6 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     let admin = AdminApi {
         logins: listeners.logins().clone(),
         console,
-        requests: RequestPoll::add(host, listeners),
         sources: commits.sources.clone(),
         addr: config.port(Listener::Admin).map(|port| port.addr),
         etcd_addr: config.port(Listener::Etcd).map(|port| port.addr),

@@ -2,10 +2,12 @@
 //! to other members.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Markup, Render as _, html};
 
 use super::visit::{Failure, Page, Visit};
 use crate::groups::{Group, Share};
+use crate::markup::Column::{Name, Text};
+use crate::markup::{Row, table};
 
 pub(super) async fn groups(visit: Visit) -> Response {
     visit.respond(Page::live("placement", "Groups"), content(&visit).await)
@@ -15,27 +17,22 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     visit.require_monitor()?;
     let groups = visit.site.status_poll.recorder.groups().await;
     let groups = groups.map_err(|refusal| Failure::unavailable(format!("Cannot list the groups: {refusal}.")))?;
+    let columns = Group::COLUMNS.map(|heading| if heading == "Move" { Text(heading) } else { Name(heading) });
     Ok(html! {
         p.dim { (groups.summary().replace('`', "")) }
         @if groups.data().next().is_some() {
-            table id="shares" {
-                tr { @for heading in Share::COLUMNS { th { (heading) } } }
-                @for share in &groups.members { tr { @for cell in share.cells() { td { (cell) } } } }
-            }
+            (table("shares", Share::COLUMNS.map(Name), groups.members.iter().map(|share| share.cells().map(|it| it.render()))))
             h2 { "Voters and moves" }
         }
-        table id="groups" {
-            tr { @for heading in Group::COLUMNS { th { (heading) } } th {} }
-            @for group in &groups.groups {
-                tr.bad[group.leader.is_none() || group.is_blocked || group.has_lost_disk] {
-                    @for cell in group.cells() { td { (cell) } }
-                    td {
-                        @if let Some((bytes, left)) = group.bytes.zip(group.bytes_left) {
-                            progress aria-label="Copied" max=(bytes.max(1)) value=(bytes.saturating_sub(left)) {}
-                        }
-                    }
-                }
-            }
-        }
+        (table("groups", columns, groups.groups.iter().map(row)))
     })
+}
+
+fn row(group: &Group) -> Row<6> {
+    let mut cells = group.cells().map(|cell| cell.render());
+    if let Some((bytes, left)) = group.bytes.zip(group.bytes_left) {
+        let [.., motion] = &mut cells;
+        *motion = html! { (motion) " " progress aria-label="Copied" max=(bytes.max(1)) value=(bytes.saturating_sub(left)) {} };
+    }
+    Row { cells, is_bad: group.leader.is_none() || group.is_blocked || group.has_lost_disk }
 }

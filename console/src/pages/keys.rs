@@ -4,17 +4,20 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
-use maud::{Markup, html};
-use triune_kv::mvcc::{RangeOp, prefix_end};
+use maud::{Markup, Render as _, html};
+use triune_kv::mvcc::{KeyValue, RangeOp, prefix_end};
 use triune_kv::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, Refusal};
 use triune_member::users::Permission;
 
-use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
-use crate::text::{count, preview};
+use super::visit::{Failure, Page, ROWS_MAX, Visit, link, text_field};
+use crate::blocking::blocking;
+use crate::markup::Column::{Name, Number, Text};
+use crate::markup::{self, optional, table, value};
+use crate::text::count;
 
 pub(super) async fn keys(visit: Visit) -> Response {
-    let fields = html! { label { "Prefix " input type="search" name="prefix" value=(visit.text("prefix")); } };
+    let fields = text_field(&visit, "Prefix", "prefix");
     visit.respond(Page::still("keys", "Keys").with_fields(fields), content(&visit).await)
 }
 
@@ -34,26 +37,31 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
         Err(Refusal::Auth(_) | Refusal::Denied { .. }) => return denied(visit),
         Err(refusal) => return Err(Failure::unavailable(format!("Cannot read the keys: {refusal}."))),
     };
+    let next = pairs.last().filter(|_| total != Some(pairs.len() as i64)).map(|last| [&last.key[..], &[0]].concat());
+    let shown = pairs.len();
+    let table = blocking(move || pairs_table(&pairs)).await;
     Ok(html! {
-        table {
-            tr { th { "Key" } th { "Value" } th.number { "Version" } th.number { "Changed at revision" } th { "Lease" } }
-            @for pair in &pairs {
-                tr {
-                    td { code { (preview(&pair.key)) } }
-                    td { code { (preview(&pair.value)) } }
-                    td.number { (count(pair.version)) }
-                    td.number { (count(pair.mod_revision)) }
-                    td.whole { @if pair.lease != 0 { (format!("{:x}", pair.lease)) } }
-                }
-            }
-        }
+        (table)
         p.pager {
-            @if let Some(total) = total { span.dim { (pairs.len()) " of " (count(total)) " keys from here on" } }
-            @if let Some(last) = pairs.last().filter(|_| total != Some(pairs.len() as i64)) {
-                a href=(visit.link_with("from", [&last.key[..], &[0]].concat())) { "Next" }
-            }
+            @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " keys from here on" } }
+            @if let Some(next) = next { a href=(visit.link_with("from", next)) { "Next" } }
         }
     })
+}
+
+fn pairs_table(pairs: &[KeyValue]) -> Markup {
+    let is_open = pairs.len() == 1;
+    let row = |pair: &KeyValue| {
+        [
+            markup::key(&pair.key),
+            value(&pair.value, is_open),
+            count(pair.version).render(),
+            count(pair.mod_revision).render(),
+            optional((pair.lease != 0).then(|| format!("{:x}", pair.lease))),
+        ]
+    };
+    let columns = [Name("Key"), Text("Value"), Number("Version"), Number("Changed at revision"), Name("Lease")];
+    table("keys", columns, pairs.iter().map(row))
 }
 
 /// Explains a refusal. Without a prefix, a user with few rights gets the prefixes that it may read.
@@ -70,6 +78,6 @@ fn denied(visit: &Visit) -> Result<Markup, Failure> {
     });
     Ok(html! {
         p { "You may not read all keys. Choose a prefix that your roles allow." }
-        ul { @for Permission { key, .. } in readable { li { a href=(link("", [("prefix", &key[..])])) { code { (preview(key)) } } } } }
+        ul { @for Permission { key, .. } in readable { li { a href=(link("", [("prefix", &key[..])])) { (markup::key(key)) } } } }
     })
 }

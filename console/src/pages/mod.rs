@@ -1,11 +1,18 @@
 //! The console's routes. Each page takes a [`Visit`], checks the rights that it needs, and renders its content on the
 //! server. All links are relative, so a proxy may add a prefix.
 
+mod audit;
 mod cache;
+mod clients;
+mod consumer_groups;
 mod groups;
 mod keys;
 mod queue;
+mod search;
+mod slow;
 mod sources;
+mod topic;
+mod topics;
 mod visit;
 
 use std::sync::Arc;
@@ -21,14 +28,17 @@ use triune_listener::login::Logins;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
-use self::visit::{Page, Visit, blocking};
+use self::visit::{Page, Visit};
+use crate::blocking::blocking;
 use crate::overview::overview_html;
+use crate::requests::RequestPoll;
 use crate::status_poll::StatusPoll;
 
 /// What the pages read from.
 #[derive(Clone, Debug)]
 pub(crate) struct Site {
     pub(crate) status_poll: Arc<StatusPoll>,
+    pub(crate) requests: Arc<RequestPoll>,
     pub(crate) logins: Logins,
     pub(crate) queue: Arc<Inspector>,
     pub(crate) cache: CacheService,
@@ -46,15 +56,22 @@ pub(crate) fn routes(site: Site) -> Router {
     Router::new()
         .route("/", get(overview))
         .route("/placement", get(groups::groups))
-        .route("/topics", get(queue::topics))
-        .route("/topic", get(queue::topic))
-        .route("/consumer-groups", get(queue::consumer_groups))
-        .route("/consumer-group", get(queue::consumer_group))
+        .route("/topics", get(topics::topics))
+        .route("/topic", get(topic::topic))
+        .route("/topic-activity", get(topic::activity))
+        .route("/search", get(search::search))
+        .route("/consumer-groups", get(consumer_groups::list))
+        .route("/consumer-group", get(consumer_groups::one))
         .route("/keys", get(keys::keys))
-        .route("/cache", get(cache::key))
+        .route("/cache", get(cache::cache))
         .route("/sources", get(sources::sources))
-        .route("/console.css", file("text/css", include_str!("console.css")))
-        .route("/console.js", file("text/javascript", include_str!("console.js")))
+        .route("/clients", get(clients::clients))
+        .route("/slow", get(slow::slow))
+        .route("/audit", get(audit::audit))
+        .route("/console.css", file("text/css", include_str!("assets/console.css")))
+        .route("/live.js", file("text/javascript", include_str!("assets/live.js")))
+        .route("/plots.js", file("text/javascript", include_str!("assets/plots.js")))
+        .route("/search.js", file("text/javascript", include_str!("assets/search.js")))
         .with_state(site)
 }
 
@@ -64,5 +81,5 @@ async fn overview(visit: Visit) -> Response {
         let cluster = visit.site.status_poll.recent().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };
-    visit.respond(Page::live("./", "Cluster"), content.await)
+    visit.respond(Page::live("./", "Cluster").with_script("plots.js"), content.await)
 }

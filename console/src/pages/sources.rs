@@ -2,9 +2,12 @@
 //! its *backlog* is the committed transactions that Triune has not applied yet.
 
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Markup, Render as _, html};
+use triune_txn::source::Report;
 
 use super::visit::{Failure, Page, Visit};
+use crate::markup::Column::{Name, Number};
+use crate::markup::table;
 use crate::problems;
 use crate::text::{count, duration};
 
@@ -18,22 +21,21 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");
     let reports = visit.site.sources.reports().await.map_err(no_leader)?;
     let own_name = &visit.site.status_poll.recorder.name;
+    let columns =
+        [Name("Source"), Name("State"), Number("Applied"), Number("Backlog"), Number("Oldest"), Number("Rejected")];
     Ok(html! {
         @for problem in reports.iter().flat_map(|report| problems::of_source(own_name, report)) {
             div.problem { strong { (problem.text) } br; (problem.advice) }
         }
-        table {
-            tr { th { "Source" } th { "State" } @for heading in ["Applied", "Backlog", "Oldest", "Rejected"] { th.number { (heading) } } }
-            @for report in &reports {
-                @let backlog = report.backlog.as_ref().map(|it| [count(it.transactions), duration(it.oldest_ms), count(it.rejected)]);
-                tr {
-                    td { (report.name) }
-                    td { (report.state().0) }
-                    td.number { (count(report.cursor.as_ref().map_or(0, |cursor| cursor.applied))) }
-                    @for cell in backlog.unwrap_or_else(|| ["-"; 3].map(String::from)) { td.number { (cell) } }
-                }
-            }
-        }
+        (table("sources", columns, reports.iter().map(row)))
         @if reports.is_empty() { p.dim { "No sources. Add one with " code { "--source NAME=URL" } "." } }
     })
+}
+
+fn row(report: &Report) -> [Markup; 6] {
+    let applied = count(report.cursor.as_ref().map_or(0, |cursor| cursor.applied));
+    let backlog =
+        report.backlog.as_ref().map(|it| [count(it.transactions), duration(it.oldest_ms), count(it.rejected)]);
+    let [waiting, oldest, rejected] = backlog.unwrap_or_else(|| ["-"; 3].map(String::from));
+    [report.name.clone(), report.state().0.to_string(), applied, waiting, oldest, rejected].map(|cell| cell.render())
 }

@@ -33,8 +33,10 @@ pub(super) struct Page {
     /// The link of its section in [`TABS`].
     tab: &'static str,
     title: String,
-    /// Whether the browser keeps fetching the content.
+    /// Whether the browser keeps fetching the content, or the part of it that has the attribute `data-live`.
     is_live: bool,
+    /// The file of a script that only this page needs.
+    script: Option<&'static str>,
     /// The fields of a form. They stay while the content is replaced.
     fields: Option<Markup>,
 }
@@ -80,11 +82,20 @@ impl Visit {
         self.text(name).parse().ok()
     }
 
+    /// Whether the URL has this parameter, even an empty one.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.parameters.contains_key(name)
+    }
+
     /// Links to this page with one parameter changed.
     pub(super) fn link_with(&self, name: &str, value: impl AsRef<[u8]>) -> String {
-        let others =
-            self.parameters.iter().map(|(name, value)| (name.as_str(), &**value)).filter(|(it, _)| *it != name);
-        link("", others.chain([(name, value.as_ref())]))
+        self.link_with_all([(name, value)])
+    }
+
+    pub(super) fn link_with_all<const N: usize>(&self, changes: [(&str, impl AsRef<[u8]>); N]) -> String {
+        let mut parameters = BTreeMap::from_iter(self.parameters.iter().map(|(name, value)| (&**name, &**value)));
+        parameters.extend(changes.iter().map(|(name, value)| (*name, value.as_ref())));
+        link("", parameters)
     }
 
     /// Returns the part of a long table that was asked for, and the links to its other parts.
@@ -108,6 +119,18 @@ impl Visit {
         if self.visitor.may_monitor() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
     }
 
+    /// Also true while authentication is off.
+    pub(super) fn is_root(&self) -> bool {
+        self.visitor.account.as_ref().is_none_or(|account| account.is_root())
+    }
+
+    /// Pages that name the keys and users of all clients need this, as the admin API does.
+    pub(super) fn require_root(&self) -> Result<(), Failure> {
+        self.require_current_users()?;
+        let text = "This page needs the role root, because it names users and keys.";
+        if self.is_root() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
+    }
+
     /// Fails unless the rights were checked against a current user table. Pages that show stored data need this.
     ///
     /// A member that has had no leader since its start may not know that authentication is on, or that a right is gone.
@@ -129,7 +152,7 @@ impl Visit {
         (status, headers, Html(self.frame(page, &content).into_string())).into_response()
     }
 
-    fn frame(&self, Page { tab, title, is_live, fields }: Page, content: &Markup) -> Markup {
+    fn frame(&self, Page { tab, title, is_live, script, fields }: Page, content: &Markup) -> Markup {
         html! {
             (DOCTYPE)
             html lang="en" {
@@ -139,13 +162,14 @@ impl Visit {
                     title { (title) " · Triune" }
                     link rel="icon" href="data:,";
                     link rel="stylesheet" href="console.css";
-                    @if is_live { script defer src="console.js" {} }
+                    @if is_live { script type="module" src="live.js" {} }
+                    @if let Some(script) = script { script type="module" src=(script) {} }
                 }
                 body {
                     header {
                         strong { "Triune" }
                         nav { @for (href, name) in TABS { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
-                        span.dim {
+                        span.dim.user {
                             @if let Some(account) = &self.visitor.account { (account.user.name) " at " }
                             (self.site.status_poll.recorder.name)
                         }
@@ -169,7 +193,11 @@ impl Page {
     }
 
     pub(super) fn still(tab: &'static str, title: &str) -> Self {
-        Self { tab, title: title.into(), is_live: false, fields: None }
+        Self { tab, title: title.into(), is_live: false, script: None, fields: None }
+    }
+
+    pub(super) fn with_script(self, script: &'static str) -> Self {
+        Self { script: Some(script), ..self }
     }
 
     pub(super) fn with_fields(self, fields: Markup) -> Self {
@@ -193,17 +221,12 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
 }
 
-/// Runs work that takes milliseconds on another thread, because the member shares this runtime.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
-        Ok(result) => result,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down and will drop this task.
-        Err(Err(_)) => std::future::pending().await,
-    }
+/// Renders a field of a form that keeps what the visitor has entered.
+pub(super) fn text_field(visit: &Visit, label: &str, name: &str) -> Markup {
+    html! { label { span { (label) } input type="search" name=(name) value=(visit.text(name)); } }
 }
 
-const TABS: [(&str, &str); 7] = [
+const TABS: [(&str, &str); 10] = [
     ("./", "Cluster"),
     ("placement", "Groups"),
     ("topics", "Topics"),
@@ -211,6 +234,9 @@ const TABS: [(&str, &str); 7] = [
     ("keys", "Keys"),
     ("cache", "Cache"),
     ("sources", "Sources"),
+    ("clients", "Clients"),
+    ("slow", "Slow requests"),
+    ("audit", "Audit log"),
 ];
 /// The content security policy: only the console's own script and style sheet, and no frames.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \

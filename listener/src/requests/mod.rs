@@ -35,6 +35,7 @@ use parking_lot::Mutex;
 use triune_member::Stopwatch;
 use triune_member::api::{Header, Status};
 use triune_member::clock::boot_time;
+use triune_member::host::Timings;
 use triune_transport::Nanos;
 
 pub use self::audit::{AuditBatch, AuditEntry, AuditFrom, AuditLog, AuditPage, AuditQuery, AuditStore};
@@ -105,6 +106,11 @@ impl Requests {
     /// Returns the slow requests and the hottest keys, topics and clients of each port.
     pub fn report(&self) -> Vec<PortReport> {
         self.each_port(Port::report)
+    }
+
+    /// Returns the name of each port, with the durations of all its requests that were not long polls.
+    pub fn timings(&self) -> Vec<(&'static str, Timings)> {
+        self.each_port(|port| (port.name, port.state.lock().totals.timed.clone()))
     }
 
     fn each_port<T>(&self, read: impl Fn(&Port) -> T) -> Vec<T> {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use prometheus_client::metrics::counter::ConstCounter;
+use triune_member::host::Timings;
 use triune_transport::Nanos;
 
 use super::record::{Name, Outcome, Record};
@@ -15,7 +16,7 @@ pub(super) struct Totals {
     by_user: HashMap<Name, UserTotals>,
     other_users: UserTotals,
     /// The requests that are not long polls.
-    timed: u64,
+    pub(super) timed: Timings,
     /// Their time in each of [`STAGES`], in seconds. In nanoseconds, a port with long pipelines could overflow.
     stage_seconds: [f64; 4],
     pub(super) slow: u64,
@@ -31,7 +32,13 @@ struct UserTotals {
 impl Totals {
     pub(super) fn new() -> Self {
         let by_user = HashMap::with_capacity(USERS_MAX + 1);
-        Self { by_user, other_users: UserTotals::default(), timed: 0, stage_seconds: [0.0; 4], slow: 0 }
+        Self {
+            by_user,
+            other_users: UserTotals::default(),
+            timed: Timings::default(),
+            stage_seconds: [0.0; 4],
+            slow: 0,
+        }
     }
 
     pub(super) fn add(&mut self, record: &Record) {
@@ -44,7 +51,7 @@ impl Totals {
         if record.is_long_poll {
             return;
         }
-        self.timed += record.count;
+        self.timed.add(record.count, record.duration.into());
         let times = [record.waiting(), record.stages.replicating, record.stages.syncing, record.stages.applying];
         for (sum, Nanos(time)) in self.stage_seconds.iter_mut().zip(times) {
             // Each request of a batch has taken the time of the whole batch.
@@ -93,7 +100,7 @@ pub(super) fn export(page: &mut Page, ports: &[(&'static str, Totals)]) {
     };
     page.family("triune_user_requests", "Requests that have ended", requests);
     page.family("triune_user_bytes", "Size of the requests and their responses", bytes);
-    page.family("triune_timed_requests", "Requests that are not long polls", by_port(|totals| totals.timed));
+    page.family("triune_timed_requests", "Requests that are not long polls", by_port(|totals| totals.timed.count()));
     page.family("triune_request_stage_seconds", "Time that the timed requests have spent in a stage", stages);
     page.family("triune_slow_requests", "Timed requests that were slow", by_port(|totals| totals.slow));
 }

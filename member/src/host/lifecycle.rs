@@ -71,7 +71,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         clock: Arc::new(boot_time),
         on_sync: Arc::new(move |took: Duration| {
             metrics.wal_sync.observe(took.as_secs_f64());
-            metrics.wal_sync_timer.add(1, took);
+            metrics.wal_sync_timer.add(took);
         }),
         ..DriverConfig::default()
     });

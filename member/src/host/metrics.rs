@@ -1,12 +1,12 @@
-//! What the host measures about its disk, and a timer for it and the ports.
+//! What the host measures about its disk.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
+use super::timer::Timer;
 use crate::archive::{CutKey, Gap, StandbyRecord};
 
 /// The figures of one member's disk. Histograms are in seconds.
@@ -14,7 +14,7 @@ use crate::archive::{CutKey, Gap, StandbyRecord};
 pub struct Metrics {
     /// The time to append to the log and sync it.
     pub wal_sync: Histogram,
-    /// The syncs of the log as totals, which this process can read without a scrape.
+    /// The same times, in a form that this process can read without a scrape.
     pub wal_sync_timer: Timer,
     /// The time to commit a flush.
     pub store_commit: Histogram,
@@ -125,34 +125,5 @@ impl Default for Metrics {
             incoming_snapshot_offset: AtomicU64::new(0),
             snapshot_lacks_space: AtomicBool::new(false),
         }
-    }
-}
-
-/// Counts operations and adds up their durations. Unlike a [`Histogram`], it can be read without a scrape.
-#[derive(Debug, Default)]
-pub struct Timer {
-    count: AtomicU64,
-    micros: AtomicU64,
-}
-
-/// A reading of a [`Timer`]. The difference of two gives a rate and a mean latency.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
-    /// The operations that have ended.
-    pub count: u64,
-    /// The sum of their durations, in µs.
-    pub micros: u64,
-}
-
-impl Timer {
-    /// Records `count` operations of the same duration.
-    pub fn add(&self, count: u64, each: Duration) {
-        self.count.fetch_add(count, Ordering::Relaxed);
-        self.micros.fetch_add(count.saturating_mul(each.as_micros() as u64), Ordering::Relaxed);
-    }
-
-    /// Reads the timer. A concurrent [`Self::add`] may show in only one of the two fields.
-    pub fn totals(&self) -> Totals {
-        Totals { count: self.count.load(Ordering::Relaxed), micros: self.micros.load(Ordering::Relaxed) }
     }
 }

@@ -10,7 +10,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
 use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Status};
-use triune_member::host::{Timer, Totals};
 
 use super::recording;
 use crate::wire::{ApiKey, ErrorCode};
@@ -26,7 +25,6 @@ pub(super) struct KafkaMetrics {
     pub(super) shortened_fetches: Counter,
     /// The latency of each kind of request.
     pub(super) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
-    produce: Timer,
     pub(super) errors: Mutex<BTreeMap<ErrorCode, Counter>>,
 }
 
@@ -35,9 +33,6 @@ impl KafkaMetrics {
     pub(super) fn served(&self, api: ApiKey, requests: usize, began: Instant) {
         let elapsed = began.elapsed();
         let mut seconds = self.seconds.lock();
-        if api == ApiKey::Produce {
-            self.produce.add(requests as u64, elapsed);
-        }
         let histogram = seconds.entry(api).or_insert_with(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 17)));
         for _ in 0..requests {
             histogram.observe(elapsed.as_secs_f64());
@@ -62,7 +57,6 @@ impl KafkaMetrics {
             shortened_fetches,
             throttled_requests,
             seconds,
-            produce: _,
             errors,
         } = self;
         page.gauge("triune_kafka_connections", "Open connections", connections.get());
@@ -88,10 +82,5 @@ impl KafkaMetrics {
 impl Collector for KafkaMetrics {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         self.export(page);
-    }
-
-    /// Returns the totals of Produce only, because a fetch waits as long as its client wants.
-    fn requests(&self) -> Option<(&'static str, Totals)> {
-        Some(("mq", self.produce.totals()))
     }
 }

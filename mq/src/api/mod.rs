@@ -84,7 +84,7 @@ use triune_transport::GroupId;
 
 use self::admission::TopicSettings;
 use self::connection::Connection;
-pub use self::inspector::{InspectError, Inspector};
+pub use self::inspector::{Cursor, Findings, InspectError, Inspector, PageAt, RecordPage, Search};
 use self::metrics::KafkaMetrics;
 use self::monitor::Monitor;
 use self::progress::Progress;

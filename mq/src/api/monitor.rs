@@ -20,10 +20,11 @@ use triune_member::api::Call;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
 
-use crate::consumer_group::LagReport;
+use crate::consumer_group::{self, ConsumerGroupReply, LagReport};
 use crate::store::{MqStore, Query, QueueReply, TopicRanges};
 use crate::tasks::reads::finish;
-use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition};
+use crate::wire::DescribedGroup;
+use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
 
 /// Reads any group, and answers the monitors of other members.
 #[derive(Debug)]
@@ -45,7 +46,30 @@ struct Request {
     partition: Option<i32>,
     #[prost(int64, tag = "4")]
     offset: i64,
+    /// See [`Start::time_ms`].
+    #[prost(int64, optional, tag = "5")]
+    time_ms: Option<i64>,
+    /// Asks for only the first batch.
+    #[prost(bool, tag = "6")]
+    is_probe: bool,
+    /// Asks for the sizes of these topics, instead of anything else.
+    #[prost(string, repeated, tag = "7")]
+    sized_topics: Vec<String>,
 }
+
+/// Where a read of records begins.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Start<'a> {
+    pub(super) topic: &'a TopicDescription,
+    pub(super) partition: i32,
+    pub(super) offset: i64,
+    /// Skips to the first record with at least this timestamp, if that comes after `offset`.
+    pub(super) time_ms: Option<i64>,
+}
+
+/// The size of each partition of a topic in one group. Those of other groups are 0.
+#[derive(Clone, Message)]
+pub(super) struct Sizes(#[prost(uint64, repeated, tag = "1")] pub(super) Vec<u64>);
 
 #[derive(Clone, Message)]
 pub(super) struct Response {
@@ -63,6 +87,9 @@ pub(super) struct Response {
     /// Why the records cannot be read.
     #[prost(string, optional, tag = "5")]
     pub(super) failure: Option<String>,
+    /// In the order of the request's topics.
+    #[prost(message, repeated, tag = "6")]
+    sizes: Vec<Sizes>,
 }
 
 #[derive(Clone, Message)]
@@ -71,6 +98,21 @@ pub(super) struct Aborted {
     pub(super) producer_id: i64,
     #[prost(int64, tag = "2")]
     pub(super) first_offset: i64,
+}
+
+impl Start<'_> {
+    fn to_request(self) -> Request {
+        let Self { topic, partition, offset, time_ms } = self;
+        let group = topic.placement.group_of(partition);
+        Request {
+            group,
+            topic: Some(topic.name.clone()),
+            partition: Some(partition),
+            offset,
+            time_ms,
+            ..Request::default()
+        }
+    }
 }
 
 impl Monitor {
@@ -125,9 +167,28 @@ impl Monitor {
         Some(self.read(Request { group, topic, ..Request::default() }).await?.ranges)
     }
 
+    /// Returns what `group` has of each of these topics.
+    pub(super) async fn sizes(&self, group: u32, sized_topics: Vec<String>) -> Option<Vec<Sizes>> {
+        Some(self.read(Request { group, sized_topics, ..Request::default() }).await?.sizes)
+    }
+
     /// Returns about [`RECORD_BYTES_MAX`] of committed records.
-    pub(super) async fn records(&self, group: u32, topic: &str, partition: i32, offset: i64) -> Option<Response> {
-        self.read(Request { group, topic: Some(topic.into()), partition: Some(partition), offset }).await
+    pub(super) async fn records(&self, start: Start<'_>) -> Option<Response> {
+        self.read(start.to_request()).await
+    }
+
+    /// Like [`Self::records`], for only the first batch.
+    pub(super) async fn probe(&self, start: Start<'_>) -> Option<Response> {
+        self.read(Request { is_probe: true, ..start.to_request() }).await
+    }
+
+    /// Describes a consumer group. An unknown one has the state `Dead`.
+    pub(super) async fn consumer_group(&self, id: &str) -> Option<DescribedGroup> {
+        let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
+        let query = Query::ConsumerGroup(consumer_group::Query::Describe(id.into()).into());
+        let QueueReply::ConsumerGroup(reply) = ask(&self.bridge, layout.of_name(id), query).await? else { return None };
+        let ConsumerGroupReply::Described(group) = *reply else { return None };
+        Some(group)
     }
 
     async fn read(&self, request: Request) -> Option<Response> {
@@ -172,14 +233,34 @@ async fn serve(bridge: Arc<Bridge>, body: Bytes) -> Bytes {
 }
 
 /// Serves a request from this member's replica.
-async fn respond(bridge: &Bridge, Request { group, topic, partition, offset }: Request) -> Option<Response> {
+async fn respond(bridge: &Bridge, request: Request) -> Option<Response> {
+    let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics } = request;
     let served = Response { is_served: true, ..Response::default() };
+    if !sized_topics.is_empty() {
+        let QueueReply::Sizes(sizes) = ask(bridge, group, Query::Sizes(sized_topics)).await? else { return None };
+        return Some(Response { sizes: sizes.into_iter().map(Sizes).collect(), ..served });
+    }
     let Some(partition) = partition else {
         let QueueReply::Ranges(ranges) = ask(bridge, group, Query::Ranges(topic)).await? else { return None };
         return Some(Response { ranges, ..served });
     };
-    let partitions = vec![FetchPartition { topic: topic?, partition, offset, bytes_max: RECORD_BYTES_MAX }];
-    let fetch = Fetch { partitions, bytes_max: RECORD_BYTES_MAX, read_committed: true, ..Fetch::default() };
+
+    let topic = topic?;
+    if let Some(time_ms) = time_ms {
+        let query = OffsetQuery { topic: topic.clone(), partition, target: OffsetTarget::Time(time_ms) };
+        let QueueReply::Offsets(plan) = ask(bridge, group, Query::Offsets(vec![query])).await? else { return None };
+        match finish(plan).await.pop()? {
+            // No record is that late.
+            Ok(found) if found.offset < 0 => return Some(served),
+            Ok(found) => offset = offset.max(found.offset),
+            Err(error) => return Some(Response { failure: Some(error.to_string()), ..served }),
+        }
+    }
+
+    // A fetch returns its first batch, however large that is.
+    let bytes_max = if is_probe { 1 } else { RECORD_BYTES_MAX };
+    let partitions = vec![FetchPartition { topic, partition, offset, bytes_max }];
+    let fetch = Fetch { partitions, bytes_max, read_committed: true, ..Fetch::default() };
     let QueueReply::Fetch(plan) = ask(bridge, group, Query::Fetch(fetch)).await? else { return None };
     Some(match finish(plan).await.pop()? {
         Ok(fetched) => {

@@ -186,19 +186,18 @@ impl Batch {
         self.some_records(|_| true, headers_max).map(|(records, _)| records)
     }
 
-    /// Decodes the records with the wanted offsets, and returns the size of their buffer too. A decoded record or
+    /// Decodes the wanted records, and returns the size of their buffer too. A decoded record or
     /// header can be thirty times as large as its encoding, so a server must limit both numbers.
     pub(crate) fn some_records(
         &self,
-        is_wanted: impl Fn(i64) -> bool,
+        mut is_wanted: impl FnMut(&RecordView<'_>) -> bool,
         headers_max: usize,
     ) -> Result<(Vec<Record>, usize), BatchError> {
         let bytes = match self.view().inflate()?.bytes {
             Cow::Borrowed(bytes) => self.0.slice_ref(bytes),
             Cow::Owned(bytes) => bytes.into(),
         };
-        let wanted =
-            self.view().records_in(&bytes).filter(|record| record.as_ref().map_or(true, |it| is_wanted(it.offset)));
+        let wanted = self.view().records_in(&bytes).filter(|record| record.as_ref().map_or(true, &mut is_wanted));
         let records =
             wanted.map(|record| Ok(record?.to_record(&bytes, headers_max))).collect::<Result<_, BatchError>>()?;
         Ok((records, bytes.len()))

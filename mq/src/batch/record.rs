@@ -125,7 +125,7 @@ impl<'a> RecordView<'a> {
         }
     }
 
-    fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
         let mut rest = self.headers;
         std::iter::from_fn(move || if rest.is_empty() { None } else { take_header(&mut rest) })
     }

@@ -288,7 +288,7 @@ fn partitions(topics: &[TopicPartitions], entry: Entry<'_>) -> Partitions {
     known.flat_map(|(topic_id, indexes)| indexes.iter().map(move |&index| Partition { topic_id, index })).collect()
 }
 
-const CONSUMER: &str = "consumer";
+pub(super) const CONSUMER: &str = "consumer";
 /// The assignors of the stock clients. Others, such as that of Kafka Streams, need data that only their leader has.
 const ASSIGNORS: [&str; 5] = ["range", "roundrobin", "sticky", "cooperative-sticky", "RoundRobinAssigner"];
 /// The most bytes of metadata and assignments that are decoded for one consumer group while an entry is applied.

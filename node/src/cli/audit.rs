@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use triune_console::utc;
+use triune_console::{AuditEntries, AuditEntry, utc};
 use triune_listener::requests::AuditKind;
 
 use super::admin::AdminClient;
 use super::client::Target;
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::admin::api::types::{AuditEntries, AuditEntry, path};
+use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
 #[command(after_help = "To find who has deleted the topic orders: triune audit orders")]

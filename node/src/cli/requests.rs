@@ -1,17 +1,16 @@
 //! `triune slow` and `triune top`: the slow requests, and the hottest keys, topics and clients, of the whole cluster.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::Value;
-use triune_console::{size, utc};
+use triune_console::{HotClient, HotName, Hottest, SlowRequest, SlowRequests, size, utc};
 
 use super::admin::AdminClient;
 use super::client::Target;
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::admin::api::types::{HotClient, HotName, Hottest, SlowRequest, SlowRequests, path};
+use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
 #[command(after_help = STAGES)]
@@ -47,22 +46,10 @@ pub(super) async fn slow(options: SlowOptions) -> anyhow::Result<ExitCode> {
 
 pub(super) async fn top(options: TopOptions) -> anyhow::Result<ExitCode> {
     let mut top: Hottest = AdminClient::new(&options.target).get(path::REQUESTS_TOP).await?;
-    limit_each_port(&mut top.clients, options.limit, |client| &client.port);
-    limit_each_port(&mut top.keys, options.limit, |key| &key.port);
-    top.topics.truncate(options.limit);
+    top.limit_each_port(options.limit);
     warn_of(&top.unreachable);
     print_line(&if options.format.json { serde_json::to_string(&top)? } else { describe_top(&top) });
     Ok(ExitCode::SUCCESS)
-}
-
-/// Keeps the first rows of each port. A Redis client makes far more requests than others, and would hide them.
-fn limit_each_port<T>(rows: &mut Vec<T>, limit: usize, port_of: impl Fn(&T) -> &String) {
-    let mut counts = BTreeMap::<String, usize>::new();
-    rows.retain(|row| {
-        let count = counts.entry(port_of(row).clone()).or_default();
-        *count += 1;
-        *count <= limit
-    });
 }
 
 fn warn_of(unreachable: &[String]) {

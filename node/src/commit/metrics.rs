@@ -1,11 +1,14 @@
 //! The metrics of one commit: how many transactions across stores end in which way, and how long they take.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use triune_console::{CommitCounts, CommitFigures};
 use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Status};
+use triune_member::host::{Timer, Timings};
 
 /// The transactions that this member has coordinated. Every series exists from the start.
 #[derive(Debug)]
@@ -16,6 +19,8 @@ pub(crate) struct CommitMetrics {
     pub(super) redis: Series,
     /// The batches of SQL transactions.
     pub(super) source: Series,
+    /// The durations of all three, for the console.
+    timer: Arc<Timer>,
 }
 
 /// The transactions of one kind of client.
@@ -24,6 +29,8 @@ pub(super) struct Series {
     /// In the order of [`Outcome`].
     outcomes: [Counter; 4],
     seconds: Histogram,
+    /// Shared with the other kinds.
+    timer: Arc<Timer>,
 }
 
 /// How a transaction has ended.
@@ -55,7 +62,9 @@ impl Series {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.series.seconds.observe(self.began.elapsed().as_secs_f64());
+        let took = self.began.elapsed();
+        self.series.seconds.observe(took.as_secs_f64());
+        self.series.timer.add(took);
         if let Some(counter) = self.series.outcomes.get(self.outcome as usize) {
             counter.inc();
         }
@@ -64,9 +73,33 @@ impl Drop for Attempt<'_> {
 
 impl Default for CommitMetrics {
     fn default() -> Self {
-        let series =
-            || Series { outcomes: Default::default(), seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 17)) };
-        Self { etcd: series(), redis: series(), source: series() }
+        let timer = Arc::<Timer>::default();
+        let series = || Series {
+            outcomes: Default::default(),
+            seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 17)),
+            timer: Arc::clone(&timer),
+        };
+        Self { etcd: series(), redis: series(), source: series(), timer }
+    }
+}
+
+impl CommitMetrics {
+    fn by_origin(&self) -> [(&'static str, &Series); 3] {
+        [("etcd", &self.etcd), ("redis", &self.redis), ("source", &self.source)]
+    }
+}
+
+impl CommitFigures for CommitMetrics {
+    fn counts(&self) -> Vec<CommitCounts> {
+        let counts = |(origin, series): (&str, &Series)| {
+            let [committed, guard_failed, refused, unknown] = series.outcomes.each_ref().map(Counter::get);
+            CommitCounts { origin: origin.into(), committed, guard_failed, refused, unknown }
+        };
+        self.by_origin().map(counts).into()
+    }
+
+    fn timings(&self) -> Timings {
+        self.timer.read()
     }
 }
 
@@ -75,7 +108,7 @@ impl Collector for CommitMetrics {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         let mut outcomes = Vec::new();
         let mut seconds = Vec::new();
-        for (origin, series) in [("etcd", &self.etcd), ("redis", &self.redis), ("source", &self.source)] {
+        for (origin, series) in self.by_origin() {
             for (outcome, counter) in OUTCOMES.into_iter().zip(&series.outcomes) {
                 outcomes.push(([("origin", origin), ("outcome", outcome)], counter.clone()));
             }

@@ -19,7 +19,6 @@ use triune_listener::{Acceptor, Client, ConnectionLimit};
 use triune_member::Observer;
 use triune_member::api::{Header, Output, Status};
 use triune_member::clock::SharedClock;
-use triune_member::host::Totals;
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 
@@ -308,10 +307,5 @@ impl Collector for CacheService {
         page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
         page.counter("triune_cache_durable_hits", "Reads of durable databases here that found their key", hits);
         page.counter("triune_cache_durable_misses", "Reads of durable databases here that did not", misses);
-    }
-
-    fn requests(&self) -> Option<(&'static str, Totals)> {
-        let Counters { commands, command_micros, .. } = self.shared.figures.lock().counters;
-        Some(("cache", Totals { count: commands, micros: command_micros }))
     }
 }

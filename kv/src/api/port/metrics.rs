@@ -21,7 +21,6 @@ use tonic::Code;
 use tonic::codegen::Service;
 use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Status};
-use triune_member::host::{Timer, Totals};
 
 use crate::pb::METHODS;
 
@@ -129,7 +128,6 @@ struct MethodMetrics {
     /// Indexed by status code.
     handled: [Counter; CODES.len()],
     latency: Histogram,
-    timer: Timer,
     sent_bytes: Counter,
 }
 
@@ -139,7 +137,6 @@ impl Default for GrpcMetrics {
             started: Counter::default(),
             handled: Default::default(),
             latency: Histogram::new(LATENCY_BUCKETS),
-            timer: Timer::default(),
             sent_bytes: Counter::default(),
         };
         Self { methods: METHODS.iter().map(method).map(Arc::new).collect(), received_bytes: Counter::default() }
@@ -194,9 +191,7 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let took = self.began.elapsed();
-        self.method.latency.observe(took.as_secs_f64());
-        self.method.timer.add(1, took);
+        self.method.latency.observe(self.began.elapsed().as_secs_f64());
         if let Some(handled) = self.method.handled.get(self.code as usize) {
             handled.inc();
         }
@@ -232,12 +227,5 @@ const LATENCY_BUCKETS: [f64; 14] =
 impl Collector for GrpcMetrics {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         self.export(page);
-    }
-
-    /// Only the reads and writes of keys count. A watch or a lock lasts as long as its client wants.
-    fn requests(&self) -> Option<(&'static str, Totals)> {
-        let methods = METHODS.iter().zip(&self.methods).filter(|((path, _), _)| path.starts_with("/etcdserverpb.KV/"));
-        let add = |a: Totals, b: Totals| Totals { count: a.count + b.count, micros: a.micros + b.micros };
-        Some(("kv", methods.map(|(_, method)| method.timer.totals()).reduce(add)?))
     }
 }

@@ -37,7 +37,6 @@ use triune_listener::login::Logins;
 use triune_txn::source::Sources;
 
 use self::error::{ApiError, Json};
-pub(crate) use self::requests::RequestPoll;
 use self::types::{Location, path};
 
 /// One member's admin API. A clone shares it.
@@ -45,7 +44,6 @@ use self::types::{Location, path};
 pub(crate) struct AdminApi {
     pub(crate) logins: Logins,
     pub(crate) console: Console,
-    pub(crate) requests: Arc<RequestPoll>,
     pub(crate) sources: Sources,
     /// The address of the admin port, or `None` if `--listeners` leaves it out.
     pub(crate) addr: Option<SocketAddr>,

@@ -1,9 +1,8 @@
 //! The paths and JSON bodies of the admin API. The handlers and the commands both use them, and a command's `--json`
 //! prints the response as it is.
 //!
-//! The responses of `status` and `groups` are [`triune_console::Cluster`] and [`triune_console::Groups`], which the
-//! console's pages and the metrics show too. A request with an unknown field is refused, so a misspelt option is never
-//! ignored. A response may gain fields.
+//! The responses of `status`, `groups`, `slow`, `top` and `audit` are types of [`triune_console`], whose pages show them
+//! too. A request with an unknown field is refused, so a misspelt option is never ignored. A response may gain fields.
 //!
 //! A *group* is one replicated log. A *data group* has only queue partitions, on some of the members. To *drain* a
 //! member is to move its groups to others. A *source* is a SQL database whose transactions take effect in Triune.
@@ -263,117 +262,4 @@ pub(crate) struct SourceStatus {
 pub(crate) struct Retried {
     /// The number of transactions that wait again.
     pub(crate) transactions: u64,
-}
-
-/// The slow requests that the members have kept.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct SlowRequests {
-    /// Latest first.
-    pub(crate) requests: Vec<SlowRequest>,
-    /// The members that did not answer, and whose requests are missing.
-    pub(crate) unreachable: Vec<String>,
-}
-
-/// One slow request, or several of one connection that were served together. The four stages add up to its duration.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct SlowRequest {
-    /// In ms since 1970.
-    pub(crate) began_ms: u64,
-    /// The member that the client was connected to.
-    pub(crate) member: String,
-    /// `etcd`, `redis` or `kafka`.
-    pub(crate) port: String,
-    pub(crate) operation: String,
-    pub(crate) count: u64,
-    pub(crate) outcome: String,
-    /// `None` without a login.
-    pub(crate) user: Option<String>,
-    /// The client's `host:port`.
-    pub(crate) client: String,
-    /// What the client calls itself.
-    pub(crate) client_name: Option<String>,
-    /// The database of a key of the cache.
-    pub(crate) database: Option<u8>,
-    /// The first key or topic.
-    pub(crate) name: Option<String>,
-    /// The size of the requests and their responses.
-    pub(crate) bytes: u64,
-    pub(crate) duration_us: u64,
-    pub(crate) waiting_us: u64,
-    pub(crate) replicating_us: u64,
-    pub(crate) syncing_us: u64,
-    pub(crate) applying_us: u64,
-}
-
-/// What has had the most requests in the last 10 to 20 seconds.
-#[derive(Debug, Default, Deserialize, Serialize)]
-pub(crate) struct Hottest {
-    /// Most requests first.
-    pub(crate) clients: Vec<HotClient>,
-    /// Most requests first.
-    pub(crate) keys: Vec<HotName>,
-    /// Most bytes first.
-    pub(crate) topics: Vec<HotName>,
-    /// The members that did not answer, and whose requests are missing.
-    pub(crate) unreachable: Vec<String>,
-}
-
-/// The connections to one kind of port that have the same user, host and name.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct HotClient {
-    pub(crate) port: String,
-    /// `None` without a login.
-    pub(crate) user: Option<String>,
-    pub(crate) host: String,
-    /// What the client calls itself.
-    pub(crate) client_name: Option<String>,
-    /// The client's end of a connection that it has used lately. It leads to the process on `host`.
-    pub(crate) last_tcp_port: u16,
-    /// The members that it has sent requests to.
-    pub(crate) members: Vec<String>,
-    #[serde(flatten)]
-    pub(crate) rate: Rate,
-}
-
-/// A key or a topic.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct HotName {
-    pub(crate) port: String,
-    /// The database of a key of the cache.
-    pub(crate) database: Option<u8>,
-    pub(crate) name: String,
-    #[serde(flatten)]
-    pub(crate) rate: Rate,
-}
-
-/// An estimate of a load.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct Rate {
-    pub(crate) requests_per_s: f64,
-    /// In both directions. It is 0 for a key of the cache.
-    pub(crate) bytes_per_s: f64,
-}
-
-/// Entries of the audit log.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct AuditEntries {
-    /// Latest first.
-    pub(crate) entries: Vec<AuditEntry>,
-}
-
-/// An entry as it is stored. `docs/operating/audit.md` describes the fields.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct AuditEntry {
-    pub(crate) time_ms: u64,
-    pub(crate) kind: String,
-    pub(crate) member: String,
-    pub(crate) port: Option<String>,
-    pub(crate) operation: String,
-    pub(crate) target: Option<String>,
-    pub(crate) outcome: String,
-    pub(crate) count: u64,
-    pub(crate) user: Option<String>,
-    pub(crate) host: Option<String>,
-    pub(crate) tcp_port: Option<u16>,
-    pub(crate) client_name: Option<String>,
 }

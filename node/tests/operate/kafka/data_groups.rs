@@ -127,7 +127,9 @@ fn a_fetch_treats_each_group_alone(cluster: &Cluster, here: usize, away: usize, 
 
 fn offsets_and_records_are_shown_everywhere(cluster: &Cluster, voter: usize) {
     assert!(page(cluster, 0, "/topic?name=t").contains("<code>second</code>"));
-    assert!(page(cluster, 0, "/consumer-group?id=g").contains("Lag: 2."));
+    assert!(page(cluster, 0, "/consumer-group?id=g").contains("<dt>Lag</dt><dd>2</dd>"));
+    assert!(page(cluster, 0, "/search?name=t&text=second&from=1970-01-01T00:00").contains("<code>second</code>"));
+    assert!(!page(cluster, 0, "/topic?name=t").contains("<dt>Size</dt><dd>0 B"));
     let mut series = vec![r#"kafka_consumergroup_lag_sum{consumergroup="g",topic="t"} 2"#.to_owned()];
     series
         .extend((0..5).map(|it| format!(r#"kafka_topic_partition_current_offset{{partition="{it}",topic="wide"}} 1"#)));

@@ -1,20 +1,26 @@
-// Fetches the page again every two seconds, and replaces its content. Everything else works without this script.
-"use strict";
+// Fetches the page again every two seconds, and replaces its content. If a part has the attribute `data-live`, only that
+// part is replaced, with the content of the page that it names. Everything else works without this script.
 
-const [content, live, stale] = ["content", "live", "stale"].map((id) => document.getElementById(id));
+const [live, stale] = ["live", "stale"].map((id) => document.getElementById(id));
+const content = document.querySelector("[data-live]") ?? document.getElementById("content");
+// The address of the page may have a password, which `fetch` refuses.
+const address = new URL(content.dataset.live ?? "", location.origin + location.pathname + location.search);
 let updated = new Date();
 
 async function update() {
-  // The address may have a password, which `fetch` refuses.
-  const response = await fetch(location.origin + location.pathname + location.search, { signal: AbortSignal.timeout(10000) });
+  const response = await fetch(address, { signal: AbortSignal.timeout(10000) });
   const text = await response.text();
   const fresh = new DOMParser().parseFromString(text, "text/html").getElementById("content");
   // Another attempt would only ask for the password again.
   if (response.status === 401) live.checked = false;
   if (!fresh) return content.replaceChildren(text);
+
   const focused = content.contains(document.activeElement) && document.activeElement.getAttribute("href");
+  const scrolled = [...content.querySelectorAll(".table")].map((table) => table.scrollLeft);
   content.replaceChildren(...fresh.childNodes);
   [...content.querySelectorAll("a")].find((link) => link.getAttribute("href") === focused)?.focus({ preventScroll: true });
+  content.querySelectorAll(".table").forEach((table, at) => (table.scrollLeft = scrolled[at] ?? 0));
+  document.dispatchEvent(new Event("updated"));
 }
 
 async function poll() {

@@ -3,7 +3,14 @@
 //! The console calls an `Inspector` with the *visitor*, its logged-in user. The inspector checks that user's rights,
 //! and reads through a `Monitor`. That asks another member if this one has no replica of a partition's *group*, that is
 //! its replicated log.
+//!
+//! This file has the names, offsets and sizes. `records.rs` reads one partition, and `search.rs` looks through all.
 
+mod rates;
+mod records;
+mod search;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,12 +21,15 @@ use triune_listener::http::Visitor;
 use triune_member::host::Host;
 use triune_transport::{Channel, ServiceId};
 
-use super::monitor::{Monitor, RECORD_BYTES_MAX, Response};
+use self::rates::Reports;
+pub use self::records::{PageAt, RecordPage};
+pub use self::search::{Cursor, Findings, Search};
+use super::monitor::{Monitor, Sizes};
 use super::rights::{Need, Rights};
-use crate::consumer_group::LagReport;
+use crate::consumer_group::{LagReport, Roster};
 use crate::store::{Query, QueueReply};
 use crate::tasks::reads::blocking;
-use crate::{Batch, BatchError, CommittedFilter, Countback, QueueError, Record, TopicDescription};
+use crate::{BatchError, QueueError, TopicDescription};
 
 /// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it
 /// may see old state.
@@ -29,8 +39,10 @@ use crate::{Batch, BatchError, CommittedFilter, Countback, QueueError, Record, T
 #[derive(Debug)]
 pub struct Inspector {
     monitor: Monitor,
-    /// The last report and its time. A report takes milliseconds of the member's thread, so all users share one.
-    last_report: Mutex<Option<(Instant, Arc<LagReport>)>>,
+    /// A report takes milliseconds of the member's thread, so all users share it.
+    reports: Mutex<Reports>,
+    /// Held for each read of a search, and for the pause after it.
+    search_turn: Mutex<()>,
 }
 
 /// Why an [`Inspector`] has no answer.
@@ -40,6 +52,9 @@ pub enum InspectError {
     /// Grant the right. This does not tell whether the topic exists.
     #[error("the user may not read this topic")]
     Denied,
+    /// Grant the right. This does not tell whether the consumer group exists.
+    #[error("the user may not describe this consumer group")]
+    ConsumerGroupDenied,
     /// Try again, or at another member.
     #[error("the member does not answer")]
     Unavailable,
@@ -58,14 +73,14 @@ pub enum InspectError {
 }
 
 impl Inspector {
-    /// The most headers that [`Self::records`] returns of each record.
+    /// The most headers that an inspector returns of each record.
     pub const HEADERS_MAX: usize = 20;
 
     /// Adds an inspector to `host`, which must have the queue. Every member needs one, because it answers the others.
     ///
     /// Call the methods only while the member's [users are current](triune_listener::login::Logins::is_ready).
     pub fn add(host: &mut Host) -> Self {
-        Self { monitor: Monitor::add(host, SERVICE), last_report: Mutex::default() }
+        Self { monitor: Monitor::add(host, SERVICE), reports: Mutex::default(), search_turn: Mutex::default() }
     }
 
     /// Lists the topics and consumer groups that the user may describe. The list may be a second old.
@@ -113,65 +128,79 @@ impl Inspector {
         Ok((topic, offsets))
     }
 
-    /// Returns committed records with these offsets, and the offset to continue at. It ends early after about 1 MiB. The
-    /// gap of a restore does not count, so the offsets end that much later.
+    /// Returns the bytes that one replica of each partition has on disk, by topic. It leaves out the topics that do
+    /// not exist, or that the user may not describe.
     ///
     /// # Errors
-    /// If the partition does not have the first offset, or the user may not read the topic.
-    pub async fn records(
+    /// If no replica of one of the partitions answers.
+    pub async fn sizes(
         &self,
         visitor: &Visitor,
-        topic: &TopicDescription,
-        partition: i32,
-        offsets: Range<i64>,
-    ) -> Result<(Vec<Record>, i64), InspectError> {
-        let fetched = self.fetch(visitor, topic, partition, offsets.start).await?;
-        Ok(blocking(&THREADS, move || decode(fetched, offsets)).await?)
-    }
+        mut names: Vec<String>,
+    ) -> Result<BTreeMap<String, Vec<u64>>, InspectError> {
+        let rights = rights_to_describe(visitor);
+        names.retain(|name| rights.topic(Need::Describe, name).is_ok());
+        let Some(QueueReply::Topics(topics)) = self.monitor.ask_first(Query::Topics(Some(names))).await else {
+            return Err(InspectError::Unavailable);
+        };
+        let topics = Vec::from_iter(topics.into_iter().flatten());
+        let names = Vec::from_iter(topics.iter().map(|topic| topic.name.clone()));
+        let groups = BTreeSet::from_iter(topics.iter().flat_map(TopicDescription::groups));
 
-    /// Finishes a [`Countback`] in a partition, and returns its offset.
-    ///
-    /// # Errors
-    /// As [`Self::records`].
-    pub async fn count_back(
-        &self,
-        visitor: &Visitor,
-        topic: &TopicDescription,
-        partition: i32,
-        mut countback: Countback,
-    ) -> Result<i64, InspectError> {
-        loop {
-            let fetched = self.fetch(visitor, topic, partition, countback.offset()).await?;
-            let first = fetched.records.into_iter().flat_map(Batch::split).next();
-            if !first.is_some_and(|first| countback.skip_gap(&first)) {
-                return Ok(countback.offset());
+        let mut sums = Vec::from_iter(topics.iter().map(|topic| vec![0; topic.partitions as usize]));
+        for answer in join_all(groups.into_iter().map(|group| self.monitor.sizes(group, names.clone()))).await {
+            for (sums, Sizes(sizes)) in sums.iter_mut().zip(answer.ok_or(InspectError::NoReplica)?) {
+                for (sum, size) in sums.iter_mut().zip(sizes) {
+                    *sum += size;
+                }
             }
         }
+        Ok(names.into_iter().zip(sums).collect())
     }
 
-    async fn fetch(
-        &self,
-        visitor: &Visitor,
-        topic: &TopicDescription,
-        partition: i32,
-        offset: i64,
-    ) -> Result<Response, InspectError> {
-        rights(visitor).topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
-        let read = self.monitor.records(topic.placement.group_of(partition), &topic.name, partition, offset);
-        match read.await.ok_or(InspectError::NoReplica)? {
-            Response { failure: Some(reason), .. } => Err(InspectError::Unreadable(reason)),
-            fetched => Ok(fetched),
-        }
+    /// Returns the offsets that a topic has gained per second, between the recent calls of [`Self::lag`]. That is
+    /// `None` after the first call, and if the user may not describe the topic.
+    pub async fn rate(&self, visitor: &Visitor, topic: &str) -> Option<f64> {
+        rights_to_describe(visitor).topic(Need::Describe, topic).ok()?;
+        self.reports.lock().await.rate(topic)
+    }
+
+    /// Lists the members of a consumer group, with their partitions of the topics that the user may describe.
+    ///
+    /// # Errors
+    /// If the user may not describe the consumer group. The role `monitor` is not enough, because the list has hosts.
+    pub async fn roster(&self, visitor: &Visitor, id: &str) -> Result<Roster, InspectError> {
+        let rights = rights(visitor);
+        rights.consumer_group(Need::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
+        let described = self.monitor.consumer_group(id).await.ok_or(InspectError::Unavailable)?;
+        let decode = move || {
+            let mut roster = Roster::new(described);
+            for member in &mut roster.members {
+                member.assignment.retain(|(topic, _)| rights.topic(Need::Describe, topic).is_ok());
+            }
+            roster
+        };
+        Ok(blocking(&THREADS, decode).await)
+    }
+
+    /// Whether the user may read the records of a topic.
+    pub fn may_read(visitor: &Visitor, topic: &str) -> bool {
+        rights(visitor).topic(Need::Read, topic).is_ok()
+    }
+
+    /// Whether the user may see the settings of a topic.
+    pub fn may_see_settings(visitor: &Visitor, topic: &str) -> bool {
+        rights_to_describe(visitor).topic(Need::DescribeConfigs, topic).is_ok()
     }
 
     async fn shared_report(&self) -> Result<Arc<LagReport>, InspectError> {
-        let mut last = self.last_report.lock().await;
-        if let Some((_, report)) = last.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+        let mut reports = self.reports.lock().await;
+        if let Some((_, report)) = reports.latest().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Ok(Arc::clone(report));
         }
-        let reports = self.monitor.lag().await.ok_or(InspectError::Unavailable)?;
-        let report = blocking(&THREADS, move || Arc::new(LagReport::merge(reports))).await;
-        *last = Some((Instant::now(), Arc::clone(&report)));
+        let parts = self.monitor.lag().await.ok_or(InspectError::Unavailable)?;
+        let report = blocking(&THREADS, move || Arc::new(LagReport::merge(parts))).await;
+        reports.add(Instant::now(), Arc::clone(&report));
         Ok(report)
     }
 }
@@ -182,30 +211,6 @@ fn rights(visitor: &Visitor) -> Rights {
 
 fn rights_to_describe(visitor: &Visitor) -> Rights {
     if visitor.may_monitor() { Rights::All } else { rights(visitor) }
-}
-
-/// Returns the committed records with `offsets` in `fetched`, and the offset to continue at.
-fn decode(fetched: Response, mut offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
-    let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
-    let mut records = Vec::new();
-    let mut next = offsets.start;
-    let mut bytes = 0;
-    for batch in fetched.records.into_iter().flat_map(Batch::split) {
-        // A record keeps its whole batch in memory, and a compressed one may be far larger than it was in the fetch.
-        if next >= offsets.end || bytes >= RECORD_BYTES_MAX {
-            break;
-        }
-        if let Some(gap) = batch.gap() {
-            offsets.end = offsets.end.saturating_add(gap.end - next);
-        }
-        next = batch.end_offset().min(offsets.end);
-        if filter.accepts(&batch) {
-            let (wanted, size) = batch.some_records(|offset| offsets.contains(&offset), Inspector::HEADERS_MAX)?;
-            records.extend(wanted);
-            bytes += size;
-        }
-    }
-    Ok((records, next))
 }
 
 /// Limits the threads for decoding and filtering. Only people wait for this work, so one is enough.

@@ -1,0 +1,69 @@
+//! The page that lists the latest entries of the audit log.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use maud::{Markup, Render as _, html};
+use triune_listener::requests::AuditKind;
+use triune_mq::AUDIT_TOPIC;
+use triune_mq::api::Inspector;
+
+use super::visit::{Failure, Page, Visit, text_field};
+use crate::audit::{AuditEntry, AuditFilter};
+use crate::markup::Column::{Name, Text};
+use crate::markup::{Row, escaped_key, optional, table};
+use crate::text::{count, utc};
+
+pub(super) async fn audit(visit: Visit) -> Response {
+    let kind = AuditKind::ALL.into_iter().find(|kind| kind.name() == visit.text("kind"));
+    let fields = html! {
+        (text_field(&visit, "Contains text", "find"))
+        label {
+            span { "Kind" }
+            select name="kind" {
+                option value="" { "all" }
+                @for it in AuditKind::ALL { option selected[Some(it) == kind] { (it.name()) } }
+            }
+        }
+    };
+    visit.respond(Page::still("audit", "Audit log").with_fields(fields), content(&visit, kind).await)
+}
+
+async fn content(visit: &Visit, kind: Option<AuditKind>) -> Result<Markup, Failure> {
+    visit.require_current_users()?;
+    if !Inspector::may_read(&visit.visitor, AUDIT_TOPIC) {
+        return Err(Failure(StatusCode::FORBIDDEN, "This page needs the role auditor or root.".into()));
+    }
+    let filter = AuditFilter { kind, text: visit.text("find"), limit: ENTRIES_MAX };
+    let audit = filter.read(&visit.site.logins).await;
+    let entries =
+        audit.map_err(|refusal| Failure::unavailable(format!("Cannot read the audit log: {refusal}.")))?.entries;
+    let (shown, pager) = visit.paginate(&entries);
+    let columns =
+        [Name("Time (UTC)"), Name("User"), Name("Operation"), Text("Target"), Name("Outcome"), Name("Client")];
+    Ok(html! {
+        (table("audit", columns, shown.iter().map(row)))
+        @if entries.is_empty() { p.dim { "The audit log has no such entry." } }
+        (pager)
+        @if entries.len() == ENTRIES_MAX { p.dim { "These are only the latest matches. Search for a text to find earlier ones." } }
+    })
+}
+
+fn row(entry: &AuditEntry) -> Row<6> {
+    let client = html! {
+        (optional(entry.host.as_ref()))
+        @if let Some(name) = &entry.client_name { " " (escaped_key(name)) }
+    };
+    // A target can be a sentence, which may break between its words.
+    let words = entry.target.iter().flat_map(|target| target.split(' '));
+    let cells = [
+        utc(entry.time_ms).render(),
+        entry.user.as_deref().map_or_else(|| html! { span.dim { "no login" } }, escaped_key),
+        html! { span.dim { (optional(entry.port.as_ref())) } " " (entry.operation) },
+        html! { @for word in words { (escaped_key(word)) " " } },
+        html! { (entry.outcome) @if entry.count > 1 { " × " (count(entry.count)) } },
+        client,
+    ];
+    Row { cells, is_bad: entry.outcome != "ok" }
+}
+
+const ENTRIES_MAX: usize = 1_000;

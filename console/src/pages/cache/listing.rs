@@ -1,0 +1,72 @@
+//! Lists the keys of a database that match a pattern, with a bounded part of a `SCAN` for each page.
+
+use maud::{Markup, Render as _, html};
+
+use super::connection::{Connection, Reply};
+use super::key::{expiry, memory};
+use crate::markup::Column::{Name, Number, Text};
+use crate::markup::{key, table};
+use crate::pages::visit::{Failure, Visit, link};
+use crate::text::preview;
+
+pub(super) async fn show(visit: &Visit, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
+    let (found, next) = scan(visit, cache).await?;
+    // `SCAN` also returns the keys that its user may not read. The page leaves them out.
+    let kinds = cache.for_each_key(&[b"TYPE"], &found, &[]).await?;
+    let readable = found.into_iter().zip(kinds).filter(|(_, kind)| !matches!(kind.bytes(), b"" | b"none"));
+    let (keys, kinds): (Vec<_>, Vec<_>) = readable.unzip();
+
+    let expiries = cache.for_each_key(&[b"PTTL"], &keys, &[]).await?;
+    let sizes = cache.for_each_key(&[b"MEMORY", b"USAGE"], &keys, &[]).await?;
+    let mut beginnings = beginnings(cache, &keys, &kinds).await?.into_iter();
+    let database = database.to_string();
+    let mut rows = Vec::new();
+    for (((name, kind), ttl_ms), bytes) in keys.iter().zip(&kinds).zip(&expiries).zip(&sizes) {
+        let beginning = if is_string(kind) { beginnings.next() } else { None };
+        rows.push([
+            html! { a href=(link("", [("database", database.as_bytes()), ("key", name)])) { (key(name)) } },
+            preview(kind.bytes()).render(),
+            memory(bytes).render(),
+            expiry(ttl_ms).render(),
+            html! { @if let Some(text) = beginning { code.line { (preview(text.bytes())) } } },
+        ]);
+    }
+    Ok(html! {
+        (table("keys", [Name("Key"), Name("Type"), Number("Memory"), Name("Expires"), Text("Value begins")], rows))
+        @if keys.is_empty() { p.dim { @if next.is_some() { "No key matches in this part of the database." } @else { "No keys." } } }
+        @if let Some(next) = next { p.pager { a href=(visit.link_with("cursor", next.to_string())) { "Next" } } }
+    })
+}
+
+/// Returns the next keys, sorted, and the cursor after them unless the database has no more.
+async fn scan(visit: &Visit, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
+    let pattern = Some(visit.bytes("pattern")).filter(|pattern| !pattern.is_empty()).unwrap_or(b"*");
+    let mut next = Some(visit.number::<u64>("cursor").unwrap_or(0));
+    let mut keys = Vec::new();
+    for _ in 0..SCANS_MAX {
+        let Some(cursor) = next.filter(|_| keys.len() < KEYS_MIN) else { break };
+        let reply = cache.call(&[b"SCAN", cursor.to_string().as_bytes(), b"MATCH", pattern, b"COUNT", b"100"]).await?;
+        let (cursor, found) = reply.page();
+        keys.extend(found.iter().map(|key| key.bytes().to_vec()));
+        next = cursor;
+    }
+    keys.sort();
+    keys.dedup();
+    Ok((keys, next))
+}
+
+/// Returns the first bytes of each string among the keys.
+async fn beginnings(cache: &mut Connection, keys: &[Vec<u8>], kinds: &[Reply]) -> Result<Vec<Reply>, Failure> {
+    let strings = keys.iter().zip(kinds).filter(|(_, kind)| is_string(kind));
+    let strings = Vec::from_iter(strings.map(|(key, _)| key.clone()));
+    cache.for_each_key(&[b"GETRANGE"], &strings, &[b"0", b"159"]).await
+}
+
+fn is_string(kind: &Reply) -> bool {
+    kind.bytes() == b"string"
+}
+
+/// A page ends once it has this many keys.
+const KEYS_MIN: usize = 50;
+/// So a page looks at about 10,000 keys at most.
+const SCANS_MAX: usize = 100;

@@ -1,0 +1,83 @@
+//! The cache's page: its memory and hit rate with a list of keys, or one key with its value.
+//!
+//! The page is a Redis client, so routing and rights are those of the port.
+
+mod connection;
+mod key;
+mod listing;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::response::Response;
+use maud::{Markup, html};
+use tokio::time::timeout;
+use triune_cache::DATABASES;
+
+use self::connection::Connection;
+use super::visit::{Failure, Page, Visit, link, text_field};
+use crate::markup::figures;
+use crate::text::{count, size};
+
+pub(super) async fn cache(visit: Visit) -> Response {
+    let database = visit.number::<u8>("database").unwrap_or(0);
+    let fields = html! {
+        label { span { "Database" } input type="number" name="database" min="0" max=(DATABASES - 1) value=(database); }
+        (text_field(&visit, "Pattern, as in cart:*", "pattern"))
+        // This field is always empty, because a key that stays in it would hide the list.
+        label { span { "Or one key" } input type="search" name="key"; }
+    };
+    let silent = |_| Err(Failure::unavailable("The cache does not answer. It needs a leader."));
+    let content = timeout(TIMEOUT, content(&visit, database)).await.unwrap_or_else(silent);
+    visit.respond(Page::still("cache", "Cache").with_fields(fields), content)
+}
+
+async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
+    visit.require_current_users()?;
+    let mut cache = Connection::open(visit, database).await?;
+    if !visit.bytes("key").is_empty() {
+        return key::show(visit, &mut cache).await;
+    }
+
+    // A user with only ACL rules may lack the right to `INFO`.
+    let info = cache.call(&[b"INFO", b"memory", b"stats", b"keyspace"]).await;
+    let summary = info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes())));
+    // A role does not allow `SCAN`. Merely opening the page must not put a refusal into the audit log.
+    let keys = if visit.is_root() || visit.has("pattern") {
+        listing::show(visit, &mut cache, database).await?
+    } else {
+        html! { p.dim { "Enter a key, or a pattern if your ACL rules allow SCAN." } }
+    };
+    Ok(html! { (summary) h2 { "Keys of database " (database) } (keys) })
+}
+
+/// Shows the main figures of a reply to `INFO`, and links to the databases that have keys.
+fn summary(info: &str) -> Markup {
+    let fields = BTreeMap::from_iter(info.lines().filter_map(|line| line.split_once(':')));
+    let number = |name| fields.get(name).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+    let keys_of = |database: u8| {
+        let (keys, _) = fields.get(format!("db{database}").as_str())?.strip_prefix("keys=")?.split_once(',')?;
+        Some((database.to_string(), keys.parse::<u64>().ok()?))
+    };
+    let databases = Vec::from_iter((0..DATABASES).filter_map(keys_of));
+    let hits = number("keyspace_hits");
+    let reads = hits + number("keyspace_misses");
+    let hit_rate = if reads == 0 { "no reads".into() } else { format!("{:.1} %", 100.0 * hits as f64 / reads as f64) };
+    html! {
+        (figures([
+            ("Keys", count(databases.iter().map(|(_, keys)| keys).sum::<u64>())),
+            ("Memory", size(number("used_memory"))),
+            ("Limit", Some(number("maxmemory")).filter(|limit| *limit > 0).map_or("none".into(), size)),
+            ("Hit rate", hit_rate),
+            ("Evicted", count(number("evicted_keys"))),
+            ("Expired", count(number("expired_keys"))),
+        ]))
+        p.pager {
+            @for (database, keys) in &databases {
+                span { a href=(link("", [("database", database.as_bytes())])) { "Database " (database) } " " span.dim { "keys: " (count(*keys)) } }
+            }
+        }
+    }
+}
+
+const TIMEOUT: Duration = Duration::from_secs(5);

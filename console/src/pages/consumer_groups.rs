@@ -1,0 +1,139 @@
+//! The pages of consumer groups: the list with their lag, and one with its members and offsets.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use maud::{Markup, Render as _, html};
+use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEntry};
+
+use super::queue::{consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
+use super::visit::{Failure, Page, ROWS_MAX, Visit, text_field};
+use crate::markup::Column::{Name, Number, Text};
+use crate::markup::{figures, key, optional, table};
+use crate::text::{count, preview};
+
+pub(super) async fn list(visit: Visit) -> Response {
+    let content = async {
+        let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
+        let filter = visit.text("filter");
+        report.groups.retain(|group| group.id.contains(&filter));
+        report.groups.sort_by_cached_key(|group| (Reverse(lag(group)), group.id.clone()));
+        let (groups, pager) = visit.paginate(&report.groups);
+        let rows = groups.iter().map(|group| {
+            [
+                consumer_group_link(&group.id),
+                count(lag(group)).render(),
+                group.members.render(),
+                group.topics.len().render(),
+            ]
+        });
+        Ok(html! {
+            (truncation(&report))
+            (table("consumer-groups", [Name("Consumer group"), Number("Lag"), Number("Members"), Number("Topics")], rows))
+            @if groups.is_empty() { p.dim { "No consumer groups." } }
+            (pager)
+        })
+    };
+    let fields = text_field(&visit, "Name contains", "filter");
+    visit.respond(Page::live("consumer-groups", "Consumer groups").with_fields(fields), content.await)
+}
+
+pub(super) async fn one(visit: Visit) -> Response {
+    let id = visit.text("id");
+    let page = Page::live("consumer-groups", &format!("Consumer group {}", preview(id.as_bytes())));
+    visit.respond(page, content(&visit, &id).await)
+}
+
+async fn content(visit: &Visit, id: &str) -> Result<Markup, Failure> {
+    let inspector = inspector(visit)?;
+    let report = inspector.lag(&visit.visitor).await?;
+    let unknown = || Failure(StatusCode::NOT_FOUND, "The list of consumer groups does not have this one.".into());
+    let group = report.groups.iter().find(|group| group.id == id).ok_or_else(unknown)?;
+    // The role `monitor` sees the offsets, but not the members.
+    let roster = inspector.roster(&visit.visitor, id).await.map_err(Failure::from);
+
+    let mut summary = vec![("Lag", count(lag(group))), ("Members", count(group.members as u64))];
+    if let Ok(Roster { state, assignor, .. }) = &roster {
+        summary.push(("State", state.clone()));
+        summary.extend((!assignor.is_empty()).then(|| ("Assignor", preview(assignor.as_bytes()))));
+    }
+    Ok(html! {
+        (figures(summary))
+        h2 { "Members" }
+        @match &roster {
+            Ok(roster) => (members(&roster.members)),
+            Err(failure) => (failure.markup()),
+        }
+        h2 { "Committed offsets" }
+        (offsets(visit, group, roster.as_ref().map_or(&[], |roster| &roster.members)))
+    })
+}
+
+fn members(members: &[RosterEntry]) -> Markup {
+    let row = |member: &RosterEntry| {
+        let assignment = html! {
+            @for (topic, partitions) in member.assignment.iter().take(ROWS_MAX) {
+                div { (topic_link(topic)) " " (runs(partitions)) }
+            }
+            @if member.assignment.len() > ROWS_MAX { "…" }
+        };
+        let id = html! {
+            (key(member.id.as_bytes()))
+            @if let Some(instance_id) = &member.instance_id { div.dim { "instance " (key(instance_id.as_bytes())) } }
+        };
+        [key(member.client_id.as_bytes()), member.host.trim_start_matches('/').render(), assignment, id]
+    };
+    let columns = [Name("Client"), Name("Host"), Text("Assigned partitions"), Name("Member ID")];
+    html! {
+        (table("members", columns, members.iter().take(ROWS_MAX).map(row)))
+        @if members.is_empty() { p.dim { "No consumer has joined." } }
+        @if members.len() > ROWS_MAX { p.dim { "These are the first " (ROWS_MAX) " members." } }
+    }
+}
+
+/// Writes partitions as in `0-3, 7`.
+fn runs(partitions: &[i32]) -> String {
+    let mut sorted = partitions.to_vec();
+    sorted.sort_unstable();
+    let runs = sorted.chunk_by(|a, b| a.abs_diff(*b) <= 1).filter_map(|run| match run {
+        [first, .., last] => Some(format!("{first}-{last}")),
+        _ => run.first().map(i32::to_string),
+    });
+    Vec::from_iter(runs).join(", ")
+}
+
+/// Lists the partitions with the most lag first, each with the member that reads it.
+fn offsets(visit: &Visit, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
+    let mut readers = BTreeMap::new();
+    for member in members {
+        for (topic, partitions) in &member.assignment {
+            readers.extend(partitions.iter().map(|partition| ((topic, *partition), &member.client_id)));
+        }
+    }
+    let all = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, *at)));
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|(_, at)| Reverse(at.lag));
+    let (shown, pager) = visit.paginate(&all);
+
+    let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, lag })| {
+        [
+            topic_link(topic),
+            partition.render(),
+            html! { a href=(records_url(topic, partition, Some(("offset", committed)))) { (count(committed)) } },
+            count(lag).render(),
+            optional(readers.get(&(topic, partition)).map(|client_id| key(client_id.as_bytes()))),
+        ]
+    });
+    let columns = [Name("Topic"), Number("Partition"), Number("Committed offset"), Number("Lag"), Name("Read by")];
+    html! {
+        (table("offsets", columns, rows))
+        @if all.is_empty() { p.dim { "No offsets." } }
+        (pager)
+    }
+}
+
+fn lag(group: &ConsumerGroupLag) -> i128 {
+    total_lag(group.topics.iter().flat_map(|(_, partitions)| partitions))
+}

@@ -1,0 +1,130 @@
+//! The page that lists the slow requests of all members, and shows where the time of each has gone.
+
+use axum::response::Response;
+use maud::{Markup, Render as _, html};
+
+use super::clients::{missing_members, subject};
+use super::visit::{Failure, Page, Visit, text_field};
+use crate::markup::Column::{Name, Number, Text};
+use crate::markup::{Row, escaped_key, optional, table};
+use crate::requests::{SlowRequest, SlowRequests};
+use crate::text::{decimal, utc};
+
+/// A part of a request's time.
+struct Stage {
+    /// Also the class that gives it its colour.
+    name: &'static str,
+    micros: fn(&SlowRequest) -> u64,
+    /// What the request has waited for, and what to do if this is the longest stage.
+    advice: &'static str,
+}
+
+pub(super) async fn slow(visit: Visit) -> Response {
+    let fields = text_field(&visit, "Operation, key, topic, user or client", "filter");
+    visit.respond(Page::live("slow", "Slow requests").with_fields(fields), content(&visit).await)
+}
+
+async fn content(visit: &Visit) -> Result<Markup, Failure> {
+    visit.require_root()?;
+    let SlowRequests { mut requests, unreachable } = visit.site.requests.slow().await;
+    let filter = visit.text("filter").to_lowercase();
+    requests.retain(|request| has_text(request, &filter));
+    let (shown, pager) = visit.paginate(&requests);
+    let columns = [
+        Name("Began (UTC)"),
+        Name("Member"),
+        Name("Request"),
+        Number("ms"),
+        Text("Stages, in ms"),
+        Name("Key or topic"),
+        Name("Client"),
+    ];
+    Ok(html! {
+        (missing_members(&unreachable))
+        @if shown.is_empty() {
+            p.dim { "No such request has been slow since the members started. The limit is " code { "--slow-request-ms" } "." }
+        } @else {
+            dl.legend { @for stage in &STAGES { div { dt { span class={ "dot " (stage.name) } {} (stage.name) } dd { (stage.advice) } } } }
+        }
+        (table("slow", columns, shown.iter().map(row)))
+        (pager)
+    })
+}
+
+/// `text` is in lower case.
+fn has_text(request: &SlowRequest, text: &str) -> bool {
+    let fields = [&request.name, &request.user, &request.client_name].into_iter().flatten();
+    fields.chain([&request.operation, &request.client]).any(|field| field.to_lowercase().contains(text))
+}
+
+fn row(request: &SlowRequest) -> Row<7> {
+    let is_bad = request.outcome != "ok";
+    let operation = html! {
+        span.dim { (request.port) } " " (request.operation)
+        @if request.count > 1 { " +" (request.count - 1) }
+        @if is_bad { div { (request.outcome) } }
+    };
+    let client = html! {
+        @if let Some(user) = &request.user { (escaped_key(user)) " at " }
+        (request.client)
+        @if let Some(name) = &request.client_name { div { (escaped_key(name)) } }
+    };
+    let cells = [
+        utc(request.began_ms).render(),
+        request.member.render(),
+        operation,
+        ms(request.duration_us).render(),
+        stages(request),
+        optional(request.name.as_ref().map(|name| subject(&request.port, request.database, name))),
+        client,
+    ];
+    Row { cells, is_bad }
+}
+
+/// Draws the stages as one bar, and names those that have taken a twentieth of the time. The longest comes first.
+fn stages(request: &SlowRequest) -> Markup {
+    let mut bars = Vec::new();
+    let mut total = 0_u64;
+    for stage in &STAGES {
+        let micros = (stage.micros)(request);
+        bars.push((stage.name, total, micros));
+        total = total.saturating_add(micros);
+    }
+    bars.sort_by_key(|(.., micros)| std::cmp::Reverse(*micros));
+    let percent = |micros: u64| format!("{:.1}%", 100.0 * micros as f64 / total.max(1) as f64);
+    html! {
+        svg.bar aria-hidden="true" {
+            @for (name, start, micros) in &bars { rect class=(name) x=(percent(*start)) width=(percent(*micros)) height="100%" {} }
+        }
+        @for (place, (name, _, micros)) in bars.iter().enumerate().filter(|(_, (.., micros))| *micros >= total / 20) {
+            span.stage.dim[place > 0] { (name) " " (ms(*micros)) } " "
+        }
+    }
+}
+
+fn ms(micros: u64) -> String {
+    decimal(micros as f64 / 1_000.0)
+}
+
+const STAGES: [Stage; 4] = [
+    Stage {
+        name: "wait",
+        micros: |request| request.waiting_us,
+        advice: "For a leader, a login, a locked key or a processor. Look for an election, and at the clients' load.",
+    },
+    Stage {
+        name: "replicate",
+        micros: |request| request.replicating_us,
+        advice: "For the network and the other members' disks. Look for a slow member.",
+    },
+    Stage {
+        name: "sync",
+        micros: |request| request.syncing_us,
+        advice: "For this member's disk. Look at its log syncs, and at what else uses the disk.",
+    },
+    Stage {
+        name: "apply",
+        micros: |request| request.applying_us,
+        advice: "For earlier writes, and its own work. Look for a long command or a large range just before.",
+    },
+];

@@ -1,0 +1,173 @@
+//! The page of one topic: its size, rate and consumers, the records of one partition, its partitions and its settings.
+//!
+//! Only the *activity* at its top is live, so that records do not move while somebody reads them.
+
+use std::ops::Range;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures_util::future::join_all;
+use maud::{Markup, Render as _, html};
+use triune_mq::api::{InspectError, Inspector, PageAt, RecordPage};
+use triune_mq::consumer_group::LagReport;
+use triune_mq::{QueueError, Setting, TopicDescription};
+
+use super::queue::{consumer_group_link, inspector, records_table, records_url, total_lag};
+use super::search;
+use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
+use crate::blocking::blocking;
+use crate::markup::Column::{Name, Number};
+use crate::markup::{figures, key, optional, table};
+use crate::text::{count, decimal, preview, size};
+
+pub(super) async fn topic(visit: Visit) -> Response {
+    let name = visit.text("name");
+    let page = Page::live("topics", &format!("Topic {}", preview(name.as_bytes())));
+    visit.respond(page, content(&visit, &name).await)
+}
+
+/// Serves only the live part of the page.
+pub(super) async fn activity(visit: Visit) -> Response {
+    let name = visit.text("name");
+    let content = async { activity_of(&visit, &name, &sizes(&visit, &name).await?).await };
+    visit.respond(Page::still("topics", "Activity"), content.await)
+}
+
+async fn content(visit: &Visit, name: &str) -> Result<Markup, Failure> {
+    let (topic, offsets) = match inspector(visit)?.topic(&visit.visitor, name).await {
+        Err(InspectError::Queue(QueueError::UnknownTopicOrPartition)) => return Err(unknown()),
+        found => found?,
+    };
+    let sizes = sizes(visit, name).await?;
+    let activity = activity_of(visit, name, &sizes).await?;
+    let partition = visit.number::<u16>("partition").unwrap_or(0);
+    let stored = offsets.get(usize::from(partition)).cloned();
+    let records = records(visit, &topic, partition.into(), stored).await.unwrap_or_else(|failure| failure.markup());
+    Ok(html! {
+        div data-live=(link("topic-activity", [("name", name.as_bytes())])) { (activity) }
+        @if Inspector::may_read(&visit.visitor, name) {
+            h2 { "Find a record in all partitions" }
+            form action="search" { (search::fields(visit)) button { "Search" } }
+        }
+        h2 id="records-title" { "Committed records of partition " (partition) }
+        form action="#records-title" {
+            input type="hidden" name="name" value=(name);
+            label { span { "Partition" } input type="number" name="partition" min="0" max=(topic.partitions - 1) value=(partition); }
+            label { span { "From offset" } input type="number" name="offset" min="0" value=(visit.text("offset")) placeholder="newest"; }
+            button { "Show" }
+        }
+        (records)
+        h2 { "Partitions" }
+        (partitions(visit, &topic, offsets, &sizes).await?)
+        @if Inspector::may_see_settings(&visit.visitor, name) {
+            h2 { "Settings" }
+            (settings(&topic))
+        }
+    })
+}
+
+/// Returns the size of each partition.
+async fn sizes(visit: &Visit, name: &str) -> Result<Vec<u64>, Failure> {
+    inspector(visit)?.sizes(&visit.visitor, vec![name.into()]).await?.remove(name).ok_or_else(unknown)
+}
+
+fn unknown() -> Failure {
+    let text = "This topic does not exist. If it was deleted, the audit log says who did that.";
+    Failure(StatusCode::NOT_FOUND, text.into())
+}
+
+async fn activity_of(visit: &Visit, name: &str, sizes: &[u64]) -> Result<Markup, Failure> {
+    let inspector = inspector(visit)?;
+    let report = inspector.lag(&visit.visitor).await?;
+    let rate = inspector.rate(&visit.visitor, name).await;
+    let consumers = consumers(&report, name);
+    Ok(html! {
+        (figures([
+            ("Size", size(sizes.iter().sum())),
+            ("Records per second", rate.map_or("…".into(), decimal)),
+            ("Partitions", count(sizes.len() as u64)),
+            ("Consumer groups", count(consumers.len() as u64)),
+        ]))
+        (table("consumers", [Name("Consumer group"), Number("Members"), Number("Lag")], consumers.into_iter().take(ROWS_MAX)))
+    })
+}
+
+/// Returns a row for each consumer group that has committed an offset of the topic.
+fn consumers(report: &LagReport, topic: &str) -> Vec<[Markup; 3]> {
+    let rows = report.groups.iter().filter_map(|group| {
+        let (_, partitions) = group.topics.iter().find(|(name, _)| name == topic)?;
+        Some([consumer_group_link(&group.id), group.members.render(), count(total_lag(partitions)).render()])
+    });
+    rows.collect()
+}
+
+/// Shows some records of a partition, by default the newest. `stored` has its offsets, or `None` if it does not exist.
+async fn records(
+    visit: &Visit,
+    topic: &TopicDescription,
+    partition: i32,
+    stored: Option<Range<i64>>,
+) -> Result<Markup, Failure> {
+    let stored = stored.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
+    // An offset comes from the URL, so it is limited to the stored range.
+    let chosen = |name| visit.number::<i64>(name).map(|offset| offset.min(stored.end).max(stored.start));
+    let at = match chosen("offset") {
+        Some(offset) => PageAt::StartOf(offset..stored.end),
+        None => PageAt::EndOf(stored.start..chosen("before").unwrap_or(stored.end)),
+    };
+    let RecordPage { offsets, records } = inspector(visit)?.records(&visit.visitor, topic, partition, at).await?;
+
+    let records = Vec::from_iter(records.into_iter().map(|record| (partition, record)));
+    let is_empty = records.is_empty();
+    let name = topic.name.clone();
+    let are_values_open = false;
+    let url = |place| records_url(&topic.name, partition, Some(place));
+    let table = blocking(move || records_table(&name, &records, are_values_open)).await;
+    Ok(html! {
+        (table)
+        @if is_empty { p.dim { "No committed records here." } }
+        p.pager {
+            @if stored.start < offsets.start { a href=(url(("before", offsets.start))) { "Earlier" } }
+            @if !offsets.is_empty() && offsets.end < stored.end { a href=(url(("offset", offsets.end))) { "Later" } }
+        }
+    })
+}
+
+async fn partitions(
+    visit: &Visit,
+    topic: &TopicDescription,
+    offsets: Vec<Range<i64>>,
+    sizes: &[u64],
+) -> Result<Markup, Failure> {
+    let inspector = inspector(visit)?;
+    let partitions = Vec::from_iter((0..).zip(offsets));
+    let (partitions, pager) = visit.paginate(&partitions);
+    let count_offsets =
+        |(index, offsets): &(i32, Range<i64>)| inspector.count_offsets(&visit.visitor, topic, *index, offsets.clone());
+    let held = join_all(partitions.iter().map(count_offsets)).await;
+
+    let rows = partitions.iter().zip(held).map(|((index, offsets), held)| {
+        [
+            html! { a href=(records_url(&topic.name, *index, None)) { (index) } },
+            count(offsets.start).render(),
+            count(offsets.end).render(),
+            optional(held.ok().map(count)),
+            optional(sizes.get(*index as usize).copied().map(size)),
+        ]
+    });
+    let columns =
+        [Name("Partition"), Number("First offset"), Number("Next offset"), Number("Offsets held"), Number("Size")];
+    Ok(html! { (table("partitions", columns, rows)) (pager) })
+}
+
+fn settings(topic: &TopicDescription) -> Markup {
+    let (own, defaults): (Vec<Setting>, _) = Setting::ALL.iter().partition(|it| topic.settings.overrides(**it));
+    let list = |settings: &[Setting]| {
+        let texts = settings.iter().map(|setting| format!("{}={}", setting.name(), topic.settings.text(*setting)));
+        html! { ul.settings { @for text in texts { li { (key(text.as_bytes())) } } } }
+    };
+    html! {
+        @if own.is_empty() { p.dim { "The topic overrides no default." } } @else { (list(&own)) }
+        details { summary { "Defaults" } (list(&defaults)) }
+    }
+}

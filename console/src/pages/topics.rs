@@ -1,0 +1,43 @@
+//! The page that lists the topics, with their sizes and rates.
+
+use axum::response::Response;
+use maud::{Markup, Render as _, html};
+
+use super::queue::{inspector, topic_link, truncation};
+use super::visit::{Failure, Page, Visit, text_field};
+use crate::markup::Column::{Name, Number};
+use crate::markup::{optional, table};
+use crate::text::{count, decimal, size};
+
+pub(super) async fn topics(visit: Visit) -> Response {
+    let page = Page::live("topics", "Topics").with_fields(text_field(&visit, "Name contains", "filter"));
+    visit.respond(page, content(&visit).await)
+}
+
+async fn content(visit: &Visit) -> Result<Markup, Failure> {
+    let inspector = inspector(visit)?;
+    let mut report = inspector.lag(&visit.visitor).await?;
+    let filter = visit.text("filter");
+    report.topics.retain(|(name, _)| name.contains(&filter));
+    let (topics, pager) = visit.paginate(&report.topics);
+    // The list is of use without the sizes too.
+    let names = topics.iter().map(|(name, _)| name.clone()).collect();
+    let sizes = inspector.sizes(&visit.visitor, names).await.unwrap_or_default();
+
+    let mut rows = Vec::new();
+    for (name, partitions) in topics {
+        rows.push([
+            topic_link(name),
+            count(partitions.len() as u64).render(),
+            optional(sizes.get(name).map(|sizes| size(sizes.iter().sum()))),
+            optional(inspector.rate(&visit.visitor, name).await.map(decimal)),
+        ]);
+    }
+    Ok(html! {
+        (truncation(&report))
+        @if report.is_truncated && !filter.is_empty() { p { "Try the whole name: " (topic_link(&filter)) } }
+        (table("topics", [Name("Topic"), Number("Partitions"), Number("Size"), Number("Records/s")], rows))
+        @if topics.is_empty() { p.dim { "No topics." } }
+        (pager)
+    })
+}

@@ -1,0 +1,51 @@
+//! The members of a consumer group with their partitions, for the console.
+
+use super::migration::{CONSUMER, ClassicAssignment};
+use crate::wire::{DescribedGroup, DescribedGroupMember, from_versioned};
+
+/// The members of one consumer group, under either protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Roster {
+    /// Kafka's name for the state, such as `Stable`.
+    pub state: String,
+    /// The name of the assignor. It is empty during a rebalance.
+    pub assignor: String,
+    /// The members, in the order of their ids.
+    pub members: Vec<RosterEntry>,
+}
+
+/// One member in a [`Roster`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RosterEntry {
+    /// The id that it has in the consumer group.
+    pub id: String,
+    /// The `group.instance.id` of a static member.
+    pub instance_id: Option<String>,
+    /// What the client calls itself.
+    pub client_id: String,
+    /// The address that it has joined from.
+    pub host: String,
+    /// Each topic with the partitions that it reads. Empty if the members are not consumers, as in Kafka Connect.
+    pub assignment: Vec<(String, Vec<i32>)>,
+}
+
+impl Roster {
+    /// Decodes the assignments, which clients have written. One that is malformed counts as empty.
+    pub(crate) fn new(group: DescribedGroup) -> Self {
+        let has_consumers = group.protocol_type == CONSUMER;
+        let entry = |member: DescribedGroupMember| {
+            let decoded: Option<ClassicAssignment> =
+                if has_consumers { from_versioned(&member.member_assignment) } else { None };
+            let topics = decoded.unwrap_or_default().assigned.into_iter();
+            RosterEntry {
+                id: member.member_id,
+                instance_id: member.group_instance_id,
+                client_id: member.client_id,
+                host: member.client_host,
+                assignment: topics.map(|topic| (topic.name, topic.partitions)).collect(),
+            }
+        };
+        let members = group.members.into_iter().map(entry).collect();
+        Self { state: group.group_state, assignor: group.protocol_data, members }
+    }
+}

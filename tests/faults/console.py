@@ -129,6 +129,8 @@ def healthy(root):
     for plot in root.page.get_by_role("img").all():
         # A rate needs two samples, which a cluster that has just started does not have.
         expect(plot.locator("polyline[stroke-width='2'], circle").first).to_be_attached()
+    root.page.get_by_role("img").last.hover()
+    expect(root.page.locator("#tip")).to_contain_text(re.compile(r"UTC\s+(m\d +p99 .* ms|none)"))
     root.screenshot("cluster")
 
 
@@ -159,6 +161,12 @@ def queue(root):
     root.open("topic?name=orders", "order 299", MARKUP, "\\xff")
     assert "aborted" not in root.page.inner_text("main")
     root.screenshot("topic")
+    root.page.get_by_label("Contains text").fill("order ")
+    root.page.get_by_role("button", name="Search").click()
+    root.sees("Found 50 among")
+    root.page.get_by_role("link", name="Continue").click()
+    expect(root.page.locator("#records tbody tr")).to_have_count(100)
+    root.screenshot("search")
     root.open("topic?name=orders&partition=3", "does not exist")
     root.open("topic?name=orders&offset=9223372036854775807", "No committed records")
     root.open(f"topic?name={MARKUP}", "does not exist", status=404)
@@ -173,20 +181,23 @@ def other_stores(root):
     root.open("cache?database=9&key=session", "string", "never")
     root.open("cache?key=session", "does not have this key")
     root.open("cache?database=16&key=session", "out of range", status=503)
-    root.open("cache?key=order:1", "hash", "in 9 h")
+    root.open("cache?key=order:1", "hash", "in 9 h", "paid")
     root.screenshot("cache")
     root.open("sources", "running", "shop has rejected transactions")
     root.screenshot("sources")
+    for path, text in ("clients", "Requests/s"), ("slow", "Slow requests"), ("audit?find=anna", "UserGrantRole"):
+        root.open(path, text)
+        root.screenshot(path.split("?")[0])
 
 
 def rights(cluster, visit):
-    for path in "/", "/placement", "/topics", "/keys", "/cache", "/sources":
+    for path in "/", "/placement", "/topics", "/keys", "/cache", "/sources", "/search", "/clients", "/slow", "/audit":
         assert cluster.page(0, path) is None, path
     anna, watcher = visit(1, "anna"), visit(2, "watcher")
     for path in "", "placement", "sources", "keys?prefix=private", "topic?name=topic1", "cache?key=other", "cache?database=9&key=session":
         anna.open(path, status=403)
     anna.open("consumer-group?id=billing", status=404)
-    for path, expected in ("topics", ["orders"]), ("consumer-groups", ["audit"]), ("cache?key=order:1", ["order:1"]):
+    for path, expected in ("topics", ["orders"]), ("consumer-groups", ["audit"]), ("cache?key=order:1", ["state"]):
         anna.open(path)
         assert anna.first_cells() == expected
     anna.open("topic?name=orders", "order 299")

@@ -1,0 +1,68 @@
+//! The browser of the cache.
+
+use std::collections::BTreeSet;
+
+use super::{ESCAPED, add_user, column, figure, link, page, page_of, status};
+use crate::harness::until;
+use crate::records::secured_member;
+use crate::redis::{Redis, one_member};
+
+#[test]
+fn each_type_shows_its_value_and_the_list_has_every_key() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    redis.call(r#"SET string '{"a":["<b>"]}' EX 36000;GET string;GET string;GET string;GET missing"#);
+    let summary = page(&cluster, "/cache");
+    assert_eq!([figure(&summary, "Keys"), figure(&summary, "Hit rate")], ["1", "75.0 %"]);
+    let string = page(&cluster, "/cache?key=string");
+    assert!(string.contains("<pre>{\n  &quot;a&quot;: [\n    &quot;&lt;b&gt;&quot;\n  ]\n}</pre>"), "{string}");
+    assert!(figure(&string, "Expires").ends_with(" h"));
+
+    redis.call("HSET hash <b> <b>;SADD set <b>;ZADD zset 1.5 <b>;XADD stream 7-1 <b> <b>");
+    let twice = ESCAPED.repeat(2);
+    for (key, heading, expected) in [
+        ("hash", "Field", ESCAPED),
+        ("hash", "Value", ESCAPED),
+        ("set", "Member", ESCAPED),
+        ("zset", "Score", "1.5"),
+        ("stream", "Fields", &twice),
+    ] {
+        assert_eq!(column(&page(&cluster, &format!("/cache?key={key}")), heading), [expected]);
+    }
+
+    let all_pages = |first: &str, heading| {
+        let mut next = Some(first.to_owned());
+        let mut cells = Vec::new();
+        while let Some(query) = next {
+            let page = page(&cluster, &format!("/cache{query}"));
+            assert!(column(&page, heading).len() < 200);
+            cells.extend(column(&page, heading));
+            next = link(&page, "Next");
+        }
+        cells
+    };
+    let numbers = Vec::from_iter((0..300).map(|number| number.to_string()));
+    redis.call(&format!("RPUSH list {}", numbers.join(" ")));
+    assert_eq!(all_pages("?key=list", "Value"), numbers);
+    redis.call(&format!("SELECT 8;MSET other 1 <b>{} 1", numbers.join(" 1 <b>")));
+    let keys = BTreeSet::from_iter(all_pages("?database=8&pattern=%3C*", "Key"));
+    assert_eq!(keys, numbers.iter().map(|number| format!("{ESCAPED}{number}")).collect());
+}
+
+#[test]
+fn a_user_sees_only_the_keys_that_it_may_read() {
+    let cluster = secured_member(&[]);
+    add_user(&cluster, "anna", &[".triune/cache/*/cart:*"]);
+    let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+    redis.call("AUTH root hunter2;ACL SETUSER ben on >hunter2 +@all ~cart:*");
+    until("the cache serves", || (redis.call("MSET cart:1 socks secret 42") == "+OK").then_some(()));
+
+    assert_eq!(column(&page_of(&cluster, "root", "/cache"), "Key"), ["cart:1", "secret"]);
+    assert_eq!(column(&page_of(&cluster, "ben", "/cache?pattern="), "Key"), ["cart:1"]);
+    assert_eq!(status(&page_of(&cluster, "anna", "/cache")), "200");
+    assert_eq!(status(&page_of(&cluster, "anna", "/cache?pattern=")), "403");
+    for user in ["anna", "ben"] {
+        assert!(page_of(&cluster, user, "/cache?key=cart:1").contains("socks"));
+        assert_eq!(status(&page_of(&cluster, user, "/cache?key=secret")), "403");
+    }
+}

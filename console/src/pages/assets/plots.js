@@ -30,7 +30,8 @@ function follow(place) {
 for (const type of ["pointermove", "pointerdown"]) {
   document.addEventListener(type, (event) => follow({ x: event.clientX, y: event.clientY }));
 }
-document.documentElement.addEventListener("mouseleave", () => follow(null));
+// A finger leaves after every tap, and the values must stay then.
+document.documentElement.addEventListener("pointerleave", (event) => event.pointerType === "touch" || follow(null));
 // A finger that begins to scroll cancels its pointer.
 document.addEventListener("pointercancel", () => follow(null));
 document.addEventListener("scroll", show);

@@ -3,8 +3,9 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Worker } = require("bullmq");
+const { drizzle } = require("drizzle-orm/node-postgres");
 const { Client } = require("pg");
-const { SqlQueue } = require("../../examples/bullmq/adapter");
+const { SqlQueue } = require("../../examples/node/adapter.cjs");
 
 // With three groups, this hash tag is in group 2, so each batch of the source needs two-phase commit.
 const options = { connection: { host: "127.0.0.1", port: Number(process.env.REDIS_PORT) }, prefix: "{a}" };
@@ -14,7 +15,10 @@ const JOB_OPTIONS = [{}, {}, { priority: 1 }, { delay: 200 }];
 async function order(queue, sql) {
   const token = randomUUID();
   await sql.query("INSERT INTO orders VALUES ($1)", [token]);
-  await queue.within(sql).add(token, {}, JOB_OPTIONS[Math.floor(Math.random() * JOB_OPTIONS.length)]);
+  const opts = JOB_OPTIONS[Math.floor(Math.random() * JOB_OPTIONS.length)];
+  const jobs = queue.within(drizzle(sql));
+  if (Math.random() < 0.5) await jobs.add(token, {}, opts);
+  else await jobs.addBulk([{ name: token, data: {}, opts }]);
 }
 
 // Commits and rolls back transactions and savepoints, until its input ends. Prints how each transaction ended.

@@ -6,6 +6,7 @@
 const { Queue } = require("bullmq");
 const scripts = require("bullmq/dist/cjs/scripts");
 const { version } = require("bullmq/dist/cjs/version");
+const { sql } = require("drizzle-orm");
 
 // Calls of an earlier version may still wait in the database, so each version has its own library.
 const LIBRARY = `bullmq_${version.replaceAll(/\W/g, "_")}`;
@@ -33,15 +34,16 @@ class SqlQueue extends Queue {
     await redis.call("FUNCTION", "LOAD", "REPLACE", `#!lua name=${LIBRARY}\n${ADDING.map(functionOf).join("\n")}`);
   }
 
-  // Returns this queue with an `add` and an `addBulk` that belong to the open transaction of `sql`, a client of `pg`.
+  // Returns this queue with an `add` and an `addBulk` that belong to `tx`, a transaction of Drizzle.
   // Once the queue has connected for the first time, they also work while Triune is down.
-  within(sql) {
+  within(tx) {
     const runCommand = async (command, values) => {
       const [name] = command.split(":");
       const database = (await this.backend.connection.client).options.db;
       const args = values.map(bytesOf);
       const keys = args.splice(0, scripts[name].keys);
-      await sql.query("SELECT triune.script_bytes($1, 'FCALL', $2, $3, $4)", [database, `${LIBRARY}_${name}`, keys, args]);
+      const fn = `${LIBRARY}_${name}`;
+      await tx.execute(sql`SELECT triune.script_bytes(${database}, 'FCALL', ${fn}, ${sql.param(keys)}, ${sql.param(args)})`);
     };
 
     const backend = Object.create(this.backend);

@@ -1,0 +1,20 @@
+import os
+
+DEBUG = True
+SECRET_KEY = "only for this example"
+INSTALLED_APPS = ["shop"]
+ROOT_URLCONF = "shop.urls"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+# libpq finds the server in PGHOST, PGPORT, PGUSER and PGPASSWORD.
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "shop"}}
+
+REDIS_URL = os.environ.get("REDIS_URL", "redis://127.0.0.1:6379")
+KAFKA_BROKERS = os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")
+
+CACHE_DATABASE = 8  # With `triune dev`, database 8 is in memory and 0 is durable.
+CACHES = {
+    "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"{REDIS_URL}/{CACHE_DATABASE}"}
+}
+CELERY_BROKER_URL = f"{REDIS_URL}/0"
+CELERY_BROKER_TRANSPORT = "shop.triune:Transport"

@@ -1,0 +1,72 @@
+// Shop is a web server, a worker and a consumer in one process. Paying an order commits a row,
+// an invalidation, a job and an event together.
+package main
+
+import (
+	"cmp"
+	"context"
+	"log"
+	"net/http"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/pressly/goose/v3"
+	"github.com/redis/go-redis/v9"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// With `triune dev`, database 0 is durable and 8 is in memory.
+const durableDB, cacheDB = 0, 8
+
+type shop struct {
+	db             *pgxpool.Pool
+	durable, cache *redis.Client
+}
+
+func main() {
+	ctx := context.Background()
+	// pgx finds the server in PGHOST, PGPORT, PGUSER and PGPASSWORD.
+	db, err := pgxpool.New(ctx, "dbname=shop")
+	check(err)
+	check(goose.Up(stdlib.OpenDBFromPool(db), "migrations"))
+
+	events, err := kgo.NewClient(
+		kgo.SeedBrokers(strings.Split(cmp.Or(os.Getenv("KAFKA_BROKERS"), "127.0.0.1:9092"), ",")...),
+		kgo.ConsumerGroup(group),
+		kgo.ConsumeTopics("orders"),
+		kgo.SessionTimeout(10*time.Second),
+		kgo.DisableAutoCommit(), // MQ.COMMIT does it.
+	)
+	check(err)
+
+	s := &shop{db: db, durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
+	go s.work(ctx)
+	go s.consume(ctx, events)
+	http.HandleFunc("GET /orders/{id}", serve(s.show))
+	http.HandleFunc("POST /orders/{id}/pay", serve(s.pay))
+	check(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "8000"), nil))
+}
+
+func connectRedis(database int) *redis.Client {
+	options, err := redis.ParseURL(cmp.Or(os.Getenv("REDIS_URL"), "redis://127.0.0.1:6379"))
+	check(err)
+	options.DB = database
+	return redis.NewClient(options)
+}
+
+// retry repeats a step until it succeeds.
+func retry(step func() error) {
+	for err := step(); err != nil; err = step() {
+		log.Print(err)
+		time.Sleep(time.Second)
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}

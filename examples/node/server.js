@@ -1,0 +1,47 @@
+import { and, eq, sql } from "drizzle-orm";
+import express from "express";
+import { Redis } from "ioredis";
+import { SqlQueue } from "./adapter.cjs";
+import { db, redisUrl } from "./connections.js";
+import { orders } from "./schema.js";
+
+const CARD_LIMIT = 1000;
+const CACHE = 8; // With `triune dev`, database 8 is in memory and 0 is durable.
+const cache = new Redis(redisUrl, { db: CACHE });
+
+const queue = new SqlQueue("shipping", { connection: { url: redisUrl } });
+await queue.install();
+
+const app = express();
+const httpError = (status, message) => Object.assign(new Error(message), { status });
+
+app.get("/orders/:id", async (request, response) => {
+  const id = Number(request.params.id);
+  const [cached, token] = (await cache.call("FILL.GET", `order:${id}`, 2000, 1000)) ?? [];
+  if (cached) return response.send(cached);
+
+  const [order] = await db.select().from(orders).where(eq(orders.id, id));
+  if (!order) throw httpError(404, "no such order");
+  const state = order.paid ? "paid" : "new";
+  // An invalidation ends the token, so a slow reader cannot store an old state.
+  if (token) await cache.call("FILL.SET", `order:${id}`, token, state, "EX", 600);
+  response.send(state);
+});
+
+app.post("/orders/:id/pay", async (request, response) => {
+  const id = Number(request.params.id);
+  await db.transaction(async (tx) => {
+    const unpaid = and(eq(orders.id, id), eq(orders.paid, false));
+    const [order] = await tx.update(orders).set({ paid: true }).where(unpaid).returning();
+    if (!order) throw httpError(404, "no such unpaid order");
+    await tx.execute(sql`SELECT triune.invalidate(${CACHE}, ${`order:${id}`})`);
+    await queue.within(tx).add("ship", { id });
+    await tx.execute(sql`SELECT triune.publish('orders', ${id}, ${JSON.stringify({ amount: order.amount })})`);
+
+    if (order.amount > CARD_LIMIT) throw httpError(402, "declined"); // This undoes all four.
+  });
+  response.send("paid");
+});
+
+app.use((error, request, response, next) => (error.status ? response.status(error.status).send(error.message) : next(error)));
+app.listen(process.env.PORT ?? 8000, "127.0.0.1");

@@ -1,0 +1,170 @@
+"""Checks one recipe of docs/recipes from outside. scripts/recipes runs it.
+
+All recipes are the same shop: GET /orders/ID reads through the cache, and POST /orders/ID/pay commits the row, the
+invalidation, the job and the event, or rolls them back above a limit. The job sets `shipped`. The consumer group `billing`
+adds each event's amount to the key `revenue`.
+
+The commands come from the page's section "Install and start". Its first block installs, and each line of its second is a process.
+"""
+
+import os
+import re
+import shutil
+import sys
+import textwrap
+from dataclasses import dataclass
+from urllib.error import HTTPError
+from urllib.request import Request
+
+import psycopg
+
+from servers import HOST, HTTP, REPOSITORY, Servers, is_listening, wait_until
+
+
+@dataclass
+class Recipe:
+    cache_database: int
+    cache_key: str
+    topics: tuple = ("orders",)
+
+
+RECIPES = {
+    "django": Recipe(8, ":1:order:{}"),
+    "spring": Recipe(0, "order::{}", topics=("orders", "shipping")),
+    "go": Recipe(8, "order:{}"),
+    "node": Recipe(8, "order:{}"),
+}
+CARD_LIMIT = 1000
+# Every tenth order is above the limit.
+AMOUNTS = {order: order + (CARD_LIMIT if order % 10 == 5 else 0) for order in range(1, 91)}
+PAID = [order for order, amount in AMOUNTS.items() if amount <= CARD_LIMIT]
+
+
+def check_excerpts(page, example):
+    """Each block that is not for a shell must be a verbatim part of the file that the page has linked last."""
+    excerpts = 0
+    for block in re.finditer(r"^```(\w+)\n(.*?)^```$", page, re.M | re.S):
+        if block[1] in ("sh", "console"):
+            continue
+        path = re.findall(rf"\]\(\.\./\.\./examples/{example.name}/(.*?)\)", page[: block.start()])[-1]
+        source = (example / path).read_text()
+        indented = (textwrap.indent(block[2], indent * depth) for indent in ("    ", "\t") for depth in range(4))
+        assert any(excerpt in source for excerpt in indented), f"{path} does not contain:\n{block[2]}"
+        excerpts += 1
+    assert excerpts, "the page shows no code"
+
+
+def expect(what, expected, found):
+    assert found == expected, f"{what}: expected {expected}, found {found}"
+
+
+class Run:
+    def __init__(self, servers, recipe, example):
+        self.servers = servers
+        self.recipe = recipe
+        self.example = example
+        self.port = 8000 + servers.offset
+        self.database = psycopg.connect(autocommit=True)
+        self.durable = servers.redis()
+        self.cache = servers.redis(recipe.cache_database)
+
+        (servers.dir / "bin").mkdir()
+        (servers.dir / "bin/triune").symlink_to(servers.binary)
+        os.environ["PATH"] = f"{servers.dir}/bin:{os.environ['PATH']}"
+        redis_url = f"redis://{HOST}:{servers.ports('redis')[0]}"
+        os.environ.update(PORT=str(self.port), REDIS_URL=redis_url, KAFKA_BROKERS=servers.brokers())
+
+    def check(self, install, commands):
+        for topic in self.recipe.topics:
+            self.triune("topic", "create", topic, "--partitions=3")
+        self.install(install)
+        for number in range(len(commands)):
+            self.start(commands, number)
+        for order, amount in AMOUNTS.items():
+            self.database.execute("INSERT INTO orders (id, amount) VALUES (%s, %s)", [order, amount])
+            expect(f"order {order}", (200, "new"), self.call("GET", f"/orders/{order}"))
+        wait_until("all orders are cached", lambda: self.cached() == list(AMOUNTS))
+
+        self.pay(range(1, 31))
+        wait_until("the consumer has begun", self.revenue)
+        self.pay(range(31, 61))
+        # The page starts the consumer last.
+        consumer = len(commands) - 1
+        self.servers.kill(f"process-{consumer}")
+        print(f"killed the consumer at a revenue of {self.revenue()}")
+        # A kill rarely hits the moment that repeats an event. This repeats them all, so a recipe without its guard fails.
+        for partition in range(3):
+            self.durable.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
+        self.start(commands, consumer)
+        self.pay(range(61, 91))
+        self.audit()
+
+    def audit(self):
+        self.durable.execute_command("SOURCE.WAIT", "shop", 20_000)
+        expect("rejected calls", [], self.column("SELECT reason FROM triune.rejected"))
+        expect("paid rows", PAID, self.column("SELECT id FROM orders WHERE paid ORDER BY id"))
+        expect("cache entries", [order for order in AMOUNTS if order not in PAID], self.cached())
+        expect("order 1", (200, "paid"), self.call("GET", "/orders/1"))
+        expect("events", len(PAID), len(self.triune("consume", "orders").splitlines()))
+        wait_until("the jobs have run", lambda: set(PAID) <= set(self.shipped()))
+        wait_until("the consumer has passed all events", lambda: self.consumed() == len(PAID))
+        expect("shipped rows", PAID, self.shipped())
+        expect("revenue", sum(AMOUNTS[order] for order in PAID), self.revenue())
+        print(f"{len(PAID)} rows, invalidations, jobs and events; revenue {self.revenue()}")
+        print(f"{len(AMOUNTS) - len(PAID)} rollbacks without an effect")
+
+    def install(self, script):
+        # Drizzle numbers the migrations that it generates, so those of an earlier run must go.
+        shutil.rmtree(self.example / "drizzle", ignore_errors=True)
+        process = self.servers.spawn("install", ["bash", "-euc", script], cwd=self.example)
+        expect("the exit status of the installation", 0, process.wait())
+
+    def start(self, commands, number):
+        self.servers.spawn(f"process-{number}", ["bash", "-c", commands[number].removesuffix(" &")], cwd=self.example)
+        wait_until("the application listens", lambda: is_listening(self.port))
+
+    def pay(self, orders):
+        for order in orders:
+            expect(f"payment {order}", 200 if order in PAID else 402, self.call("POST", f"/orders/{order}/pay")[0])
+
+    def call(self, method, path):
+        try:
+            with HTTP.open(Request(f"http://{HOST}:{self.port}{path}", method=method), timeout=120) as reply:
+                return reply.status, reply.read().decode()
+        except HTTPError as error:
+            return error.code, error.read().decode()
+
+    def cached(self):
+        return [order for order in AMOUNTS if self.cache.exists(self.recipe.cache_key.format(order))]
+
+    def shipped(self):
+        return self.column("SELECT id FROM orders WHERE shipped ORDER BY id")
+
+    def revenue(self):
+        return int(self.durable.get("revenue") or 0)
+
+    def consumed(self):
+        rows = map(str.split, self.triune("consumer-group", "describe", "billing").splitlines())
+        return sum(int(row[2]) for row in rows if row[:1] == ["orders"])
+
+    def column(self, query):
+        return [value for (value,) in self.database.execute(query)]
+
+    def triune(self, *arguments):
+        return self.servers.triune(*arguments, "--brokers", self.servers.brokers())
+
+
+def main(name):
+    if name not in RECIPES:
+        sys.exit(f"unknown recipe: {name}")
+    example = REPOSITORY / "examples" / name
+    page = (REPOSITORY / f"docs/recipes/{name}.md").read_text()
+    check_excerpts(page, example)
+    install, start = re.findall(r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S)[:2]
+    with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
+        servers.start()
+        Run(servers, RECIPES[name], example).check(install, start.splitlines())
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -22,6 +22,7 @@ pub mod limits;
 mod listeners;
 pub mod login;
 pub mod metrics;
+pub mod outgoing;
 mod protocol;
 pub mod requests;
 pub mod tls;

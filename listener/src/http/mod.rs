@@ -4,7 +4,6 @@
 
 mod access;
 mod audience;
-mod outgoing;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,7 +17,6 @@ use tower_service::Service;
 
 pub use self::access::{Authorized, Visitor};
 pub use self::audience::{Audience, client, remote_ip};
-pub use self::outgoing::exchange;
 use crate::accept::Acceptor;
 use crate::client::Client;
 

@@ -15,7 +15,7 @@ use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _, WithHttp
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SpanExporter as _;
 use rustls::ClientConfig;
-use triune_listener::http::exchange;
+use triune_listener::outgoing::exchange;
 use triune_listener::tls::{read_client_config, system_client_config};
 
 use super::variables::Variables;

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::OidcSettings;
 use super::verify::KeySet;
-use crate::http;
+use crate::outgoing;
 use crate::tls::{read_client_config, system_client_config};
 
 /// Checks what can be checked without a request.
@@ -78,7 +78,7 @@ impl Requester {
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let response = http::exchange(request.body(Bytes::new())?, self.tls.as_ref()).await?;
+        let response = outgoing::exchange(request.body(Bytes::new())?, self.tls.as_ref()).await?;
         ensure!(response.status() == StatusCode::OK, "the status is {}", response.status());
         serde_json::from_slice(response.body()).context("the answer is not JSON")
     }

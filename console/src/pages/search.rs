@@ -62,19 +62,22 @@ fn progress(visit: &Visit, name: &str, findings: &Findings) -> Markup {
     let so_far = |name, more: u64| visit.number::<u64>(name).unwrap_or(0).saturating_add(more);
     let found = so_far("found", findings.matches.len() as u64);
     let compared = so_far("compared", findings.compared);
+    let blocked = so_far("blocked", findings.blocked);
     let next_url = |Cursor { partition, offset }| {
         visit.link_with_all([
             ("partition", partition.to_string()),
             ("offset", offset.to_string()),
             ("found", found.to_string()),
             ("compared", compared.to_string()),
+            ("blocked", blocked.to_string()),
         ])
     };
     html! {
         p.pager id="progress" role="status" {
             span {
                 "Found " strong { (count(found)) } " among " (count(compared)) " records of " (topic_link(name)) ". "
-                @if findings.next.is_none() { "The search is complete." }
+                @if blocked > 0 { "Open transactions hide the newest records of " (count(blocked)) " of its partitions." }
+                @else if findings.next.is_none() { "The search is complete." }
             }
             @if let Some(next) = findings.next {
                 span.dim { "Partitions done: " (next.partition) " of " (findings.partitions) "." }

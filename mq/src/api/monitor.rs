@@ -90,6 +90,9 @@ pub(super) struct Response {
     /// In the order of the request's topics.
     #[prost(message, repeated, tag = "6")]
     sizes: Vec<Sizes>,
+    /// The first offset of the oldest open transaction, if the partition has one. A fetch returns nothing from there on.
+    #[prost(int64, optional, tag = "7")]
+    pub(super) open_from: Option<i64>,
 }
 
 #[derive(Clone, Message)]
@@ -267,7 +270,8 @@ async fn respond(bridge: &Bridge, request: Request) -> Option<Response> {
             let aborted = fetched.aborted.iter();
             let aborted =
                 aborted.map(|it| Aborted { producer_id: it.producer_id, first_offset: it.first_offset }).collect();
-            Response { records: fetched.records, aborted, ..served }
+            let open_from = Some(fetched.last_stable_offset).filter(|stable| *stable < fetched.high_watermark);
+            Response { records: fetched.records, aborted, open_from, ..served }
         }
         Err(error) => Response { failure: Some(error.to_string()), ..served },
     })

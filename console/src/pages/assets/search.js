@@ -35,6 +35,6 @@ async function run(matchesBefore) {
 document.addEventListener("click", (event) => {
   if (event.target !== nextLink()) return;
   event.preventDefault();
-  run(matches());
+  if (!document.getElementById("stop")) run(matches());
 });
 if (nextLink()) run(0);

@@ -20,6 +20,7 @@ use super::super::monitor::{RECORD_BYTES_MAX, Response, Start};
 use super::records::committed_filter;
 use super::{InspectError, Inspector, THREADS};
 use crate::batch::record::RecordView;
+use crate::names::is_view;
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, Record};
 
@@ -32,7 +33,7 @@ pub struct Search {
     pub text: Option<Bytes>,
     /// The lowest timestamp, in ms since 1970.
     pub from_ms: Option<i64>,
-    /// The highest timestamp. The search leaves a partition after a whole read, about 1 MiB, of later records.
+    /// The highest timestamp. The search leaves a partition after a whole read, 512 KiB or more, of later records.
     pub until_ms: Option<i64>,
 }
 
@@ -54,6 +55,8 @@ pub struct Findings {
     pub compared: u64,
     /// The number of partitions in the topic.
     pub partitions: i32,
+    /// The number of partitions that the step has left at an open transaction. The records behind one cannot be read yet.
+    pub blocked: u64,
     /// Where the next step begins, or `None` if the search is complete.
     pub next: Option<Cursor>,
 }
@@ -75,6 +78,9 @@ impl Inspector {
     ) -> Result<Findings, InspectError> {
         if !Self::may_read(visitor, name) {
             return Err(InspectError::Denied);
+        }
+        if is_view(name) {
+            return Err(InspectError::Unreadable(format!("{name} is a view; read it with `triune consume`")));
         }
         let (topic, stored) = self.topic(visitor, name).await?;
         let began = Instant::now();
@@ -98,6 +104,7 @@ impl Inspector {
             let scan = self.scan_in_turn(visitor, start, search.clone(), room).await?;
             findings.matches.extend(scan.matches.into_iter().map(|record| (partition, record)));
             findings.compared += scan.compared;
+            findings.blocked += u64::from(scan.is_blocked);
             bytes += scan.bytes;
             cursor.offset = scan.next.unwrap_or(end);
         }
@@ -130,6 +137,8 @@ struct Scan {
     bytes: usize,
     /// The offset of the next read, or `None` if the partition has nothing more to find.
     next: Option<i64>,
+    /// Whether the read has found nothing, because a transaction is open.
+    is_blocked: bool,
 }
 
 impl Search {
@@ -139,6 +148,7 @@ impl Search {
         let mut filter = committed_filter(&fetched);
         let mut scan = Scan::default();
         let mut earliest_ms = i64::MAX;
+        let has_open_transaction = fetched.open_from.is_some();
         for batch in fetched.records.into_iter().flat_map(Batch::split) {
             // A compressed batch may be far larger than it was in the fetch.
             if scan.bytes >= RECORD_BYTES_MAX {
@@ -170,8 +180,14 @@ impl Search {
             }
         }
 
-        // Timestamps come from producers, and are only roughly in order. One late record must not end the search.
-        if scan.compared > 0 && self.until_ms.is_some_and(|until_ms| earliest_ms > until_ms) {
+        scan.is_blocked = has_open_transaction && scan.next.is_none();
+
+        // Timestamps come from producers, and are only roughly in order. A short read of late records must not end the
+        // search.
+        if scan.compared > 0
+            && scan.bytes >= RECORD_BYTES_MAX / 2
+            && self.until_ms.is_some_and(|until_ms| earliest_ms > until_ms)
+        {
             scan.next = None;
         }
         Ok(scan)

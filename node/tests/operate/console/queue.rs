@@ -9,6 +9,7 @@ use triune_mq::{Batch, Record};
 use super::{ESCAPED, MARKUP, add_user, column, figure, link, page, page_of, status};
 use crate::harness::{Cluster, triune, until};
 use crate::kafka::client::{Client, batch, produce, record};
+use crate::kafka::transactions::Producer;
 use crate::records::{command, secured_member};
 use crate::redis::{Redis, one_member};
 
@@ -88,6 +89,16 @@ fn each_step_of_a_search_is_bounded_and_the_next_misses_nothing() {
     let rare = steps(&cluster, "key=rare");
     assert!(rare.iter().all(|matches| matches.len() <= 1), "one step has read all of partition 1: {rare:?}");
     assert_eq!(rare.concat(), ["1@0", "2@0"]);
+}
+
+#[test]
+fn a_search_does_not_claim_to_be_complete_if_it_could_not_read() {
+    let (cluster, mut kafka) = member_with_topic();
+    Producer::new(&cluster.kafka_addrs()[0], "p", 600_000).send("open").unwrap();
+    append(&mut kafka, 0, &[record("behind")]);
+    let blocked = page(&cluster, "/search?name=t&text=behind");
+    assert!(blocked.contains("Open transactions hide") && !blocked.contains("is complete"), "{blocked}");
+    assert!(page(&cluster, "/search?name=__triune_audit").contains("is a view"));
 }
 
 #[test]

@@ -20,7 +20,7 @@ mod spread;
 mod storage;
 mod tiered;
 mod tools;
-mod transactions;
+pub mod transactions;
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};

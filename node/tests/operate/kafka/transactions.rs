@@ -10,14 +10,14 @@ use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
 use super::client::{Client, batch, fetch, produce, record};
 use crate::harness::{Cluster, Server, until};
 
-pub(super) struct Producer {
+pub struct Producer {
     pub(super) client: Client,
     id: String,
     sequence: Sequence,
 }
 
 impl Producer {
-    pub(super) fn new(addr: &str, id: &str, transaction_timeout_ms: i32) -> Self {
+    pub fn new(addr: &str, id: &str, transaction_timeout_ms: i32) -> Self {
         let mut client = Client::connect(addr);
         client.call(&FindCoordinatorRequest { key_type: 1, coordinator_keys: vec![id.into()], ..Default::default() });
         let request =
@@ -28,7 +28,7 @@ impl Producer {
     }
 
     /// Sends the first record of a transaction.
-    pub(super) fn send(&mut self, value: &'static str) -> Result<i64, ErrorCode> {
+    pub fn send(&mut self, value: &'static str) -> Result<i64, ErrorCode> {
         let batch = Batch::build_transactional(&[record(value)], self.sequence).bytes().clone();
         self.client.produce(&ProduceRequest { transactional_id: Some(self.id.clone()), ..produce("t", batch) })
     }

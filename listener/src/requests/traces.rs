@@ -150,6 +150,10 @@ impl Traces {
 
     /// Queues a request that has ended, once for each trace that it belongs to.
     pub(super) fn add(&self, port: &'static str, record: &Record, parents: &Parents) {
+        // Anybody can send a context, and could fill the queue with it. The audit log has these requests.
+        if record.outcome == Outcome::Denied {
+            return;
+        }
         for parent in &parents.sampled {
             self.push(port, record, Some(*parent));
         }

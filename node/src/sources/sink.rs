@@ -19,7 +19,7 @@ use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
 use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
-use triune_listener::requests::{self, AuditKind, Caller, Name, Recorder, Subject, TraceContext};
+use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
 use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
 use triune_member::users::{Account, Accounts, Principal};
@@ -59,17 +59,21 @@ impl Sink for StoreSink {
         let mut request = self.recorder.open("commit", Caller { user: name, name, ..Caller::default() });
         request.record.bytes = calls.iter().flat_map(|call| &call.args).map(|arg| arg.len() as u64).sum();
         request.join_traces(calls.iter().filter_map(trace_context));
-        if let Some(call) = calls.iter().find(|call| empties_a_database(call)) {
-            let target = format!("{} in database {}", String::from_utf8_lossy(&call.args.join(&b' ')), call.db);
-            request.record.audit = Some(AuditKind::Deletion);
-            request.record.subject = Some(Subject::Text(Name::new(target.as_bytes())));
-        }
+        let flushes = Vec::from_iter(calls.iter().filter_map(describe_flush));
 
         let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
         let scripts = Some(Box::new(Scripts::unattended(rules_of_source(&accounts, source))));
         let exec = Exec { principal: Some(principal), commands, scripts, ..Exec::default() };
         let result = request.stopwatch.time(pin!(self.commits.run_commands(transaction, exec, Origin::Source))).await;
-        request.record.outcome = if result.is_ok() { requests::Outcome::Ok } else { requests::Outcome::Failed };
+        request.record.outcome = match &result {
+            Ok(Some(_)) => requests::Outcome::Ok,
+            Err(CommitError::Unknown) => requests::Outcome::Unanswered,
+            Ok(None) | Err(_) => requests::Outcome::Failed,
+        };
+        // A batch that has certainly failed is sent again, or else is kept in the database as rejected.
+        for subject in flushes.into_iter().filter(|_| request.record.outcome != requests::Outcome::Failed) {
+            self.recorder.audit(AuditKind::Deletion, &Record { subject: Some(subject), ..request.record });
+        }
         match result {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
@@ -152,9 +156,11 @@ fn trace_context(call: &Call) -> Option<TraceContext> {
     })
 }
 
-fn empties_a_database(call: &Call) -> bool {
-    let Some(name) = call.args.first() else { return false };
-    ["FLUSHALL", "FLUSHDB", "SWAPDB"].iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
+/// Describes a call for the audit log, if it empties or replaces a database.
+fn describe_flush(call: &Call) -> Option<Subject> {
+    let name = call.args.first()?;
+    let name = ["FLUSHALL", "FLUSHDB", "SWAPDB"].into_iter().find(|it| name.eq_ignore_ascii_case(it.as_bytes()))?;
+    Some(Subject::Text(Name::new(format!("{name} in database {}", call.db).as_bytes())))
 }
 
 /// Whether the call is a command that can make its transaction's guards fail.

@@ -161,6 +161,8 @@ async fn a_record_gets_the_trace_context_of_its_statement() {
         SELECT triune.publish('t', 'short', 'v') /*traceparent='00-0af7651916cd43dd8448eb211c80319c-01'*/;
         > t short v
         SELECT triune.publish('t', 'zero', 'v') /*traceparent='00-0af7651916cd43dd8448eb211c80319c-0000000000000000-01'*/;
-        > t zero v"#;
+        > t zero v
+        INSERT INTO t SELECT 2 WHERE set_config('triune.trace_context', date_part('epoch', statement_timestamp()) || ' forged', true) > '';
+        > t 2 {"id":2} insert"#;
     check(&script.replace("CONTEXT", "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-03")).await;
 }

@@ -48,7 +48,9 @@ DECLARE
     context text := current_setting('triune.trace_context', true);
 BEGIN
     IF split_part(context, ' ', 1) = statement THEN
-        RETURN nullif(split_part(context, ' ', 2), '');
+        -- Any role can set this. A long text would make the change of a tracked row too large to be published.
+        context := split_part(context, ' ', 2);
+        RETURN CASE WHEN octet_length(context) = 55 THEN context END;
     END IF;
     -- What follows the last traceparent=. Without one, split_part returns the whole statement.
     context := coalesce(

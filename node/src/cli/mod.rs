@@ -210,7 +210,7 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     Group(group::Action),
-    /// Add, list or remove users, with their rights in all three stores
+    /// Add, change, list or remove users, with their rights in all three stores
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     User(user::Action),

@@ -45,6 +45,10 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     assert!(save(&old, &file).unwrap_err().contains("corrupt cluster"));
     old.kill_all();
     assert!(restore(&file, &old.data(0)).unwrap_err().contains("already holds data"));
+    let skipped = triune(&[&"restore", &"missing", &"--if-empty", &"--data-dir", &old.data(0)]);
+    assert!(skipped.unwrap().contains("nothing is restored"));
+    let fresh = triune(&[&"restore", &file, &"--if-empty", &"--data-dir", &old.dir().join("fresh")]);
+    assert!(fresh.unwrap().contains("at revision"));
 
     let mut new = Cluster::restore(&file, 2, &[]);
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$-1 +OK $7 durable");

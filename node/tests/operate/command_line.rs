@@ -125,6 +125,20 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     root("user add anna --kv other --cache other --new-password-file password").unwrap();
     let mut anna = log_in("anna", "secret");
     assert!(anna.call("KV.PUT other 1").starts_with(':') && anna.call("KV.GET order/42").starts_with("-NOPERM"));
+
+    // With the same password, the open connection stays, and gets the new rights.
+    root("user set anna --kv other --kv order/42 --cache jobs --read-only --new-password-file password").unwrap();
+    assert_eq!(anna.call("KV.GET order/42"), "$4 paid");
+    assert!(anna.call("KV.PUT other 2").starts_with("-NOPERM") && anna.call("GET other").starts_with("-NOPERM"));
+    fs::write(cluster.dir().join("next"), "next\n").unwrap();
+    root("user set ben --prefix order --new-password-file next").unwrap();
+    assert_eq!(log_in("ben", "next").call("SET order:43 new"), "+OK");
+    assert!(!root("user list").unwrap().contains("monitor"));
+    root("user set ben --prefix order").unwrap();
+    log_in("ben", "next");
+    root("user set ben --prefix order --no-password").unwrap();
+    assert!(shell(&cluster, "triune topic list --user ben:next").is_err());
+    assert!(root("user set dora --all").unwrap().contains("password: "));
 }
 
 #[test]

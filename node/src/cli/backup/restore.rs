@@ -7,7 +7,9 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
+use triune_member::host::standby::Standby;
 use triune_member::system::founding::Share;
+use triune_storage::FileDisk;
 use triune_storage::bucket::BucketUrl;
 
 use super::input::Backup;
@@ -29,6 +31,9 @@ pub(crate) struct Options {
     /// The empty data directory of one member of the new cluster
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
+    /// Do nothing if the data directory already holds data, so that the command can run before each start
+    #[arg(long, requires = "data_dir")]
+    if_empty: bool,
     /// Only verify the backup and describe it
     #[arg(long, conflicts_with_all = ["data_dir", "exact"])]
     check: bool,
@@ -56,6 +61,13 @@ impl Options {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
+    if let Some(dir) = &options.data_dir
+        && options.if_empty
+        && !is_empty(dir)?
+    {
+        print_line(&format!("{} already holds data, so nothing is restored", dir.display()));
+        return Ok(ExitCode::SUCCESS);
+    }
     let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
     let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
     let share = options.name.as_ref().map(share_of).transpose()?;
@@ -68,6 +80,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
         Some(backup) => restore_backup(options, &location, backup, share),
         None => restore_archive(options, &location, share),
     }
+}
+
+/// A standby is a restore that does not end, so it needs the same: a directory with at most an unfinished restore.
+fn is_empty(dir: &Path) -> anyhow::Result<bool> {
+    Ok(Standby::is_needed(&FileDisk::open(dir)?)?)
 }
 
 fn restore_archive(options: &Options, location: &Location, share: Option<Share>) -> anyhow::Result<ExitCode> {

@@ -1,4 +1,4 @@
-//! `triune user`: adds, lists and removes users through etcd's Auth service.
+//! `triune user`: adds, changes, lists and removes users through etcd's Auth service.
 //!
 //! Only roles have permissions, so each user gets a role of its own, which is removed with the user.
 
@@ -16,8 +16,9 @@ use serde_json::Value;
 use tonic::{Response, Status};
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::{
-    AuthNameRequest, AuthRequest, AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, Permission, UserAddOptions,
+    AuthNameRequest, AuthRequest, AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
+    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthenticateRequest, Permission, UserAddOptions,
 };
 use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
@@ -31,7 +32,10 @@ pub(super) enum Action {
     /// Add a user that can log in on every port, and print its password
     #[command(override_usage = "triune user add <NAME> <RIGHTS>... [OPTIONS]")]
     #[command(after_help = "Example: triune user add shop --prefix order --cache jobs --topic 'invoices.*'")]
-    Add(Box<Add>),
+    Add(Box<User>),
+    /// Add a user, or give an existing one exactly these rights. It keeps its password unless an option changes that
+    #[command(override_usage = "triune user set <NAME> <RIGHTS>... [OPTIONS]")]
+    Set(Box<User>),
     /// List the users with their roles and rights
     List {
         #[command(flatten)]
@@ -49,11 +53,11 @@ pub(super) enum Action {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Add {
-    /// Name of the new user. oidc:SUBJECT gives rights to the subject of a token, and has no password
+pub(super) struct User {
+    /// Name of the user. oidc:SUBJECT gives rights to the subject of a token, and has no password
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// Read its password from this file [default: generate one]
+    /// Read its password from this file [default: generate one for a new user]
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
     /// Give it no password: it logs in with a client certificate, or is the user of a SQL source
@@ -70,7 +74,8 @@ pub(super) struct Add {
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     match action {
-        Action::Add(add) => self::add(&add).await?,
+        Action::Add(user) => add(&Auth::connect(&user.target).await?, &user).await?,
+        Action::Set(user) => set(&Auth::connect(&user.target).await?, &user).await?,
         Action::List { format, target } => print_line(&Auth::connect(&target).await?.list().await?.render(format)),
         Action::Remove { name, target } => {
             Auth::connect(&target).await?.remove(&name).await.with_context(|| format!("cannot remove user {name}"))?;
@@ -80,20 +85,19 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn add(add: &Add) -> anyhow::Result<()> {
-    let name = &add.name;
-    let password = add.password()?;
-    let auth = Auth::connect(&add.target).await?;
+async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
+    let name = &user.name;
+    let password = user.password()?;
     let is_enabled = auth.check(auth.client().auth_status(AuthRequest {}).await)?.enabled;
     let request = AuthUserAddRequest {
         name: name.clone(),
         password: password.clone(),
-        options: Some(UserAddOptions { no_password: !add.has_password() }),
+        options: Some(UserAddOptions { no_password: !user.has_password() }),
         hashed_password: String::new(),
     };
     // This comes first because it fails if the name is taken, before that user's rights are touched.
     auth.check(auth.client().user_add(request).await).with_context(|| format!("cannot add user {name}"))?;
-    if let Err(error) = auth.grant(name, add.rights.permissions(add.read_only), &add.rights.roles).await {
+    if let Err(error) = auth.grant(name, user.rights.permissions(user.read_only), &user.rights.roles).await {
         // Undo the addition, so that the command can simply be repeated.
         return Err(match auth.remove(name).await {
             Ok(()) => error.context(format!("cannot add user {name}")),
@@ -101,7 +105,7 @@ async fn add(add: &Add) -> anyhow::Result<()> {
         });
     }
     print_line(&format!("added user {name}"));
-    if add.new_password_file.is_none() && add.has_password() {
+    if user.new_password_file.is_none() && user.has_password() {
         print_line(&format!("password: {password}"));
     }
     if !is_enabled {
@@ -110,7 +114,25 @@ async fn add(add: &Add) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Add {
+/// Changes only what differs, so that the user's clients do not notice a repetition.
+async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
+    let name = &user.name;
+    if !auth.check(auth.client().user_list(AuthRequest {}).await)?.users.contains(name) {
+        return add(auth, user).await;
+    }
+    let password = (user.no_password || user.new_password_file.is_some()).then(|| user.password()).transpose()?;
+    let rights = auth.set_rights(name, user.rights.permissions(user.read_only), &user.rights.roles).await;
+    rights.with_context(|| format!("cannot change the rights of user {name}"))?;
+    if let Some(password) = password {
+        auth.set_password(name, password)
+            .await
+            .with_context(|| format!("cannot change the password of user {name}"))?;
+    }
+    print_line(&format!("user {name} is up to date"));
+    Ok(())
+}
+
+impl User {
     /// A subject gets none unless the operator asks for one, which the cluster then refuses with the reason.
     fn has_password(&self) -> bool {
         !self.no_password && (self.new_password_file.is_some() || !self.name.starts_with(SUBJECT_PREFIX))
@@ -144,31 +166,75 @@ impl<'a> Auth<'a> {
         target.connect_any().await.map(|(endpoint, channel)| Self { endpoint, channel })
     }
 
-    /// Gives the user a role of its own with the `permissions`, and the existing `roles`.
+    /// Gives a new user its rights.
+    async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
+        // If another tool deleted an earlier user of this name, its role still exists.
+        self.delete_own_role(user).await?;
+        self.set_rights(user, permissions, roles).await
+    }
+
+    /// Gives the user a role of its own with the `permissions`, and the existing `roles`. It revokes all else last, so a
+    /// right that stays is never interrupted.
     ///
     /// The user's own role is granted only when it is complete, because a SQL source (`--source`) acts as a user, and
     /// begins to apply transactions as soon as that user has a role. With half of its rights, it would reject some of
     /// them.
-    async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
-        // If another tool deleted an earlier user of this name, its role still exists.
-        self.delete_own_role(user).await?;
+    async fn set_rights(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
+        let held = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
         let own = (!permissions.is_empty()).then(|| own_role(user));
-        if let Some(name) = &own {
-            self.check(self.client().role_add(AuthNameRequest { name: name.clone() }).await)?;
+        if let Some(role) = &own {
+            self.set_permissions(role, &permissions).await?;
         }
-        for permission in permissions {
-            let request = AuthRoleGrantPermissionRequest { name: own_role(user), perm: Some(permission) };
-            self.check(self.client().role_grant_permission(request).await)?;
+        let wanted = Vec::from_iter(own.iter().chain(roles));
+        for role in wanted.iter().filter(|role| !held.contains(role)) {
+            self.grant_role(user, role).await?;
         }
-        for role in own.iter().chain(roles) {
-            if role == MONITOR {
-                let added = self.client().role_add(AuthNameRequest { name: role.clone() }).await;
-                self.check_unless(added, "role name already exists")?;
-            }
-            let request = AuthUserGrantRoleRequest { user: user.into(), role: role.clone() };
-            self.check(self.client().user_grant_role(request).await).with_context(|| format!("role {role}"))?;
+        for role in held.iter().filter(|role| !wanted.contains(role)) {
+            let request = AuthUserRevokeRoleRequest { name: user.into(), role: role.clone() };
+            self.check(self.client().user_revoke_role(request).await)?;
         }
         Ok(())
+    }
+
+    async fn set_permissions(&self, role: &str, wanted: &[Permission]) -> anyhow::Result<()> {
+        self.ensure_role(role).await?;
+        let held = self.check(self.client().role_get(AuthRoleRequest { role: role.into() }).await)?.perm;
+        for permission in wanted.iter().filter(|permission| !held.contains(permission)) {
+            let request = AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(permission.clone()) };
+            self.check(self.client().role_grant_permission(request).await)?;
+        }
+        // A role has one permission for each range, so a grant has already replaced one that differs only in its access.
+        for Permission { key, range_end, .. } in held {
+            if !wanted.iter().any(|it| it.key == key && it.range_end == range_end) {
+                let request = AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
+                self.check(self.client().role_revoke_permission(request).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn grant_role(&self, user: &str, role: &str) -> anyhow::Result<()> {
+        if role == MONITOR {
+            self.ensure_role(role).await?;
+        }
+        let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
+        self.check(self.client().user_grant_role(request).await).map(drop).with_context(|| format!("role {role}"))
+    }
+
+    async fn ensure_role(&self, role: &str) -> anyhow::Result<()> {
+        let added = self.client().role_add(AuthNameRequest { name: role.into() }).await;
+        self.check_unless(added, "role name already exists")
+    }
+
+    /// An empty `password` leaves the user without one.
+    async fn set_password(&self, user: &str, password: String) -> anyhow::Result<()> {
+        // Setting a password ends the user's logins, even if it is the same one. Only a login can tell whether it is.
+        let login = AuthenticateRequest { name: user.into(), password: password.clone() };
+        if !password.is_empty() && self.client().authenticate(login).await.is_ok() {
+            return Ok(());
+        }
+        let request = AuthUserChangePasswordRequest { name: user.into(), password, hashed_password: String::new() };
+        self.check(self.client().user_change_password(request).await).map(drop)
     }
 
     async fn remove(&self, user: &str) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-# Runs `triune recover` on the volume of a stopped member. Set the image and the claim, and see "Kubernetes" in the book.
+# Runs `triune recover` on the volume of a stopped member. Set the image and the claim, and see "Recovery on Kubernetes" in the book.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,71 +1,112 @@
-# The number of members: 1 to 128. Change it with `helm upgrade`, which also adds and removes the members. Without
-# dataGroups, every member stores all records.
+# "Kubernetes" in the book has an example for each part.
+
+# The number of members: 1 to 128. Change it with `helm upgrade`, which also adds and removes the members.
 replicas: 3
-# Data groups keep the records of new topics on three members each. Plan 8 for every 3 members that you will have.
-# You can raise the number later, but groups are never removed.
+# Data groups keep the records of new topics on three members each. Plan 8 for every 3 members. They are never removed.
 dataGroups: 0
 # Spreads the pods over the zones, and gives each member the zone in its pod's label topology.kubernetes.io/zone.
 zones: false
+
+image:
+  repository: triune
+  tag: ""                 # the default is the chart's appVersion
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# An upgrade cannot change these two.
+storage:
+  size: 10Gi
+  className: ""
+
+# The memory limit is each member's budget. Keep the request equal to it.
+resources:
+  requests: {cpu: 500m, memory: 2Gi}
+  limits: {memory: 2Gi}
+
+# How long the key-value store keeps old revisions. With 0 it keeps all, until its quota is full.
+history: 1h
+
+# Without these Secrets, the chart generates them.
+tlsSecret: ""             # with ca.crt, tls.crt and tls.key
+rootSecret: ""            # with the key `password`, for the user root
+
+# Each user has the flags of `triune user set`, and a Secret with the key `password` unless it needs none:
+#   web: {secret: web-triune, rights: [--prefix=order, --cache=jobs]}
+users: {}
+# Each SQL source has a Secret with the database's URL, and a user of the same name:
+#   shop: {secret: shop-database, key: url}
+sources: {}
+
+# Single sign-on.
+oidc:
+  issuer: ""
+  audience: triune
+  rolesClaim: ""
+  rolePrefix: ""
+  caSecret: ""            # with ca.crt, which verifies the issuer's server
+  inCluster: false        # the issuer is this cluster's API server
+
+# The members' account. Give it a role of your cloud, and the buckets need no key.
+serviceAccount:
+  name: ""                # an existing one; otherwise the chart creates it
+  annotations: {}
+
+# A URL is s3://BUCKET[/PREFIX], or the path of a volume that all members share. All URLs use the S3 settings here.
+bucket:
+  url: ""                 # for tiered topics
+  endpoint: ""            # for a service other than AWS, such as http://minio:9000
+  region: ""
+  secret: ""              # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+
+# The archive, from which any second can be restored.
+archive:
+  url: ""
+  keep: 7d
+  recipient: ""           # public age keys for which it is encrypted
+  identitySecret: ""      # with the secret age key as `identity`, for a restore or a standby
+
+# Fills the volumes of a new installation from an archive or a backup.
+restore:
+  from: ""
+  at: ""                  # such as 2026-12-29T14:03:07Z; the default is the newest time
+
+# Makes a new installation follow this archive until `triune promote`.
+standby:
+  url: ""
+
+# A PodMonitor and the alerts, for the Prometheus Operator.
+monitoring:
+  enabled: false
+  alerts: true            # they cover all clusters that one Prometheus scrapes, so it needs them once
+  labels: {}              # those by which your Prometheus selects both
+
+# Only members reach the peer port.
+networkPolicy:
+  enabled: true
+  clients: []             # who reaches the other ports, as in a NetworkPolicy's `from`; the default is everyone
+
+# Load balancers for clients outside Kubernetes: NAME.DOMAIN for the cluster, and NAME-0.DOMAIN and so on for its members.
+external:
+  domain: ""
+  sourceRanges: []        # required with a domain, such as [10.0.0.0/8]
+  annotations: {}
+
+# For the members: more flags of `triune start`, such as --groups=3, variables and volumes.
+extraArgs: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+affinity: {}              # the default prefers a different node for each member
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+clusterDomain: cluster.local
+listenHost: 0.0.0.0       # "::" if the pods have IPv6 addresses
+
 # Stops all pods, and keeps the members and their volumes. Set it back with `helm upgrade --no-hooks`.
 stopped: false
 # The Job that adds and removes members before each upgrade and rollback. Without it, run `triune member set` yourself.
 membersJob: true
 # Its time limit, which includes moving the data groups of surplus members. Keep it below Helm's --timeout.
 membersJobSeconds: 240
-
-image:
-  repository: triune
-  # The default is the chart's appVersion.
-  tag: ""
-  pullPolicy: IfNotPresent
-imagePullSecrets: []
-
-# More flags of `triune start`, such as --groups=3, and more variables.
-extraArgs: []
-extraEnv: []
-
-# A Secret with ca.crt, tls.crt and tls.key. Without one, the chart creates a CA and a certificate for ten years.
-tlsSecret: ""
-# A Secret whose key `password` has the password of the user root. Without one, the chart creates it.
-rootSecret: ""
-
-# Object storage for topics with remote.storage.enable=true.
-bucket:
-  # s3://BUCKET or s3://BUCKET/PREFIX. Without it, no topic can be tiered.
-  url: ""
-  # For a service other than AWS, such as http://minio:9000.
-  endpoint: ""
-  region: ""
-  # A Secret whose keys become variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-  secret: ""
-
-# The archive, from which any second can be restored. It uses the endpoint, region and secret of `bucket`.
-archive:
-  # s3://BUCKET or s3://BUCKET/PREFIX.
-  url: ""
-  # How far back it reaches.
-  keep: 7d
-
-# Kubernetes does not let an upgrade change these two.
-storage:
-  size: 10Gi
-  className: ""
-
-# The memory limit is each member's budget. Near it, writes that add data are refused. By default the key-value store's
-# quota is an eighth of it, and each of the cache's two classes may use a quarter. Keep the request equal to the limit.
-resources:
-  requests:
-    cpu: 500m
-    memory: 2Gi
-  limits:
-    memory: 2Gi
-
-# The default prefers a different node for each member.
-affinity: {}
-nodeSelector: {}
-tolerations: []
-podAnnotations: {}
-
-clusterDomain: cluster.local
-# Use "::" if the pods have IPv6 addresses.
-listenHost: 0.0.0.0

@@ -40,6 +40,10 @@
 {{ .Values.rootSecret | default (printf "%s-root" (include "triune.name" .)) }}
 {{- end }}
 
+{{- define "triune.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (include "triune.name" .) }}
+{{- end }}
+
 {{- define "triune.selector" -}}
 app.kubernetes.io/name: triune
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -52,7 +56,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* What the pods of the members and of the Job share. It meets the Pod Security Standard "restricted". */}}
+{{/* What the pods of the members and of the Jobs share. It meets the Pod Security Standard "restricted". */}}
 {{- define "triune.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -70,7 +74,6 @@ tolerations: {{ toJson .Values.tolerations }}
 {{- end }}
 
 {{- define "triune.container" -}}
-name: triune
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
@@ -93,10 +96,31 @@ securityContext:
       key: password
 {{- end }}
 
-{{- define "triune.ports" -}}
+{{/* The volume that `triune.login` needs. It leaves out the member's key. */}}
+{{- define "triune.caVolume" -}}
+- name: tls
+  secret:
+    secretName: {{ include "triune.tlsSecret" . }}
+    items:
+      - {key: ca.crt, path: ca.crt}
+{{- end }}
+
+{{/* A container that runs one client command. It ends with the list of its mounts. */}}
+{{- define "triune.client" -}}
+{{ include "triune.container" . }}
+env:
+  - {name: TRIUNE_ENDPOINTS, value: {{ include "triune.endpoints" . | quote }}}
+  {{- include "triune.login" . | nindent 2 }}
+resources:
+  requests: {cpu: 10m, memory: 64Mi}
+  limits: {memory: 128Mi}
+volumeMounts:
+  - {name: tls, mountPath: /etc/triune/tls, readOnly: true}
+{{- end }}
+
+{{- define "triune.dataPorts" -}}
 - {name: etcd, port: 2379}
 - {name: redis, port: 6379}
 - {name: redis-cluster, port: 7000}
 - {name: kafka, port: 9092}
-- {name: admin, port: 8379}
 {{- end }}

@@ -8,7 +8,7 @@ number. A rollback does not, because it may be the cure.
 An installation with data groups or more than five members runs it beside the pods. It is no hook there: Helm would
 first wait for all pods, and those from the sixth on wait for this Job.
 */}}
-{{- if and .Values.membersJob (not .Values.stopped) }}
+{{- if and .Values.membersJob (not .Values.stopped) (not .Values.standby.url) }}
 {{- $grows := or .Values.dataGroups (gt (int .Values.replicas) 5) }}
 {{- range list "upgrade" "rollback" (and .Release.IsInstall $grows | empty | ternary "" "install") | compact }}
 ---
@@ -27,7 +27,7 @@ spec:
 spec:
   backoffLimit: 3
   # Below Helm's default timeout, so that the Job does not change members after Helm has given up.
-  activeDeadlineSeconds: {{ $.Values.membersJobSeconds | default 240 | int }}
+  activeDeadlineSeconds: {{ int $.Values.membersJobSeconds }}
 {{- end }}
   template:
     metadata:
@@ -36,12 +36,12 @@ spec:
       {{- include "triune.pod" $ | nindent 6 }}
       restartPolicy: Never
       containers:
-        - {{- include "triune.container" $ | nindent 10 }}
+        - name: triune
+          {{- include "triune.client" $ | nindent 10 }}
           args:
             - member
             - set
             - {{ include "triune.members" $ }}
-            - --endpoints={{ include "triune.endpoints" $ }}
             - --timeout=30
             {{- with $.Values.dataGroups }}
             - --data-groups={{ . }}
@@ -49,17 +49,6 @@ spec:
             {{- if eq . "upgrade" }}
             - --require-healthy
             {{- end }}
-          env: {{- include "triune.login" $ | nindent 12 }}
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
-            limits: {memory: 128Mi}
-          volumeMounts:
-            - {name: tls, mountPath: /etc/triune/tls, readOnly: true}
-      volumes:
-        - name: tls
-          secret:
-            secretName: {{ include "triune.tlsSecret" $ }}
-            items:
-              - {key: ca.crt, path: ca.crt}
+      volumes: {{- include "triune.caVolume" $ | nindent 8 }}
 {{- end }}
 {{- end }}

@@ -1,26 +1,23 @@
 """Checks a release archive as its user would: the unit, the image, the compose file and the chart."""
 
-import base64
-import itertools
 import json
 import os
 import shlex
 import shutil
-import ssl
 import subprocess
 import sys
 import tempfile
-import threading
-import time
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 
 import yaml
+from chart import CHART, Chart, Load, assert_refused, say
 from containers import Runtime, Sandbox, sh, until
-from kubernetes import Kubelet, api, or_exit, passes, secret, start_control_plane
+from kubernetes import Kubelet, api, passes, secret, start_control_plane
+from production import check_production
 
 
 def main(archive):
+    postgres = Path(os.environ["TRIUNE_POSTGRES_DIR"])
     for name in [name for name in os.environ if name.lower().endswith("_proxy") or name.startswith("TRIUNE_")]:
         del os.environ[name]
     directory = Path(tempfile.mkdtemp(prefix="triune-deploy-"))
@@ -30,12 +27,15 @@ def main(archive):
     release = directory / archive.name.removesuffix(".tar.gz")
     os.chdir(release)
     check_files(directory, release)
+    check_mistakes()
     runtime = Runtime(directory, release)
     assert not runtime.user.startswith(("0", "root"))
     check_late_name(runtime)
     check_compose(runtime)
     start_control_plane(directory, release / "triune")
-    check_chart(Chart(Kubelet(runtime), directory))
+    kubelet = Kubelet(runtime)
+    check_chart(Chart(kubelet))
+    check_production(kubelet, release / "triune", postgres)
     shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -46,10 +46,32 @@ def check_files(directory, release):
     sh("helm", "lint", "--strict", CHART)
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
     other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
-    for values in "replicas=1", "replicas=6", "replicas=7,dataGroups=24,zones=true", other:
+    other += ",archive.url=s3://a/c,archive.recipient=age1a,archive.identitySecret=f,serviceAccount.annotations.g=h"
+    other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.rights={--all},sources.k.secret=m"
+    other += ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
+    restore, standby = f"{other},restore.from=s3://a/c", f"{other},standby.url=s3://a/c"
+    for values in "replicas=1", "replicas=6", "replicas=7,dataGroups=24,zones=true", restore, standby:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
     say("the unit and the chart are valid")
+
+
+def check_mistakes():
+    for values, reason in {
+        "replica=5": "'replica' not allowed",
+        "storage.sise=20Gi": "'sise' not allowed",
+        "resources.limit.memory=4Gi": "'limit' not allowed",
+        "users.web.rights={--prefx=order}": "/users/web/rights/0",
+        "users.root.rights={--all}": "'root'",
+        "restore.from=/archive,restore.at=yesterday": "/restore/at",
+        "restore.from=/archive": "set rootSecret",
+        "standby.url=/archive,replicas=6": "at most five members",
+        "sources.shop.secret=shop": "needs a user",
+        "external.domain=example.com": "needs external.sourceRanges",
+        "history=null": "--reset-then-reuse-values",
+    }.items():
+        assert_refused(reason, "template", "shop", CHART, f"--set={values}")
+    say("the chart rejects mistakes in its values")
 
 
 def check_late_name(runtime):
@@ -104,6 +126,9 @@ def check_chart(chart):
     for count in 3, 5, 3:
         chart.upgrade(f"--set=replicas={count}")
         settled(f"scaled to {count}", count)
+        if count == 5:
+            check_refused_upgrades()
+            settled("Kubernetes refused to scale to 3", 5)
     assert chart.pod(0) is first and first.starts == 1, "scaling restarts no member"
     budget = "poddisruptionbudgets/triune"
     until("one pod may be evicted", lambda: api(budget, group="apis/policy/v1")["status"]["disruptionsAllowed"] == 1)
@@ -144,19 +169,37 @@ def check_chart(chart):
     load.verify(chart.pod(2).host)
     say("recovered from the loss of two volumes")
 
-    sh("helm", "uninstall", "triune", "--wait")
-    until("the pods have stopped", lambda: not chart.kubelet.pods)
+    chart.uninstall()
     chart.helm("install")
     load.verify(chart.pod(0).host)
     say("installed again onto the same volumes")
     chart.upgrade("--set=dataGroups=8")
     check_data_groups(chart, 6, 4)
 
-    sh("helm", "uninstall", "triune", "--wait")
-    until("the pods have stopped", lambda: not chart.kubelet.pods)
-    sh("kubectl", "delete", "pvc", "--all")
+    chart.uninstall()
+    chart.delete_claims()
     chart.helm("install", "--set=replicas=6,dataGroups=8")
     check_data_groups(chart, 3)
+    chart.uninstall()
+    chart.delete_claims()
+
+
+def check_refused_upgrades():
+    def objects():
+        kinds = "statefulsets,configmaps,services,networkpolicies,deployments"
+        listed = json.loads(sh("kubectl", "get", kinds, "-o", "json"))["items"]
+        return [(it["kind"], it["metadata"]["name"], it.get("spec"), it.get("data")) for it in listed]
+
+    before = objects()
+    for values, reason in {
+        "storage.size=20Gi": "cannot change storage.size",
+        "storage.className=fast": "cannot change storage.className",
+        "resources.requests.memory=4Gi": "must be less than or equal to memory limit",
+        "extraVolumeMounts[0].name=none,extraVolumeMounts[0].mountPath=/none": 'Not found: "none"',
+        "external.domain=example.com,external.sourceRanges={10.0.0/8}": "10.0.0/8",
+    }.items():
+        assert_refused(reason, "upgrade", "triune", CHART, "--reuse-values", f"--set=replicas=3,{values}")
+        assert objects() == before, values
 
 
 def check_data_groups(chart, *counts):
@@ -175,116 +218,6 @@ def check_data_groups(chart, *counts):
         load.verify(host)
     say(f"scaled to {counts} with data groups: {len(load.acknowledged)} commits present, {load.failures} calls failed")
 
-
-class Chart:
-    def __init__(self, kubelet, directory):
-        self.kubelet, self.directory = kubelet, directory
-
-    def helm(self, action, *flags):
-        sh("helm", action, "triune", *([] if action == "rollback" else [CHART]), "--wait", *flags)
-
-    def upgrade(self, *flags):
-        self.helm("upgrade", "--reuse-values", *flags)
-
-    def pod(self, number):
-        return self.kubelet.pods[f"triune-{number}"]
-
-    def hosts(self):
-        """The members that the Service would send clients to."""
-        return [pod.host for pod in list(self.kubelet.pods.values()) if pod.host and pod.is_ready]
-
-    def lose_volumes(self, *numbers):
-        pods = [self.pod(number) for number in numbers]
-        for pod in pods:
-            pod.lose_machine()
-        sh("kubectl", "delete", "pvc", *(f"data-{pod.name}" for pod in pods), "--wait=false")
-        sh("kubectl", "delete", "pod", *(pod.name for pod in pods), "--wait=false")
-        until("the pods are replaced", lambda: all(self.kubelet.pods.get(pod.name, pod) is not pod for pod in pods))
-
-
-class Load:
-    """Writers that each commit numbered keys to all three stores. A failed commit is not repeated."""
-
-    def __init__(self, hosts, ca=None, password=None, noun="order"):
-        self.hosts, self.ca, self.password, self.noun = hosts, ca, password, noun
-        self.acknowledged, self.failures, self.numbers, self.stopping = set(), 0, itertools.count(), threading.Event()
-        self.writers = [threading.Thread(target=or_exit, args=[self._write], daemon=True) for _ in range(3)]
-        for writer in self.writers:
-            writer.start()
-
-    def await_progress(self):
-        before = len(self.acknowledged)
-        until("commits succeed", lambda: len(self.acknowledged) > before + 100)
-
-    def stop(self):
-        self.await_progress()
-        self.stopping.set()
-        for writer in self.writers:
-            writer.join()
-
-    def etcdctl(self, host, *arguments):
-        login = [f"--cacert={self.ca}", f"--user=root:{self.password}"] if self.ca else []
-        return sh(
-            "etcdctl", f"--endpoints={host}:2379", "--command-timeout=60s", "--dial-timeout=60s", *login, *arguments
-        )
-
-    def verify(self, host):
-        """Reads the keys back with a stock client for each store."""
-        redis, kafka = ["redis-cli", "-h", host], ["kcat", "-b", host, "-m", 60]
-        if self.ca:
-            redis += ["--tls", "--cacert", self.ca, "--user", "root", "--pass", self.password]
-            settings = "security.protocol=sasl_ssl", f"ssl.ca.location={self.ca}", "sasl.mechanism=SCRAM-SHA-256"
-            kafka += [f"-X{setting}" for setting in (*settings, "sasl.username=root", f"sasl.password={self.password}")]
-        keys = sorted(self.etcdctl(host, "get", "--prefix", f"{self.noun}/", "--keys-only").split())
-        assert not (lost := self.acknowledged - set(keys)), f"{host} lost {len(lost)} commits, such as {min(lost)}"
-        assert sorted(sh(*redis, "keys", f"{self.noun}/*").split()) == keys, f"the cache of {host} differs"
-        assert sorted(sh(*kafka, "-C", "-t", f"{self.noun}s", "-e", "-q").split()) == keys, f"the queue of {host} differs"
-
-    def _write(self):
-        while not self.stopping.wait(0.1):
-            if hosts := self.hosts():
-                try:
-                    self._write_to(hosts[next(self.numbers) % len(hosts)])
-                except (OSError, HTTPException):
-                    self.failures += 1
-
-    def _write_to(self, host):
-        if self.ca:
-            connection = HTTPSConnection(host, 2379, timeout=10, context=ssl.create_default_context(cafile=self.ca))
-        else:
-            connection = HTTPConnection(host, 2379, timeout=10)
-
-        def post(path, body, headers):
-            connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
-            response = connection.getresponse()
-            if response.status != 200:
-                raise HTTPException(response.read())
-            return json.load(response)
-
-        login = {"name": "root", "password": self.password}
-        headers = {"Authorization": post("auth/authenticate", login, {})["token"]} if self.ca else {}
-        for _ in range(100):
-            key = f"{self.noun}/{next(self.numbers)}"
-            paths = key, f".triune/cache/0/{key}", f".triune/mq/{self.noun}s//{key}"
-            post(
-                "kv/txn",
-                {"success": [{"requestPut": {"key": b64(path), "value": b64(key)}} for path in paths]},
-                headers,
-            )
-            self.acknowledged.add(key)
-            if self.stopping.wait(0.02):
-                break
-
-
-def b64(text):
-    return base64.b64encode(text.encode()).decode()
-
-
-def say(text):
-    print(time.strftime("%T"), text, flush=True)
-
-
-CHART = "deploy/helm/triune"
 
 if __name__ == "__main__":
     main(Path(sys.argv[1]))

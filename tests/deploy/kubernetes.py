@@ -1,7 +1,7 @@
 """A real kube-apiserver and controller manager, and a stand-in for the kubelet that runs pods from their specification.
 
-The stand-in expands variables, mounts Secrets and claims, restarts containers, runs the probes and reports the status.
-It has no scheduler, no resource limits and no addresses for Services.
+The stand-in expands variables, mounts volumes, runs and restarts containers, runs the probes and reports the status.
+It has no scheduler, no resource limits, no network policies and no addresses for Services.
 """
 
 import base64
@@ -103,6 +103,7 @@ class Pod:
         self.host = subdomain and f"{self.spec['hostname']}.{subdomain}.default.svc.cluster.local"
         self.sandbox, self.deleted = Sandbox(runtime, self.name, self.host), threading.Event()
         self.process, self.starts, self.status, self.is_cut_off = None, 0, None, False
+        self.volumes = {}
         self.thread = threading.Thread(target=or_exit, args=[self._run], daemon=True)
         self.thread.start()
 
@@ -117,15 +118,19 @@ class Pod:
 
     def execute(self, *command):
         """Like `kubectl exec`. Returns the exit code."""
-        return self.sandbox.start([], self._env(), self.mounts, list(command)).wait()
+        return self.sandbox.start([], self._env(self.container), self._mounts(self.container), list(command)).wait()
 
     def _run(self):
-        self.mounts = {mount["mountPath"]: self._volume(mount["name"]) for mount in self.container["volumeMounts"]}
+        self.volumes = {volume["name"]: self._volume(volume) for volume in self.spec["volumes"]}
+        waiting = list(self.spec.get("initContainers", []))
         while not self.deleted.is_set() and not self.is_cut_off:
-            env = self._env()
-            arguments = [re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], text) for text in self.container["args"]]
-            self.process, self.starts = self.sandbox.start(arguments, env, self.mounts), self.starts + 1
-            self._watch()
+            if not waiting:
+                self._start(self.container)
+                self.starts += 1
+                self._watch()
+            elif self._start(waiting[0]).wait() == 0:
+                del waiting[0]
+                continue
             if self.spec["restartPolicy"] == "Never":
                 self._report("Failed" if self.process.returncode else "Succeeded", False)
                 break
@@ -133,6 +138,11 @@ class Pod:
             self.deleted.wait(2)
         self.deleted.wait()
         self.sandbox.close()
+
+    def _start(self, container):
+        env = self._env(container)
+        self.process = self.sandbox.start([expand(text, env) for text in container["args"]], env, self._mounts(container))
+        return self.process
 
     def _watch(self):
         """Runs the probes until the container exits, or stops it when the pod is deleted."""
@@ -165,11 +175,11 @@ class Pod:
                 api(f"pods/{self.name}/status", {"metadata": {"uid": self.uid}, "status": status})
                 self.status = phase, is_ready
 
-    def _env(self):
+    def _env(self, container):
         def value(variable):
             match variable.get("valueFrom"):
                 case None:
-                    return variable["value"]
+                    return expand(variable["value"], env)
                 case {"fieldRef": {"fieldPath": "metadata.name"}}:
                     return self.name
                 case {"configMapKeyRef": {"name": name, "key": key}}:
@@ -178,16 +188,42 @@ class Pod:
                     return secret(name)[key]
             raise NotImplementedError(variable)
 
-        return {variable["name"]: value(variable) for variable in self.container.get("env", [])}
+        env = {}
+        for variable in container.get("env", []):
+            env[variable["name"]] = value(variable)
+        return env
 
-    def _volume(self, name):
-        [volume] = [volume for volume in self.spec["volumes"] if volume["name"] == name]
+    def _mounts(self, container):
+        return {mount["mountPath"]: self.volumes[mount["name"]] for mount in container["volumeMounts"]}
+
+    def _volume(self, volume):
         if claim := volume.get("persistentVolumeClaim"):
-            return self.runtime.volume(api(f"persistentvolumeclaims/{claim['claimName']}")["metadata"]["uid"])
-        files, path = secret(volume["secret"]["secretName"]), self.runtime.volume(f"{self.uid}-{name}")
-        for item in volume["secret"].get("items") or [{"key": key, "path": key} for key in files]:
-            (path / item["path"]).write_text(files[item["key"]])
+            return claimed_volume(self.runtime, claim["claimName"])
+        path = self.runtime.volume(f"{self.uid}-{volume['name']}")
+        for source in volume["projected"]["sources"] if "projected" in volume else [volume]:
+            for name, text in self._files(source).items():
+                (path / name).write_text(text)
         return path
+
+    def _files(self, source):
+        match source:
+            case {"secret": {"secretName": name, "items": items}}:
+                return {item["path"]: secret(name)[item["key"]] for item in items}
+            case {"secret": {"secretName": name}}:
+                return secret(name)
+            case {"configMap": {"name": name}}:
+                return api(f"configmaps/{name}")["data"]
+            case {"serviceAccountToken": {"path": path}}:
+                return {path: sh("kubectl", "create", "token", self.spec["serviceAccountName"])}
+        raise NotImplementedError(source)
+
+
+def claimed_volume(runtime, claim):
+    return runtime.volume(api(f"persistentvolumeclaims/{claim}")["metadata"]["uid"])
+
+
+def expand(text, env):
+    return re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], text)
 
 
 def or_exit(function):

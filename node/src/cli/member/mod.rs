@@ -108,7 +108,7 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
 async fn list(common: CommonOptions) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let MemberList { header, members } = server.members().await?;
-    let mut all_progress = all_progress(&members, &common.target).await;
+    let mut all_progress = all_progress(&members, &common.target, STATUS_TIMEOUT_S).await;
     // Any user may list the members, but only root can see through the admin API which of them are leaving.
     if let Ok(Some(placement)) = PlacementClient::find(&server, &common.target).await {
         for (member, progress) in members.iter().zip(&mut all_progress) {
@@ -415,11 +415,11 @@ impl Progress {
     }
 }
 
-/// Requests the status of all members concurrently.
-async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
+/// Requests the status of all members concurrently. A member that needs more than `timeout_s_max` counts as down.
+async fn all_progress(members: &[Member], target: &Target, timeout_s_max: u64) -> Vec<Progress> {
     let mut requests = JoinSet::new();
     for (at, member) in members.iter().enumerate() {
-        let target = target.with_timeout(target.timeout().min(STATUS_TIMEOUT_S));
+        let target = target.with_timeout(target.timeout().min(timeout_s_max));
         let urls = member.client_ur_ls.clone();
         requests.spawn(async move {
             let mut status = None;

@@ -1,19 +1,20 @@
 {{- /*
 Helm applies one object after the other, and the members change before that. So an upgrade first shows Kubernetes its
-values in copies that have no effect, and ends if one is refused. Helm deletes them again.
+values in copies that have no effect, and ends if one is refused. Helm deletes them again, at the latest in the next
+upgrade.
 */}}
 {{- define "triune.trial" -}}
 name: {{ include "triune.name" . }}-trial
 annotations:
   helm.sh/hook: pre-upgrade
-  helm.sh/hook-weight: "-1"
-  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 {{- $selector := dict "triune/trial" .Release.Name | toJson }}
 # Kubernetes checks the pods of a Deployment in advance, but not all versions check those of a StatefulSet.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "triune.trial" . | nindent 2 }}
+    helm.sh/hook-weight: "-2"
   labels: {{ merge (include "triune.labels" . | fromYaml) .Values.monitoring.labels | toJson }}
 spec:
   replicas: 0
@@ -32,6 +33,7 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "triune.trial" . | nindent 2 }}
+    helm.sh/hook-weight: "-1"
   labels: {{- include "triune.labels" . | nindent 4 }}
 spec:
   podSelector:

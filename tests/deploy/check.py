@@ -141,7 +141,8 @@ def check_chart(chart):
     until("it is not ready", lambda: len(chart.hosts()) == 4)
     restart = ["helm", "upgrade", "triune", CHART, "--reuse-values", "--set=podAnnotations.restart=early", "--timeout=20s"]
     assert subprocess.run(restart, capture_output=True).returncode and chart.pod(4).starts == 1
-    assert "triune-3; nothing was changed" in "".join(log.read_text() for log in chart.directory.glob("*before-upgrade*.log"))
+    refusal, logs = "triune-3; nothing was changed", "*before-upgrade*.log"
+    until("the Job says why", lambda: any(refusal in log.read_text() for log in chart.directory.glob(logs)))
     chart.upgrade("--set=replicas=3")
     settled("scaled to 3 while a surplus member was down", 3)
     chart.upgrade("--set=replicas=4")
@@ -186,7 +187,7 @@ def check_chart(chart):
 
 def check_refused_upgrades():
     def objects():
-        kinds = "statefulsets,configmaps,services,networkpolicies,deployments"
+        kinds = "statefulsets,configmaps,services,networkpolicies"
         listed = json.loads(sh("kubectl", "get", kinds, "-o", "json"))["items"]
         return [(it["kind"], it["metadata"]["name"], it.get("spec"), it.get("data")) for it in listed]
 

@@ -15,8 +15,9 @@ import traceback
 import urllib.request
 from contextlib import suppress
 from subprocess import Popen
+from urllib.error import HTTPError
 
-from containers import Sandbox, sh, until
+from containers import PATIENCE_SECONDS, Sandbox, sh, until
 from kube_apiserver import TOKEN, prepare
 
 PORT = 6443
@@ -122,6 +123,16 @@ class Pod:
 
     def _run(self):
         self.volumes = {volume["name"]: self._volume(volume) for volume in self.spec["volumes"]}
+        try:
+            self._run_containers()
+        except HTTPError:
+            # An uninstallation may delete a ConfigMap before the pod that is about to restart with it.
+            if not self.deleted.wait(PATIENCE_SECONDS):
+                raise
+        self.deleted.wait()
+        self.sandbox.close()
+
+    def _run_containers(self):
         waiting = list(self.spec.get("initContainers", []))
         while not self.deleted.is_set() and not self.is_cut_off:
             if not waiting:
@@ -136,8 +147,6 @@ class Pod:
                 break
             self._report("Running", False)
             self.deleted.wait(2)
-        self.deleted.wait()
-        self.sandbox.close()
 
     def _start(self, container):
         env = self._env(container)
@@ -147,7 +156,8 @@ class Pod:
     def _watch(self):
         """Runs the probes until the container exits, or stops it when the pod is deleted."""
         alive = time.monotonic()
-        while self.process.poll() is None and not self.deleted.wait(1):
+        period = self.container.get("readinessProbe", {}).get("periodSeconds", 1)
+        while self.process.poll() is None and not self.deleted.wait(period if self.is_ready else 1):
             self._report("Running", self._probe("readinessProbe"))
             if self._probe("livenessProbe"):
                 alive = time.monotonic()

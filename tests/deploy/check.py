@@ -126,9 +126,6 @@ def check_chart(chart):
     for count in 3, 5, 3:
         chart.upgrade(f"--set=replicas={count}")
         settled(f"scaled to {count}", count)
-        if count == 5:
-            check_refused_upgrades()
-            settled("Kubernetes refused to scale to 3", 5)
     assert chart.pod(0) is first and first.starts == 1, "scaling restarts no member"
     budget = "poddisruptionbudgets/triune"
     until("one pod may be evicted", lambda: api(budget, group="apis/policy/v1")["status"]["disruptionsAllowed"] == 1)
@@ -137,6 +134,8 @@ def check_chart(chart):
     settled("the founder lost its volume", 3)
     chart.helm("rollback")
     settled("rolled back to 5, onto the volumes of removed members", 5)
+    check_refused_upgrades()
+    settled("Kubernetes refused to scale to 3", 5)
     chart.pod(3).lose_machine()
     until("it is not ready", lambda: len(chart.hosts()) == 4)
     restart = ["helm", "upgrade", "triune", CHART, "--reuse-values", "--set=podAnnotations.restart=early", "--timeout=20s"]
@@ -201,6 +200,8 @@ def check_refused_upgrades():
     }.items():
         assert_refused(reason, "upgrade", "triune", CHART, "--reuse-values", f"--set=replicas=3,{values}")
         assert objects() == before, values
+    assert_refused('Not found: "none"', "rollback", "triune")
+    assert objects() == before
 
 
 def check_data_groups(chart, *counts):

@@ -1,12 +1,12 @@
 {{- /*
 Helm applies one object after the other, and the members change before that. So an upgrade first shows Kubernetes its
 values in copies that have no effect, and ends if one is refused. Helm deletes them again, at the latest in the next
-upgrade.
+upgrade. A rollback does the same, because the previous revision may be one that was refused.
 */}}
 {{- define "triune.trial" -}}
 name: {{ include "triune.name" . }}-trial
 annotations:
-  helm.sh/hook: pre-upgrade
+  helm.sh/hook: pre-upgrade,pre-rollback
   helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 {{- $selector := dict "triune/trial" .Release.Name | toJson }}

@@ -43,7 +43,7 @@ oidc:
   audience: triune
   rolesClaim: ""
   rolePrefix: ""
-  caSecret: ""            # with ca.crt, which verifies the issuer's server
+  caSecret: ""            # with ca.crt, if the issuer's server has a private CA
   inCluster: false        # the issuer is this cluster's API server
 
 # The members' account. Give it a role of your cloud, and the buckets need no key.

@@ -117,7 +117,7 @@ def fill(cluster, phase):
 
 def contents(cluster):
     """Reads all that `fill` has written, as lines of text."""
-    lines = [triune(cluster, "cluster-name")]
+    lines = []
     for phase in PHASES:
         pairs = json.loads(etcdctl(cluster, f"get {phase}/ --prefix -w json"))["kvs"]
         lines += [json.dumps(pair) for pair in pairs]
@@ -175,6 +175,8 @@ def check(fixture):
         unpack(fixture, cluster)
         cluster.start_all()
         check_contents(fixture, cluster, "the data directory")
+        # A restored cluster is a new one, and has no name.
+        assert triune(cluster, "cluster-name") == "fixture\n"
         for what, source in ("the backup", fixture / "backup"), ("the archive", cluster.directory / "archive"):
             cluster.stop(*NAMES)
             for name in NAMES:

@@ -101,7 +101,7 @@ impl Backlog {
 const CHANGES_MAX: usize = 10_000;
 /// The most failed logins, and the most other refusals.
 const REFUSALS_MAX: usize = 64;
-const HOST_REFUSALS_MAX: usize = 8;
+const HOST_REFUSALS_MAX: usize = 16;
 const BATCH_EVENTS_MAX: usize = 256;
 
 #[cfg(test)]
@@ -127,7 +127,7 @@ mod tests {
         let [flood @ .., other_host, dropped] = &events[..] else { panic!("{events:?}") };
         assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; HOST_REFUSALS_MAX]);
         assert!(other_host.is_repeated_by(&event(2, 0)));
-        assert_eq!((dropped.operation, dropped.count), ("dropped", 9200));
+        assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
         assert!(backlog.take(Nanos::ZERO).is_empty());
     }
 

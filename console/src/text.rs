@@ -57,7 +57,8 @@ pub fn utc(ms: impl Into<i128>) -> String {
 /// Reads a time such as `2026-12-31T16:23` or `2026-12-31 16:23:24`, and returns it in ms since 1970.
 pub(crate) fn parse_utc(text: &str) -> Option<i64> {
     let (year, rest) = text.split_once('-')?;
-    let numbers: Vec<u8> = rest.split(['-', 'T', ' ', ':']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let numbers: Vec<u8> =
+        rest.trim_end_matches('Z').split(['-', 'T', ' ', ':']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
     let (&[month, day, hour, minute], [] | [_]) = numbers.split_first_chunk()? else { return None };
     let second = numbers.get(4).copied().unwrap_or(0);
     let date = Date::from_calendar_date(year.parse().ok()?, Month::try_from(month).ok()?, day).ok()?;

@@ -60,6 +60,13 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
         Err(status) if is_denial(status) => Outcome::Denied,
         Err(_) => Outcome::Failed,
     };
+    // Tools delete a role before they add it, in case it exists. That is no change, and would alarm an auditor.
+    if let Err(status) = result
+        && record.operation == "RoleDelete"
+        && status.message().ends_with(&AuthError::RoleNotFound.to_string())
+    {
+        record.audit = None;
+    }
     if let Some(subject @ Subject::Key(..)) = &record.subject {
         recorder.count_use(subject, Load { requests: 1, bytes: record.bytes });
     }

@@ -111,6 +111,13 @@ pub(super) fn note_topic(recorder: &Recorder, topic: &str, bytes: usize) {
     });
 }
 
+/// Notes a topic that the user may not see, so that the refusal in the audit log names it.
+pub(super) fn note_denied_topic(topic: &str) {
+    let _outside_a_request = NOTES.try_with(|notes| {
+        notes.borrow_mut().first_topic.get_or_insert(Subject::Topic(Name::new(topic.as_bytes())));
+    });
+}
+
 /// Whether the request waits for records, or for the other members of its consumer group.
 pub(super) const fn may_wait_long(api: ApiKey) -> bool {
     matches!(api, ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup)

@@ -14,7 +14,7 @@ use super::frames::Closed;
 use super::listing::{Holders, Replicas};
 use super::rights::{Need, Rights};
 use super::session::Session;
-use super::{KafkaApi, configs, unexpected};
+use super::{KafkaApi, configs, recording, unexpected};
 use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
@@ -212,6 +212,7 @@ impl KafkaApi {
         let mut slots = Vec::new();
         for (name, result) in names.iter().zip(&mut results) {
             if let Err(code) = rights.topic(Need::Describe, name) {
+                recording::note_denied_topic(name);
                 *result = Err(code.into());
             } else if let Err(error) = check_topic_name(name) {
                 *result = Err(error.into());

@@ -117,6 +117,7 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
         "{entries}"
     );
     assert!(run(&consume, "anna").is_err(), "the right to all topics does not include this one");
+    entry(&cluster, 0, &format!("audit {ROOT}"), &[("user", "anna"), ("target", AUDIT_TOPIC)]);
     assert!(run(&format!("topic delete {AUDIT_TOPIC}"), "root").unwrap_err().contains("read-only"));
     assert!(run(&format!("topic create {AUDIT_TOPIC}"), "root").is_err());
 }

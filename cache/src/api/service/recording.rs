@@ -42,7 +42,11 @@ fn record_of(batch: &ServedBatch<'_>) -> Record {
         errors if batch.is_denied => (Outcome::Denied, errors),
         errors => (Outcome::Failed, errors),
     };
-    let LogTimes { replicating, syncing, applying } = batch.times;
+    let LogTimes { replicating, syncing, mut applying } = batch.times;
+    // A script runs at the owner of its keys, outside the log. That is its own work, and must not look like a wait.
+    if batch.command.starts_with("eval") || batch.command.starts_with("fcall") {
+        applying = batch.duration.since(replicating.after(syncing));
+    }
     Record {
         operation: batch.command,
         caller,

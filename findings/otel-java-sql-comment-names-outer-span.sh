@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# OpenTelemetry's Java agent 2.34.0 with pgJDBC 42.7.15: the SQL commenter writes the context of the span AROUND a statement,
-# not that of the statement's own span, even for a plain Statement. Outside any span it writes no comment, although the statement
-# has a span. Whatever continues the trace from the comment therefore stands beside the statement, or is cut off from it.
-# Seen: "inside a span, the comment names Main.work; outside, there is no comment; spans of statements: 2".
+# OpenTelemetry's Java agent 2.34.0 with pgJDBC 42.7.15: which span the SQL commenter names for a plain Statement depends on the
+# caller. Outside any span, it names the statement's own span. Inside one, it names the span AROUND the statement, although the
+# statement has a span there too. Whatever continues the trace from the comment then stands beside the statement, not below it.
+# Seen: "inside a span, the comment names Main.work; outside, SELECT postgres; spans of statements: 2".
 # Needs micromamba, mvn and a JDK. Fails if the behaviour changes.
 set -euo pipefail
 dir=$(mktemp -d)
@@ -45,9 +45,11 @@ java -javaagent:opentelemetry-javaagent.jar -Dotel.traces.exporter=console -Dote
     '-Dotel.instrumentation.methods.include=Main[work]' -Dotel.instrumentation.jdbc.experimental.sqlcommenter.enabled=true \
     -cp .:postgresql.jar Main "jdbc:postgresql://127.0.0.1:$port/postgres?user=postgres" >queries 2>spans
 
-id=$(grep ^inside queries | grep -oP "traceparent='00-\w{32}-\K\w{16}")
-named=$(grep -oP "'\K[^']+(?=' : \w{32} $id)" spans)
-outside=$(grep ^outside queries | grep -q traceparent && echo a || echo no)
-seen="inside a span, the comment names $named; outside, there is $outside comment; spans of statements: $(grep -c ' CLIENT ' spans)"
+span_named() {
+    local id
+    id=$(grep "^$1" queries | grep -oP "traceparent='00-\w{32}-\K\w{16}")
+    grep -oP "'\K[^']+(?=' : \w{32} $id)" spans
+}
+seen="inside a span, the comment names $(span_named inside); outside, $(span_named outside); spans of statements: $(grep -c ' CLIENT ' spans)"
 echo "$seen"
-[ "$seen" = "inside a span, the comment names Main.work; outside, there is no comment; spans of statements: 2" ]
+[ "$seen" = "inside a span, the comment names Main.work; outside, SELECT postgres; spans of statements: 2" ]

@@ -115,7 +115,7 @@ def check_java(cluster, postgres, variables):
     [root] = [span for span in own if span["name"] == "WithJava.placeOrder"]
     statements = [span["name"].split()[0] for span in own if span["parent"] == root["id"] and span["kind"] == "Client"]
     assert statements == ["INSERT", "SELECT"], own
-    # The agent writes the comment before the statement has a span, so the comment names the span around it.
+    # Inside a span, the agent's comment names that span, and not the statement's.
     check_trace(cluster, root, "source commit", records=2)
 
 

@@ -202,6 +202,11 @@ def check_refused_upgrades():
         assert objects() == before, values
     assert_refused('Not found: "none"', "rollback", "triune")
     assert objects() == before
+    # Helm leaves a rollback whose hook has failed pending, and refuses upgrades until another rollback.
+    history = json.loads(sh("helm", "history", "triune", "-o", "json"))
+    assert history[-1]["status"] == "pending-rollback", history
+    [deployed] = [it["revision"] for it in history if it["status"] == "deployed"]
+    sh("helm", "rollback", "triune", str(deployed), "--wait")
 
 
 def check_data_groups(chart, *counts):

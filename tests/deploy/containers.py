@@ -87,7 +87,9 @@ class Sandbox:
         """Starts the image. `mounts` maps its paths to ours."""
         runtime, root = self.runtime, self.runtime.root
         steps = [["mount", "--bind", "-o", "ro", root, root]]
-        for inner, outer in (mounts | {"/etc/hosts": runtime.hosts, "/proc": Path("/proc")}).items():
+        # Every container has these. In the static program, PostgreSQL's driver takes its random numbers from the devices.
+        standard = {path: Path(path) for path in ("/proc", "/dev/random", "/dev/urandom")}
+        for inner, outer in (mounts | standard | {"/etc/hosts": runtime.hosts}).items():
             point = root / inner[1:]
             point.parent.mkdir(parents=True, exist_ok=True)
             point.mkdir(exist_ok=True) if outer.is_dir() else point.touch()

@@ -3,13 +3,14 @@
 //! | path | answers |
 //! |---|---|
 //! | `GET /healthz` | always 200 |
-//! | `GET /readyz` | always 503, with how far the standby is |
+//! | `GET /readyz` | 503, with how far the standby is |
+//! | `GET /readyz?standby` | the same, but 200 while it follows the archive. After the promotion it is the usual `/readyz` |
 //! | `GET /metrics` | the lag. It needs no login, because a standby does not serve the users that it restores |
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
@@ -115,11 +116,14 @@ async fn open_admin_port(
     })
 }
 
-async fn readyz(State(status): State<SharedStatus>) -> impl IntoResponse {
+async fn readyz(State(status): State<SharedStatus>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let status = status.lock().clone();
+    let is_following = status.reached.is_some() && status.error.is_none();
+    let accepts_standby = query.as_deref() == Some("standby");
+    let code = if is_following && accepts_standby { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let position = status.reached.map_or("that imports its bases".into(), |cut| format!("at {}", DayTime(cut.day_ms)));
     let error = status.error.map(|error| format!(": {error}")).unwrap_or_default();
-    (StatusCode::SERVICE_UNAVAILABLE, format!("a standby {position}{error}\n"))
+    (code, format!("a standby {position}{error}\n"))
 }
 
 async fn metrics(State(status): State<SharedStatus>) -> impl IntoResponse {

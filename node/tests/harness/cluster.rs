@@ -317,7 +317,12 @@ impl Cluster {
 
     /// A member's page `/metrics`. `None` if it does not answer, or wants TLS or a login.
     pub fn metrics(&self, at: usize) -> Option<String> {
-        get(&self.admin_addrs()[at], "/metrics")
+        self.admin_page(at, "/metrics")
+    }
+
+    /// Returns the response of a member's admin port to a `GET` of `path`, if its status is 200.
+    pub fn admin_page(&self, at: usize, path: &str) -> Option<String> {
+        get(&self.admin_addrs()[at], path)
     }
 
     /// Waits until the data directory of each running member agrees with what the member reports.

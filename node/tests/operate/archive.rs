@@ -40,6 +40,8 @@ impl Site {
         }
         for at in 0..members {
             until("the standby has a cut", || standby.metric(at, "triune_standby_lag_seconds"));
+            until("it is ready as a standby", || standby.cluster.admin_page(at, "/readyz?standby"));
+            assert!(standby.cluster.admin_page(at, "/readyz").is_none(), "a standby serves no clients");
         }
         standby
     }
@@ -126,6 +128,10 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
     let good = old.await_cut();
     let last_revision = write("bad");
     old.await_cut();
+    let dir = old.cluster.dir().join("unattended");
+    let unattended =
+        triune(&[&"restore", &old.archive, &"--data-dir", &dir, &"--if-empty", &"--name=a", &"--initial-cluster=a,b"]);
+    assert!(unattended.unwrap_err().contains("each member would restore another time"));
     old.cluster.kill_all();
 
     for (at, value) in [(Some(good.as_str()), "good"), (None, "bad")] {

@@ -5,6 +5,9 @@ metadata:
   name: triune-recover
 spec:
   restartPolicy: Never
+  # The volume may be bound to a node with taints.
+  tolerations: [{operator: Exists, effect: NoSchedule}]
+  imagePullSecrets: []    # as in your values
   securityContext:
     runAsNonRoot: true
     seccompProfile:
@@ -13,6 +16,9 @@ spec:
     - name: triune
       image: triune:0.3.0
       args: [recover, --force-new-cluster, --data-dir=/data/member]
+      resources:          # as in your values
+        requests: {cpu: 500m, memory: 2Gi}
+        limits: {memory: 2Gi}
       securityContext:
         allowPrivilegeEscalation: false
         capabilities:

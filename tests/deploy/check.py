@@ -50,9 +50,12 @@ def check_files(directory, release):
     other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.rights={--all},sources.k.secret=m"
     other += ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
     restore, standby = f"{other},restore.from=s3://a/c", f"{other},standby.url=s3://a/c"
-    for values in "replicas=1", "replicas=6", "replicas=7,dataGroups=24,zones=true", restore, standby:
+    for values in "replicas=1", "replicas=6,separateNodes=true", "replicas=7,dataGroups=24,zones=true", restore, standby:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
+    # Tools that only render the chart must get the same objects each time.
+    own_secrets = "--set=tlsSecret=a,rootSecret=b,monitoring.enabled=true,monitoring.secret=c"
+    assert sh("helm", "template", CHART, own_secrets) == sh("helm", "template", CHART, own_secrets)
     say("the unit and the chart are valid")
 
 
@@ -68,6 +71,8 @@ def check_mistakes():
         "standby.url=/archive,replicas=6": "at most five members",
         "sources.shop.secret=shop": "needs a user",
         "external.domain=example.com": "needs external.sourceRanges",
+        "dataGroups=8,membersJob=false": "needs membersJob",
+        "separateNodes=true,affinity.nodeAffinity.a=b": "only one of them",
         "history=null": "--reset-then-reuse-values",
     }.items():
         assert_refused(reason, "template", "shop", CHART, f"--set={values}")
@@ -195,6 +200,7 @@ def check_refused_upgrades():
         "storage.size=20Gi": "cannot change storage.size",
         "storage.className=fast": "cannot change storage.className",
         "resources.requests.memory=4Gi": "must be less than or equal to memory limit",
+        "serviceAccount.annotations.no key=a": 'Invalid value: "no key"',
         "extraVolumeMounts[0].name=none,extraVolumeMounts[0].mountPath=/none": 'Not found: "none"',
         "external.domain=example.com,external.sourceRanges={10.0.0/8}": "10.0.0/8",
     }.items():

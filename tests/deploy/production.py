@@ -67,6 +67,7 @@ def check_production(kubelet, triune, postgres):
     assert etcdctl(primary, "del", "precious").stdout == "1\n"
     load.stop()
 
+    check_copy(primary, values, before_mistake)
     check_standby(primary, values, load, lambda: sh(triune, "archive", "list", archive), database)
     check_restore(primary, values, before_mistake, database)
 
@@ -108,6 +109,8 @@ def check_monitoring(chart):
         return secret(reference["name"])[reference["key"]]
 
     [endpoint], pod = monitor["spec"]["podMetricsEndpoints"], chart.pod(0)
+    [absent] = api("prometheusrules/triune-absent", group=group)["spec"]["groups"][0]["rules"]
+    assert f'job="{endpoint["relabelings"][0]["replacement"]}"' in absent["expr"]
     [port] = [port["containerPort"] for port in pod.container["ports"] if port["name"] == endpoint["port"]]
     tls, login = endpoint["tlsConfig"], endpoint["basicAuth"]
     context, connection = ssl.create_default_context(cadata=read(tls["ca"]["secret"])), HTTPConnection("member")
@@ -139,6 +142,17 @@ def check_upgrade(chart, load):
     assert ".example.test" in slots and "cluster.local" not in slots, slots
     assert sh(*load.kcat("triune.example.test"), "-C", "-t", "orders", "-c", 1).startswith("order/")
     say("an upgrade changed a password and rights, and added names for clients outside")
+
+
+def check_copy(primary, values, time):
+    copy = Chart(primary.kubelet, "triune-copy")
+    copy.helm("install", "-f", values, "-f", "deploy/helm/copy.yaml", f"--set=restore.from=/archive,restore.at={time}")
+    assert "precious" in etcdctl(copy, "get", "precious").stdout
+    assert copy.pod(0).execute("triune", "topic", "list") == 0
+    assert not re.search("TRIUNE_SOURCE|--archive", json.dumps(copy.pod(0).container))
+    copy.uninstall()
+    copy.delete_claims()
+    say("a copy beside the cluster has the deleted key")
 
 
 def check_standby(primary, values, load, list_archive, database):

@@ -4,6 +4,8 @@
 replicas: 3
 # Data groups keep the records of new topics on three members each. Plan 8 for every 3 members. They are never removed.
 dataGroups: 0
+# Requires a different node for each member. Otherwise that is only preferred.
+separateNodes: false
 # Spreads the pods over the zones, and gives each member the zone in its pod's label topology.kubernetes.io/zone.
 zones: false
 
@@ -68,7 +70,7 @@ archive:
 # Fills the volumes of a new installation from an archive or a backup.
 restore:
   from: ""
-  at: ""                  # such as 2026-12-29T14:03:07Z; the default is the newest time
+  at: ""                  # such as 2026-12-29T14:03:07Z; the default is the newest time, if the old cluster has stopped
 
 # Makes a new installation follow this archive until `triune promote`.
 standby:
@@ -79,6 +81,7 @@ monitoring:
   enabled: false
   alerts: true            # they cover all clusters that one Prometheus scrapes, so it needs them once
   labels: {}              # those by which your Prometheus selects both
+  secret: ""              # with `username: prometheus` and `password`; otherwise the chart generates it
 
 # Only members reach the peer port.
 networkPolicy:
@@ -97,7 +100,7 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-affinity: {}              # the default prefers a different node for each member
+affinity: {}              # replaces the rule that keeps the members on different nodes
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -40,6 +40,10 @@
 {{ .Values.rootSecret | default (printf "%s-root" (include "triune.name" .)) }}
 {{- end }}
 
+{{- define "triune.monitoringSecret" -}}
+{{ .Values.monitoring.secret | default (printf "%s-prometheus" (include "triune.name" .)) }}
+{{- end }}
+
 {{- define "triune.serviceAccount" -}}
 {{ .Values.serviceAccount.name | default (include "triune.name" .) }}
 {{- end }}

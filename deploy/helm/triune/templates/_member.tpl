@@ -6,6 +6,13 @@ serviceAccountName: {{ include "triune.serviceAccount" . }}
 terminationGracePeriodSeconds: 330
 {{- if .Values.affinity }}
 affinity: {{ toJson .Values.affinity }}
+{{- else if .Values.separateNodes }}
+affinity:
+  podAntiAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {{- include "triune.selector" . | nindent 12 }}
 {{- else }}
 affinity:
   podAntiAffinity:
@@ -45,8 +52,8 @@ containers:
       failureThreshold: 6
     readinessProbe:
       {{- if .Values.standby.url }}
-      # A standby fails /readyz until its promotion, which would block its installation and each of its upgrades.
-      httpGet: {scheme: HTTPS, port: admin, path: /healthz}
+      # It passes while the standby follows the archive, and after a promotion when the member serves.
+      httpGet: {scheme: HTTPS, port: admin, path: "/readyz?standby"}
       {{- else }}
       # It passes when all ports serve, and the member votes in its groups and has caught up. Only this holds back a rolling update.
       httpGet: {scheme: HTTPS, port: etcd, path: /readyz}

@@ -12,13 +12,15 @@
         matchLabels:
           app.kubernetes.io/name: triune
           app.kubernetes.io/instance: {{ $.Release.Name | quote }}
-    {{- if $.Values.external.domain }}
-    {{- range $.Values.external.sourceRanges }}
-    - ipBlock: {cidr: {{ quote . }}}
-    {{- end }}
-    {{- end }}
     {{- toYaml . | nindent 4 }}
   {{- end }}
+{{- if .Values.external.domain }}
+- ports: [{port: etcd}, {port: redis}, {port: redis-cluster}, {port: kafka}]
+  from:
+    {{- range .Values.external.sourceRanges }}
+    - ipBlock: {cidr: {{ quote . }}}
+    {{- end }}
+{{- end }}
 {{- end }}
 
 {{- if .Values.networkPolicy.enabled }}

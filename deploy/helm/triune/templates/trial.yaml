@@ -23,7 +23,8 @@ spec:
   template:
     metadata:
       labels: {{ $selector }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      {{- /* Annotations have the same syntax in all kinds of object. */}}
+      annotations: {{ merge (dict) .Values.podAnnotations .Values.external.annotations (.Values.serviceAccount.annotations | default dict) | toJson }}
     spec:
       {{- include "triune.member" . | nindent 6 }}
         - name: data
@@ -38,10 +39,6 @@ metadata: {{- include "triune.trial" . | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{ $selector }}
-  ingress:
-    {{- include "triune.ingress" . | nindent 4 }}
-    {{- /* A copy of a load balancer would have an effect, so its ranges are checked here. */}}
-    {{- range .Values.external.sourceRanges }}
-    - from: [{ipBlock: {cidr: {{ quote . }}}}]
-    {{- end }}
+  {{- /* These rules have the ranges of the load balancers, a copy of which would have an effect. */}}
+  ingress: {{- include "triune.ingress" . | nindent 4 }}
 {{- end }}

@@ -4,7 +4,7 @@ order. A standby gets its users from the archive.
 */}}
 {{- $users := deepCopy .Values.users }}
 {{- if .Values.monitoring.enabled }}
-{{- $_ := set $users "prometheus" (dict "secret" (printf "%s-prometheus" (include "triune.name" .)) "rights" (list "--role=monitor")) }}
+{{- $_ := set $users "prometheus" (dict "secret" (include "triune.monitoringSecret" .) "rights" (list "--role=monitor")) }}
 {{- end }}
 {{- if and $users (not .Values.stopped) (not .Values.standby.url) }}
 {{- $names := keys $users | sortAlpha }}

@@ -27,6 +27,12 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- if and .Values.external.domain (not .Values.external.sourceRanges) }}
 {{- fail "external.domain needs external.sourceRanges; 0.0.0.0/0 admits everyone" }}
 {{- end }}
+{{- if and .Values.separateNodes .Values.affinity }}
+{{- fail "affinity replaces the rule of separateNodes; set only one of them" }}
+{{- end }}
+{{- if and .Values.dataGroups (not .Values.membersJob) }}
+{{- fail "dataGroups needs membersJob; without it, run `triune member set --data-groups` yourself" }}
+{{- end }}
 {{- if and .Values.restore.at (not .Values.restore.from) }}
 {{- fail "restore.at needs restore.from" }}
 {{- end }}

@@ -38,6 +38,23 @@ CARD_LIMIT = 1000
 # Every tenth order is above the limit.
 AMOUNTS = {order: order + (CARD_LIMIT if order % 10 == 5 else 0) for order in range(1, 91)}
 PAID = [order for order, amount in AMOUNTS.items() if amount <= CARD_LIMIT]
+# Triggers in the application's database. They see what no client can: whether the calls are in the row's own transaction.
+PROBES = """
+CREATE FUNCTION check_calls() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    ASSERT (SELECT count(*) FROM triune.calls WHERE txn = triune.current_txn()) = 3, 'a payment commits with three calls';
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER check_calls AFTER UPDATE ON orders INITIALLY DEFERRED
+    FOR EACH ROW WHEN (NEW.paid AND NOT OLD.paid) EXECUTE FUNCTION check_calls();
+
+-- A rollback does not undo a sequence.
+CREATE SEQUENCE attempts;
+CREATE FUNCTION fail_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    ASSERT nextval('attempts') > 1, 'the first job fails, and must run again';
+    RETURN NULL;
+END $$;
+CREATE TRIGGER fail_once AFTER UPDATE ON orders FOR EACH ROW WHEN (NEW.shipped) EXECUTE FUNCTION fail_once();
+"""
 
 
 def check_excerpts(page, example):
@@ -80,6 +97,7 @@ class Run:
         self.install(install)
         for number in range(len(commands)):
             self.start(commands, number)
+        self.database.execute(PROBES)
         for order, amount in AMOUNTS.items():
             self.database.execute("INSERT INTO orders (id, amount) VALUES (%s, %s)", [order, amount])
             expect(f"order {order}", (200, "new"), self.call("GET", f"/orders/{order}"))

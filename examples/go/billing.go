@@ -38,7 +38,8 @@ func (s *shop) bill(ctx context.Context, record *kgo.Record) error {
 		return nil
 	})
 	if errors.Is(err, redis.TxFailedErr) {
-		return nil // The guard failed, so the event is billed already.
+		log.Printf("skipped event %d, because the cursor %s is past it", record.Offset, cursor)
+		return nil
 	}
 	return err
 }

@@ -9,7 +9,9 @@ const CARD_LIMIT = 1000;
 const CACHE = 8; // With `triune dev`, database 8 is in memory and 0 is durable.
 const cache = new Redis(redisUrl, { db: CACHE });
 
-const queue = new SqlQueue("shipping", { connection: { url: redisUrl } });
+// By default, BullMQ gives up a job after one error.
+const defaultJobOptions = { attempts: 15, backoff: { type: "exponential", delay: 1000 } };
+const queue = new SqlQueue("shipping", { connection: { url: redisUrl }, defaultJobOptions });
 await queue.install();
 
 const app = express();

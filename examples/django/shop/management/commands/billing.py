@@ -1,5 +1,5 @@
 import json
-from contextlib import suppress
+import logging
 
 from confluent_kafka import Consumer
 from django.conf import settings
@@ -35,9 +35,16 @@ class Command(BaseCommand):
 
 def bill(redis, event):
     topic, partition, offset = event.topic(), event.partition(), event.offset()
-    # redis-py raises WatchError if the guard fails, which means that the event is billed already.
-    with redis.pipeline() as multi, suppress(WatchError):
-        multi.execute_command("TXN.ADVANCE", f"{GROUP}/{topic}/{partition}", offset, offset + 1)
-        multi.incrby("revenue", json.loads(event.value())["amount"])
-        multi.execute_command("MQ.COMMIT", GROUP, topic, partition, offset + 1)
+    amount = json.loads(event.value())["amount"]
+    # As in Redis, an INCRBY that fails does not undo the other commands.
+    if type(amount) is not int:
+        raise ValueError(f"the amount {amount!r} is not an integer")
+    cursor = f"{GROUP}/{topic}/{partition}"
+    multi = redis.pipeline()
+    multi.execute_command("TXN.ADVANCE", cursor, offset, offset + 1)
+    multi.incrby("revenue", amount)
+    multi.execute_command("MQ.COMMIT", GROUP, topic, partition, offset + 1)
+    try:
         multi.execute()
+    except WatchError:  # The guard has failed.
+        logging.warning("skipped event %d, because the cursor %s is past it", offset, cursor)

@@ -1,5 +1,6 @@
 package shop;
 
+import java.util.Map;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.cache.annotation.EnableCaching;
@@ -17,6 +18,9 @@ public class Shop {
     /** Repeats a record until its listener succeeds. By default, Spring skips it after ten attempts. */
     @Bean
     DefaultErrorHandler errorHandler() {
-        return new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
+        var handler = new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
+        // Otherwise Spring still skips the record after some exceptions, such as those of a conversion.
+        handler.setClassifications(Map.of(), true);
+        return handler;
     }
 }

@@ -134,6 +134,24 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
     Ok(decided.records)
 }
 
+/// Reads the offset of a partition's next record linearizably. Returns `None` if the partition does not exist.
+///
+/// # Errors
+/// [`Refusal::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
+pub async fn end_offset(bridge: &Bridge, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
+    let linearizable = true;
+    let read = |query| Call::read::<MqStore>(query, linearizable);
+    let reply = bridge.ask(read(Query::Topics(Some(vec![topic.into()])))).await?;
+    let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(None) };
+    let Some(found) = topics.iter().flatten().find(|found| (0..found.partitions).contains(&partition)) else {
+        return Ok(None);
+    };
+    let group = GroupId(found.placement.group_of(partition));
+    let reply = bridge.ask(read(Query::Ranges(Some(topic.into()))).in_group(group)).await?;
+    let Some(QueueReply::Ranges(ranges)) = reply.answer() else { return Ok(None) };
+    Ok(ranges.first().and_then(|ranges| ranges.end_of(partition)))
+}
+
 /// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the group. Make them in turn:
 /// the first waits until group 0 knows that the message has arrived, and the second asks the group's leader for the
 /// offsets.

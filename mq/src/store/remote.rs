@@ -62,6 +62,11 @@ struct PartitionRange {
 }
 
 impl TopicRanges {
+    /// Returns the offset of a partition's next record, if this group has the partition.
+    pub(super) fn end_of(&self, index: i32) -> Option<i64> {
+        self.partitions.iter().find(|range| range.index == index).map(|range| range.end)
+    }
+
     /// Replaces the group's partitions in a list of all partitions of the topic.
     pub(crate) fn copy_to(&self, all: &mut [Range<i64>]) {
         for PartitionRange { index, start, end } in &self.partitions {

@@ -15,6 +15,7 @@ mod etcd;
 mod keys;
 mod metrics;
 mod redis;
+mod stale_cursor;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -37,6 +38,7 @@ use triune_txn::source::Sources;
 
 pub(crate) use self::metrics::CommitMetrics;
 use self::metrics::{Attempt, Outcome};
+use self::stale_cursor::Position;
 use crate::read_through::BoundKeys;
 
 /// Commits the transactions of all clients and sources.
@@ -115,11 +117,17 @@ impl Commits {
         // A client without a login is anonymous. `None` would give it all rights.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
         let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
+        let position = Position::find(&transaction);
         let (committed, records) = self.commit(transaction, options, attempt).await?;
-        match committed.branch {
-            Branch::Success => layout.replies(committed, records).map(Some).ok_or(CommitError::Unknown),
-            Branch::Failure => Ok(None),
+        if committed.branch == Branch::Success {
+            return layout.replies(committed, records).map(Some).ok_or(CommitError::Unknown);
         }
+        if let Some(position) = position
+            && let Some(error) = position.diagnose(&self.bridge).await
+        {
+            return Err(CommitError::Rejected(error));
+        }
+        Ok(None)
     }
 
     /// Returns once every client can see the whole transaction, with the place of each record that it appended.

@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::{
 use triune_mq::wire::OffsetFetchRequest;
 use triune_mq::{Batch, Record};
 
-use crate::harness::{Cluster, Server, until};
+use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, fetch};
 use crate::monitoring::metric;
 use crate::redis::{BOTH_CLASSES, Redis, one_member};
@@ -32,6 +32,26 @@ fn records(cluster: &Cluster, topic: &str) -> Vec<Record> {
     let fetched = kafka(cluster).call(&fetch(topic, 0, 0)).responses.remove(0).partitions.remove(0);
     fetched.error_code.into_result().unwrap();
     fetched.records.0.into_iter().flat_map(Batch::split).flat_map(|batch| batch.records().unwrap()).collect()
+}
+
+#[test]
+fn a_cursor_of_a_deleted_topic_does_not_skip_the_new_topics_records() {
+    let (cluster, addr) = one_member(&["--groups=3"]);
+    let mut redis = Redis::connect(&addr);
+    let bill = |from, to| format!("TXN.ADVANCE billing/orders/0 {from} {to};MQ.COMMIT billing orders 0 {to}");
+    let order = "MQ.PRODUCE orders key value PARTITION 0";
+    kafka(&cluster).create("orders");
+    redis.call(&[order; 2].join(";"));
+    assert_eq!(exec(&mut redis, &bill(0, 2)), "*2 +OK +OK");
+    assert_eq!(exec(&mut redis, &bill(0, 1)), "*-1", "a repetition is no error");
+
+    triune(&[&"topic", &"delete", &"orders", &"--brokers", &cluster.kafka_addrs()[0]]).unwrap();
+    kafka(&cluster).create("orders");
+    assert_eq!(redis.call(order), "*2 :0 :0");
+    let refusal = exec(&mut redis, &bill(0, 1));
+    assert!(refusal.starts_with('-') && refusal.contains("TXN.FORGET"), "{refusal}");
+    assert_eq!(redis.call("TXN.FORGET billing/orders/0"), ":1");
+    assert_eq!(exec(&mut redis, &bill(0, 1)), "*2 +OK +OK");
 }
 
 #[test]

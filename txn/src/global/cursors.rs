@@ -278,7 +278,8 @@ impl CursorStep {
 }
 
 impl CursorTxn {
-    fn branch(&self, branch: Branch) -> &[CursorStep] {
+    /// Returns the steps of one branch, in their order.
+    pub fn branch(&self, branch: Branch) -> &[CursorStep] {
         match branch {
             Branch::Success => &self.success,
             Branch::Failure => &self.failure,

@@ -378,7 +378,8 @@ impl Step {
         if let Self::Publish(step) = self { Some(step) } else { None }
     }
 
-    pub(crate) const fn as_commit(&self) -> Option<&CommitOffset> {
+    /// Returns the offset that this step commits, or `None` if it appends a record.
+    pub const fn as_commit(&self) -> Option<&CommitOffset> {
         if let Self::Commit(step) = self { Some(step) } else { None }
     }
 }

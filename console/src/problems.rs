@@ -155,6 +155,12 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
             let advice = format!("Check `triune source list`, then run `triune source resume {source}`.");
             add("is stopped", &format!("{advice} Reason: {reason}"));
         }
+        // A restart without the flag looks the same, and the database's transactions then have no effect.
+        ("removed", _) => {
+            let advice =
+                format!("Start the members with --source {source}=URL, or run `triune source forget {source}`.");
+            add("is no longer read", &advice);
+        }
         _ => {}
     }
 
@@ -257,12 +263,10 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_keeps_up_or_starts_or_was_removed_has_no_problem() {
+    fn a_source_that_keeps_up_or_starts_has_no_problem() {
         let busy = running(Backlog { transactions: 9_000, oldest_ms: SOURCE_DELAY_MS_MAX, ..Backlog::default() });
         let starting = Report { cursor: None, backlog: None, ..busy.clone() };
-        let cursor = Some(Cursor { stopped: Some("restored".into()), ..Cursor::default() });
-        let removed = Report { cursor, ..Report::default() };
-        for report in [busy, starting, removed] {
+        for report in [busy, starting] {
             assert!(of_source("m1", &report).is_empty(), "{report:?}");
         }
     }
@@ -274,6 +278,7 @@ mod tests {
         let tracking_failure = Some("orders has no key".into());
         for (report, text, detail) in [
             (Report { failure: Some("port 5432".into()), backlog: None, ..idle() }, "is waiting", "port 5432"),
+            (Report { is_configured: false, backlog: None, ..idle() }, "is no longer read", "--source shop=URL"),
             (Report { cursor: stopped, ..idle() }, "is stopped", "`triune source resume shop`. Reason: batch 7"),
             (running(Backlog { oldest_ms: 61_000, ..Backlog::default() }), "is late", "61.0 s"),
             (

@@ -119,9 +119,20 @@ fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
         table.push(row(source));
     }
     print_line(&table.to_string());
-    for SourceStatus { name, state, reason, tracking_failure, .. } in sources {
+    for SourceStatus { name, state, reason, tracking_failure, rejected, .. } in sources {
         if let Some(reason) = reason {
             print_line(&format!("\n{name} is {state}: {reason}"));
+        }
+        match state.as_str() {
+            "stopped" => print_line(&format!("To continue it, run `triune source resume {name}`")),
+            "removed" => print_line(&format!("\n{name} is not read, because the leader has no --source {name}=URL")),
+            _ => {}
+        }
+        if rejected.is_some_and(|count| count > 0) {
+            print_line(&format!(
+                "\n{name} has rejected transactions. `SELECT reason FROM triune.rejected` says why, and \
+                 `triune source retry {name}` queues them again"
+            ));
         }
         if let Some(failure) = tracking_failure {
             print_line(&format!("\n{name} has a problem with a tracked table: {failure}"));

@@ -38,17 +38,20 @@ pub(super) struct StoreSink {
 
 #[tonic::async_trait]
 impl Sink for StoreSink {
-    async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
-        // A source has no password. It acts as the user of its name, like a client with a verified certificate.
-        let principal = Principal::of_certificate(source);
+    async fn check(&self, source: &str) -> Result<(), String> {
         self.logins.ready().await;
-        // Without rights, every transaction would be rejected for good, although the mistake is in the setup. `Failed`
-        // makes the source wait instead. This includes a user that has just been added and has no role yet.
-        let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
+        log_in(&self.logins.accounts(), source).map(drop)
+    }
+
+    async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
+        self.logins.ready().await;
         let accounts = self.logins.accounts();
-        if accounts.authorize(&principal, has_rights).is_err() {
-            return Outcome::Failed(format!("the user {source} is missing, disabled or without a role"));
-        }
+        // Without rights, every transaction would be rejected for good, although the mistake is in the setup. `Failed`
+        // makes the source wait instead.
+        let principal = match log_in(&accounts, source) {
+            Ok(principal) => principal,
+            Err(reason) => return Outcome::Failed(reason),
+        };
         // Only the reader's own guard may fail. A failed guard among the calls would also give `Overtaken`, and the
         // source would retry the batch forever. Triune's SQL functions write no such calls.
         if calls.iter().any(is_guard) {
@@ -138,6 +141,17 @@ impl Sink for StoreSink {
         };
         flush.await.map_err(|refusal| format!("the last batch has not reached all groups: {refusal}"))
     }
+}
+
+/// Returns the source's user, unless that has no rights at all. One that has just been added has no role yet.
+fn log_in(accounts: &Accounts, source: &str) -> Result<Principal, String> {
+    // A source has no password. It acts as the user of its name, like a client with a verified certificate.
+    let principal = Principal::of_certificate(source);
+    let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
+    if accounts.authorize(&principal, has_rights).is_err() {
+        return Err(format!("the user {source} is missing, disabled or without a role"));
+    }
+    Ok(principal)
 }
 
 /// The rights in the cache of the source's user, which must exist. `None` if the source may do everything.

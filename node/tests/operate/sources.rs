@@ -101,7 +101,8 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
     let failed = postgres.sql("SELECT encode(args[1], 'escape') FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'");
     assert_eq!(failed, "INCR");
     postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
-    assert_eq!(list(&cluster, 0), "shop running 2 0 0.0s 2");
+    let listed = list(&cluster, 0);
+    assert!(listed.starts_with("shop running 2 0 0.0s 2 shop has rejected transactions."), "{listed}");
     let metrics = runtime().block_on(http_get(&cluster.endpoints()[0], "/metrics"));
     for series in [
         r#"triune_source_state{source="shop",state="running"} 1"#,
@@ -127,15 +128,16 @@ fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
         let mut redis = Redis::open(&addr)?;
         (redis.call("AUTH root secret;SELECT 8;MSET a:1 old b:1 old") == "+OK +OK +OK").then_some(redis)
     });
+    let waits_for_user =
+        || run(&cluster, 0, "source list --user root:secret").unwrap().contains("the user shop is missing");
+    until("the idle source reports the mistake", || waits_for_user().then_some(()));
     postgres.sql(
         "SELECT triune.redis(8, 'SET', 'a:2', 'new');
         SELECT triune.redis(8, 'SET', 'a:1', 'new'), triune.redis(8, 'DEL', 'b:1')",
     );
     assert!(run(&cluster, 0, "source list").unwrap_err().contains("user name is empty"));
-    until("the source waits", || {
-        let table = run(&cluster, 0, "source list --user root:secret").unwrap();
-        table.contains("the user shop is missing").then_some(())
-    });
+    assert!(redis.call("SOURCE.WAIT shop 2000").starts_with("-TIMEOUT"), "nothing is rejected meanwhile");
+    assert!(waits_for_user());
     assert_eq!(redis.call("ACL SETUSER shop on ~a:* +set +del"), "+OK");
     assert_eq!(redis.call(&format!("{WAIT};MGET a:2 a:1 b:1")), "+OK *3 $3 new $-1 $3 old");
     assert!(postgres.sql("SELECT min(reason) FROM triune.rejected").contains("b:1"));

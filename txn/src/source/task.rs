@@ -25,6 +25,12 @@ use crate::global::Transaction;
 /// The stores that the calls of sources go to.
 #[async_trait]
 pub trait Sink: Send + Sync {
+    /// Checks the setup of an idle source, so that a mistake shows before its first transaction. It must be cheap.
+    ///
+    /// # Errors
+    /// Why every commit of this source would fail now.
+    async fn check(&self, source: &str) -> Result<(), String>;
+
     /// Adds `calls` to the success branch of `transaction`, and commits it with the rights of the source's user.
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome;
 
@@ -188,6 +194,7 @@ impl<'a> Task<'a> {
                     sleep(KNOCK_PAUSE).await;
                     Input::Paused
                 }
+                Action::End(End::Idle) => return self.sink.check(self.name).await.map(|()| End::Idle),
                 Action::End(end) => return Ok(end),
             };
             action = reader.step(input);
@@ -336,8 +343,8 @@ fn log(source: &str, note: &Note) {
             source,
             from_batch = from,
             to_batch = to,
-            "the database went back, after a failover or a restore. Nothing is applied twice, but it may have lost \
-             transactions whose effects are already visible"
+            "the database went back, after a failover or a restore, or it was created again. Nothing is applied twice, \
+             but it may have lost transactions whose effects are already visible"
         ),
         Note::Rejected { id, reason } => {
             tracing::warn!(source, txn = %id, %reason, "rejected a transaction; it moves to the table triune.rejected");

@@ -139,6 +139,20 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     root("user set ben --prefix order --no-password").unwrap();
     assert!(shell(&cluster, "triune topic list --user ben:next").is_err());
     assert!(root("user set dora --all").unwrap().contains("password: "));
+
+    root("user add emma --topic orders --cache jobs --new-password-file password").unwrap();
+    let changes = root("user set emma --consume 'order*' --produce orders --cache jobs").unwrap();
+    let expected = [
+        "granted --consume order* (read)",
+        "granted --produce orders (write)",
+        "revoked --topic orders (readwrite)",
+        "user emma is up to date",
+    ];
+    assert_eq!(Vec::from_iter(changes.lines()), expected);
+    let emma = |line: &str| shell(&cluster, &format!("{line} --user emma:secret"));
+    emma("echo sent | triune produce orders").unwrap();
+    assert!(emma("triune consume orders").unwrap().contains("sent"));
+    assert!(emma("triune topic delete orders").unwrap_err().contains("TOPIC_AUTHORIZATION_FAILED"));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 mod rights;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -121,8 +122,17 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
         return add(auth, user).await;
     }
     let password = (user.no_password || user.new_password_file.is_some()).then(|| user.password()).transpose()?;
-    let rights = auth.set_rights(name, user.rights.permissions(user.read_only), &user.rights.roles).await;
+    let before = auth.held_rights(name).await?;
+    let permissions = user.rights.permissions(user.read_only);
+    let rights = auth.set_rights(name, &permissions, &user.rights.roles).await;
     rights.with_context(|| format!("cannot change the rights of user {name}"))?;
+    let after = describe_rights(&permissions, &user.rights.roles);
+    for right in after.difference(&before) {
+        print_line(&format!("granted {right}"));
+    }
+    for right in before.difference(&after) {
+        print_line(&format!("revoked {right}"));
+    }
     if let Some(password) = password {
         auth.set_password(name, password)
             .await
@@ -130,6 +140,13 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     }
     print_line(&format!("user {name} is up to date"));
     Ok(())
+}
+
+/// Returns a line for each of a user's own permissions, and for each of its other roles.
+fn describe_rights(permissions: &[Permission], roles: &[String]) -> BTreeSet<String> {
+    let own =
+        permissions.iter().map(rights::describe).map(|[access, option, name]| format!("--{option} {name} ({access})"));
+    own.chain(roles.iter().map(|role| format!("--role {role}"))).collect()
 }
 
 impl User {
@@ -170,7 +187,7 @@ impl<'a> Auth<'a> {
     async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
         // If another tool deleted an earlier user of this name, its role still exists.
         self.delete_own_role(user).await?;
-        self.set_rights(user, permissions, roles).await
+        self.set_rights(user, &permissions, roles).await
     }
 
     /// Gives the user a role of its own with the `permissions`, and the existing `roles`. It revokes all else last, so a
@@ -179,11 +196,11 @@ impl<'a> Auth<'a> {
     /// The user's own role is granted only when it is complete, because a SQL source (`--source`) acts as a user, and
     /// begins to apply transactions as soon as that user has a role. With half of its rights, it would reject some of
     /// them.
-    async fn set_rights(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
+    async fn set_rights(&self, user: &str, permissions: &[Permission], roles: &[String]) -> anyhow::Result<()> {
         let held = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
         let own = (!permissions.is_empty()).then(|| own_role(user));
         if let Some(role) = &own {
-            self.set_permissions(role, &permissions).await?;
+            self.set_permissions(role, permissions).await?;
         }
         let wanted = Vec::from_iter(own.iter().chain(roles));
         for role in wanted.iter().filter(|role| !held.contains(role)) {
@@ -194,6 +211,17 @@ impl<'a> Auth<'a> {
             self.check(self.client().user_revoke_role(request).await)?;
         }
         Ok(())
+    }
+
+    /// Reads what the user may do now, in the form of [`describe_rights`].
+    async fn held_rights(&self, user: &str) -> anyhow::Result<BTreeSet<String>> {
+        let mut roles = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
+        let mut permissions = Vec::new();
+        if let Some(index) = roles.iter().position(|role| *role == own_role(user)) {
+            let role = roles.remove(index);
+            permissions = self.check(self.client().role_get(AuthRoleRequest { role }).await)?.perm;
+        }
+        Ok(describe_rights(&permissions, &roles))
     }
 
     async fn set_permissions(&self, role: &str, wanted: &[Permission]) -> anyhow::Result<()> {
@@ -222,6 +250,10 @@ impl<'a> Auth<'a> {
     }
 
     async fn ensure_role(&self, role: &str) -> anyhow::Result<()> {
+        // A failed attempt to add it would appear in the audit log.
+        if self.check(self.client().role_list(AuthRequest {}).await)?.roles.iter().any(|it| it == role) {
+            return Ok(());
+        }
         let added = self.client().role_add(AuthNameRequest { name: role.into() }).await;
         self.check_unless(added, "role name already exists")
     }

@@ -26,10 +26,16 @@ pub(super) struct Rights {
     /// Cache keys that match this Redis pattern, in all databases. Without any, Redis clients cannot use KV.* and MQ.*
     #[arg(long, value_name = "PATTERN")]
     cache: Vec<String>,
-    /// Redis channels that match this pattern
+    /// Redis channels that match this pattern. As in Redis, PSUBSCRIBE needs exactly its own pattern, or *
     #[arg(long, value_name = "PATTERN")]
     channel: Vec<String>,
-    /// Topics
+    /// Topics, only to read their records
+    #[arg(long, value_name = "NAME")]
+    consume: Vec<String>,
+    /// Topics, only to append records
+    #[arg(long, value_name = "NAME", conflicts_with = "read_only")]
+    produce: Vec<String>,
+    /// Topics, including the right to create, change and delete them
     #[arg(long, value_name = "NAME")]
     topic: Vec<String>,
     /// Consumer groups and share groups
@@ -71,6 +77,8 @@ impl Rights {
             let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
             permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
         }
+        permissions.extend(self.consume.iter().map(|name| CONSUME.permission(name, Kind::READ)));
+        permissions.extend(self.produce.iter().map(|name| PRODUCE.permission(name, Kind::READ)));
         permissions.extend(self.scripts.then(|| SCRIPTS.permission("run", Kind::READ)));
         permissions
     }
@@ -79,6 +87,7 @@ impl Rights {
 /// Returns the access, the option that grants it, and that option's value.
 pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) -> [String; 3] {
     let access = match *perm_type {
+        Kind::READ if key.starts_with(PRODUCE.key.as_bytes()) => "write",
         Kind::READ => "read",
         Kind::WRITE => "write",
         _ => "readwrite",
@@ -86,8 +95,8 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
     let is_prefix = *range_end == prefix_end(key);
     let key = String::from_utf8_lossy(key);
     let end = String::from_utf8_lossy(range_end);
-    let named =
-        [&SCRIPTS].into_iter().chain(&SPACES).find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
+    let mut spaces = [&SCRIPTS, &CONSUME, &PRODUCE].into_iter().chain(&SPACES);
+    let named = spaces.find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
     // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
     let name = match (name, &*end) {
@@ -141,6 +150,10 @@ impl Space {
 
 /// The right to run scripts, whose only name is `run`.
 const SCRIPTS: Space = Space { option: "scripts", key: ".triune/scripts/", has_patterns: false };
+/// Kafka's ACL to read a topic. An ACL is stored as the right to read its key.
+const CONSUME: Space = Space { option: "consume", key: ".triune/acl/topic/read/", has_patterns: false };
+/// Kafka's ACL to write a topic. Together with [`CONSUME`] it still does not allow a deletion, as `readwrite` would.
+const PRODUCE: Space = Space { option: "produce", key: ".triune/acl/topic/write/", has_patterns: false };
 /// All kinds of data. The key-value store is last, because its empty prefix matches every key.
 const SPACES: [Space; 7] = [
     Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },

@@ -235,6 +235,8 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
 
     new.await_cut();
     assert!(triune(&[&"archive", &"list", &new.archive]).unwrap().contains("restored from cluster-"));
+    let verified = triune(&[&"archive", &"verify", &new.archive]).unwrap();
+    assert_eq!(verified.matches("cluster-").count(), 2, "{verified}");
     assert_eq!(new.restore(None, &["--groups=2"]).unwrap().get("next").unwrap(), "");
 }
 

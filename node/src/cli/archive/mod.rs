@@ -42,8 +42,7 @@ pub(super) fn run(action: Action) -> anyhow::Result<ExitCode> {
     match action {
         Action::List { url } => list(&url)?,
         Action::Verify { url, identity, work_dir } => {
-            let source = Source::open(&url, None, identity.as_deref())?;
-            verify(&source, &work_dir.unwrap_or_else(std::env::temp_dir))?;
+            verify_all(&url, identity.as_deref(), &work_dir.unwrap_or_else(std::env::temp_dir))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -54,11 +53,16 @@ pub(super) fn parse_url(text: &str) -> Result<ArchiveUrl, String> {
     text.parse().map_err(|expected| format!("expected {expected}"))
 }
 
-fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
+/// Finds the clusters at the URL. Each restore and each promotion adds one.
+fn timelines(url: &ArchiveUrl) -> anyhow::Result<Vec<Timeline>> {
     let mut timelines = Timeline::list(&url.connect("the URL")?).with_context(|| format!("cannot use {url}"))?;
     timelines.retain(|timeline| url.cluster.is_none_or(|cluster| cluster == timeline.archive.cluster()));
     ensure!(!timelines.is_empty(), "there is no archive at {url}; check that the members have it as --archive");
-    for Timeline { archive, newest, parent } in &timelines {
+    Ok(timelines)
+}
+
+fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
+    for Timeline { archive, newest, parent } in &timelines(url)? {
         let parent = parent.map(|parent| format!(", restored from cluster-{parent}")).unwrap_or_default();
         print_line(&format!("{}{parent}", archive.folder()));
         list_spans(&Catalog::read(archive)?.spans());
@@ -100,17 +104,32 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Goes on after a cluster that fails, because the others can be restored without it.
+fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> anyhow::Result<()> {
+    let mut failures = Vec::new();
+    for Timeline { archive, .. } in timelines(url)? {
+        print_line(&archive.folder());
+        let mut url = url.clone();
+        url.cluster = Some(archive.cluster());
+        if let Err(error) = Source::open(&url, None, identity).and_then(|source| verify(&source, work_dir)) {
+            failures.push(format!("{}: {error:#}", archive.folder()));
+        }
+    }
+    ensure!(failures.is_empty(), failures.join("\n"));
+    Ok(())
+}
+
 fn verify(source: &Source, work_dir: &Path) -> anyhow::Result<()> {
     let spans = source.catalog.spans();
     ensure!(!spans.is_empty(), "nothing can be restored yet, because the first bases are not complete");
     let dir = work_dir.join(format!("triune-verify-{}", std::process::id()));
     for span in spans {
         // It must be new, because it is removed with all that it holds.
-        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}; check --work-dir", dir.display()))?;
         let verified = verify_span(source, span, &dir);
         std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         verified?;
-        print_line(&format!("{} to {} can be restored", DayTime(span.first.day_ms), DayTime(span.last.day_ms)));
+        print_line(&format!("  {} to {} can be restored", DayTime(span.first.day_ms), DayTime(span.last.day_ms)));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::keys::{self, KEYS};
 
 /// The variables of the client commands.
-pub(crate) const OF_CLIENTS: [&str; 7] = [
+pub(crate) const OF_CLIENTS: [&str; 8] = [
     "TRIUNE_ENDPOINTS",
     "TRIUNE_CACERT",
     "TRIUNE_CERT",
@@ -11,6 +11,7 @@ pub(crate) const OF_CLIENTS: [&str; 7] = [
     "TRIUNE_USER",
     "TRIUNE_PASSWORD",
     "TRIUNE_TOKEN_FILE",
+    "TRIUNE_ARCHIVE_RECIPIENT",
 ];
 
 /// Returns a warning for each unknown variable of this process that resembles a setting of a member.

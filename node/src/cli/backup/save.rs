@@ -40,6 +40,7 @@ pub(crate) struct Options {
     destination: PathBuf,
     /// Encrypt the backup for this public age key; repeat the option for several
     #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(env = "TRIUNE_ARCHIVE_RECIPIENT", hide_env_values = true)]
     recipient: Vec<String>,
     /// Without a quorum or under the CORRUPT alarm, save what a member has; it may lack recent writes
     #[arg(long)]

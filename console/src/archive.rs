@@ -60,7 +60,10 @@ impl Archive {
         };
         if let Some((from, to)) = self.last_gap {
             let to = to.map_or("now".into(), |to| format!("{} UTC", utc(to)));
-            text += &format!(" Its last gap, of {}, is from {} UTC to {to}.", self.gaps, utc(from));
+            text += &format!(" No time from {} UTC to {to} can be restored.", utc(from));
+            if self.gaps > 1 {
+                text += &format!(" That is the last of {} gaps.", self.gaps);
+            }
         }
         for members in self.standbys.chunk_by(|a, b| a.standby == b.standby) {
             let lags: Option<Vec<_>> = members.iter().map(|member| member.lag_ms).collect();

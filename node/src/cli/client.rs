@@ -95,7 +95,9 @@ impl Target {
                 bail!("{endpoint} {hint}. Pass a member's etcd address (--etcd-addr, port 2379 by default)")
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => bail!("cannot connect to {endpoint}: {error}"),
-            Err(error) => bail!("cannot connect to {endpoint}: {error}; check that a member is running there"),
+            Err(error) => bail!(
+                "cannot connect to {endpoint}: {error}; check that a member is running there, or name another with --endpoints"
+            ),
         }
 
         let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(Connector(dialer)).await;

@@ -10,3 +10,6 @@ archive: {url: ""}
 sources: null
 external: {domain: ""}
 monitoring: {enabled: false}
+
+# Its consumer groups then show the lag that they had.
+restore: {exact: true}

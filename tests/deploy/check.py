@@ -68,6 +68,7 @@ def check_mistakes():
         "users.root.rights={--all}": "'root'",
         "restore.from=/archive,restore.at=yesterday": "/restore/at",
         "restore.from=/archive": "set rootSecret",
+        "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",
         "standby.url=/archive,replicas=6": "at most five members",
         "sources.shop.secret=shop": "needs a user",
         "external.domain=example.com": "needs external.sourceRanges",

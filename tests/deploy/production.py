@@ -148,6 +148,7 @@ def check_copy(primary, values, time):
     copy = Chart(primary.kubelet, "triune-copy")
     copy.helm("install", "-f", values, "-f", "deploy/helm/copy.yaml", f"--set=restore.from=/archive,restore.at={time}")
     assert "precious" in etcdctl(copy, "get", "precious").stdout
+    assert revision(copy) < revision(primary), "the copy's numbers do not jump"
     assert copy.pod(0).execute("triune", "topic", "list") == 0
     assert not re.search("TRIUNE_SOURCE|--archive", json.dumps(copy.pod(0).container))
     copy.uninstall()
@@ -216,6 +217,10 @@ def etcdctl(chart, *arguments):
     options = f"--endpoints={chart.pod(0).host}:2379 --cacert={save_ca(chart)} --command-timeout=60s --dial-timeout=60s"
     root = f"--user=root:{secret('triune-root')['password']}"
     return subprocess.run(["etcdctl", *options.split(), root, *arguments], capture_output=True, text=True)
+
+
+def revision(chart):
+    return json.loads(etcdctl(chart, "get", "x", "--write-out=json").stdout)["header"]["revision"]
 
 
 def can_put(chart, key, *login):

@@ -71,6 +71,7 @@ archive:
 restore:
   from: ""
   at: ""                  # such as 2026-12-29T14:03:07Z; the default is the newest time, if the old cluster has stopped
+  exact: false            # keeps revisions and offsets; only for a copy that no client of the old cluster uses
 
 # Makes a new installation follow this archive until `triune promote`.
 standby:

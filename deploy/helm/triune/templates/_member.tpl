@@ -91,6 +91,9 @@ volumeMounts:
 - restore
 - {{ quote .Values.restore.from }}
 - --if-empty
+{{- if .Values.restore.exact }}
+- --exact
+{{- end }}
 - --data-dir=/data/member
 - --name=$(POD_NAME)
 - --initial-cluster=$(MEMBERS)
@@ -116,7 +119,7 @@ volumeMounts:
 {{- include "triune.flags" (dict "mq-bucket" .Values.bucket.url) }}
 {{- with .Values.archive }}
 {{- if .url }}
-{{- include "triune.flags" (dict "archive" .url "archive-keep" .keep "archive-recipient" .recipient) }}
+{{- include "triune.flags" (dict "archive" .url "archive-keep" .keep) }}
 {{- end }}
 {{- end }}
 {{- with .Values.standby.url }}
@@ -163,6 +166,10 @@ volumeMounts:
   valueFrom:
     configMapKeyRef: {name: {{ include "triune.name" . }}, key: join}
 - {name: TRIUNE_AUTO_COMPACTION_RETENTION, value: {{ quote .Values.history }}}
+{{- if and .Values.archive.url .Values.archive.recipient }}
+# As a variable, it also reaches a `triune backup` in the pod.
+- {name: TRIUNE_ARCHIVE_RECIPIENT, value: {{ quote .Values.archive.recipient }}}
+{{- end }}
 {{- if .Values.zones }}
 - name: TRIUNE_MQ_RACK
   valueFrom:

@@ -44,6 +44,9 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- if gt (int .Values.replicas) 5 }}
 {{- fail "a restored cluster or a standby begins with at most five members; raise replicas once it serves" }}
 {{- end }}
+{{- if and .Values.archive.recipient (not .Values.archive.identitySecret) }}
+{{- fail "the archive is encrypted; set archive.identitySecret to a Secret that has the secret age key as `identity`" }}
+{{- end }}
 {{- if not (or .Values.rootSecret (lookup "v1" "Secret" .Release.Namespace (include "triune.rootSecret" .))) }}
 {{- fail "the user root keeps its password from the original cluster; set rootSecret to a Secret that has it" }}
 {{- end }}
@@ -55,7 +58,7 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- end }}
 {{- end }}
 {{- else if .Values.restore.from }}
-{{- fail "only `helm install` restores; if this release has been restored, add --set restore.from=,restore.at=" }}
+{{- fail "only `helm install` restores. After a restore that failed, uninstall this release, delete its claims and install again. After one that succeeded, add --set restore.from=,restore.at=" }}
 {{- end }}
 {{- end }}
 

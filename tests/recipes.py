@@ -5,11 +5,13 @@ invalidation, the job and the event, or rolls them back above a limit. The job s
 adds each event's amount to the key `revenue`.
 
 The commands come from the page's section "Install and start". Its first block installs, and each line of its second is a process.
+At the end the processes start again, as the users of the section "Before production".
 """
 
 import os
 import re
 import shutil
+import subprocess
 import sys
 import textwrap
 from dataclasses import dataclass
@@ -17,8 +19,9 @@ from urllib.error import HTTPError
 from urllib.request import Request
 
 import psycopg
+import redis
 
-from servers import HOST, HTTP, REPOSITORY, Servers, is_listening, wait_until
+from servers import HOST, HTTP, MEMBERS, REPOSITORY, Servers, is_listening, wait_until
 
 
 @dataclass
@@ -131,6 +134,41 @@ class Run:
         print(f"{len(PAID)} rows, invalidations, jobs and events; revenue {self.revenue()}")
         print(f"{len(AMOUNTS) - len(PAID)} rollbacks without an effect")
 
+    def check_with_logins(self, add_users, commands):
+        for number in range(len(commands)):
+            self.servers.kill(f"process-{number}")
+        self.require_logins()
+        password = subprocess.check_output(["bash", "-euc", add_users], text=True).partition("password: ")[2].strip()
+        redis_url = os.environ["REDIS_URL"].replace("//", f"//app:{password}@")
+        os.environ.update(REDIS_URL=redis_url, KAFKA_USER="app", KAFKA_PASSWORD=password, SPRING_PROFILES_ACTIVE="login")
+        for number in range(len(commands)):
+            self.start(commands, number)
+
+        self.durable = redis.Redis.from_url(redis_url)
+        before = self.revenue()
+        self.database.execute("INSERT INTO orders (id, amount) VALUES (100, 7)")
+        expect("the order", (200, "new"), self.call("GET", "/orders/100"))
+        expect("the payment", 200, self.call("POST", "/orders/100/pay")[0])
+        self.durable.execute_command("SOURCE.WAIT", "shop", 20_000)
+        expect("rejected calls", [], self.column("SELECT reason FROM triune.rejected"))
+        expect("the order", (200, "paid"), self.call("GET", "/orders/100"))
+        wait_until("the job has run", lambda: 100 in self.shipped())
+        wait_until("the event is billed", lambda: self.revenue() == before + 7)
+        expect("denied requests", [], [line for line in self.servers.triune("audit").splitlines() if "denied" in line])
+        print("the page's users have the rights that they need")
+
+    def require_logins(self):
+        """Restarts the cluster with authentication. From then on, `triune` logs in as root."""
+        password_file = self.servers.dir / "root-password"
+        password_file.write_text("secret")
+        endpoint = f"{HOST}:{self.servers.ports('etcd')[0]}"
+        os.environ.update(TRIUNE_ROOT_PASSWORD_FILE=str(password_file), TRIUNE_USER="root:secret", TRIUNE_ENDPOINTS=endpoint)
+        for name in MEMBERS:
+            self.servers.kill(name)
+            self.servers.start_member(name)
+        list_users = ["triune", "user", "list"]
+        wait_until("root exists", lambda: b"root" in subprocess.run(list_users, capture_output=True).stdout)
+
     def install(self, script):
         # Drizzle numbers the migrations that it generates, so those of an earlier run must go.
         shutil.rmtree(self.example / "drizzle", ignore_errors=True)
@@ -178,10 +216,12 @@ def main(name):
     example = REPOSITORY / "examples" / name
     page = (REPOSITORY / f"docs/recipes/{name}.md").read_text()
     check_excerpts(page, example)
-    install, start = re.findall(r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S)[:2]
+    install, start, add_users = re.findall(r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S)
     with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
         servers.start()
-        Run(servers, RECIPES[name], example).check(install, start.splitlines())
+        run = Run(servers, RECIPES[name], example)
+        run.check(install, start.splitlines())
+        run.check_with_logins(add_users, start.splitlines())
 
 
 if __name__ == "__main__":

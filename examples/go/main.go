@@ -16,6 +16,7 @@ import (
 	"github.com/pressly/goose/v3"
 	"github.com/redis/go-redis/v9"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
 // With `triune dev`, database 0 is durable and 8 is in memory.
@@ -33,21 +34,29 @@ func main() {
 	check(err)
 	check(goose.Up(stdlib.OpenDBFromPool(db), "migrations"))
 
-	events, err := kgo.NewClient(
-		kgo.SeedBrokers(strings.Split(cmp.Or(os.Getenv("KAFKA_BROKERS"), "127.0.0.1:9092"), ",")...),
-		kgo.ConsumerGroup(group),
-		kgo.ConsumeTopics("orders"),
-		kgo.SessionTimeout(10*time.Second),
-		kgo.DisableAutoCommit(), // MQ.COMMIT does it.
-	)
-	check(err)
-
 	s := &shop{db: db, durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
 	go s.work(ctx)
-	go s.consume(ctx, events)
+	go s.consume(ctx, connectKafka())
 	http.HandleFunc("GET /orders/{id}", serve(s.show))
 	http.HandleFunc("POST /orders/{id}/pay", serve(s.pay))
 	check(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "8000"), nil))
+}
+
+func connectKafka() *kgo.Client {
+	options := []kgo.Opt{
+		kgo.SeedBrokers(strings.Split(cmp.Or(os.Getenv("KAFKA_BROKERS"), "127.0.0.1:9092"), ",")...),
+		kgo.ConsumerGroup(group),
+		kgo.ConsumeTopics("orders"),
+		kgo.SessionTimeout(10 * time.Second),
+		kgo.DisableAutoCommit(), // MQ.COMMIT does it.
+	}
+	if user := os.Getenv("KAFKA_USER"); user != "" {
+		login := scram.Auth{User: user, Pass: os.Getenv("KAFKA_PASSWORD")}
+		options = append(options, kgo.SASL(login.AsSha256Mechanism()))
+	}
+	client, err := kgo.NewClient(options...)
+	check(err)
+	return client
 }
 
 func connectRedis(database int) *redis.Client {

@@ -57,11 +57,16 @@ func (s *shop) show(ctx context.Context, id int64) (string, error) {
 
 	var state string
 	err = s.db.QueryRow(ctx, "SELECT CASE WHEN paid THEN 'paid' ELSE 'new' END FROM orders WHERE id = $1", id).Scan(&state)
-	if token := reply[1]; err == nil && token != nil {
-		// An invalidation ends the token, so a slow reader cannot store an old state.
-		err = s.cache.Do(ctx, "FILL.SET", cacheKey(id), token, state, "EX", 600).Err()
+	token := reply[1]
+	if token == nil {
+		return state, err
 	}
-	return state, err
+	if err != nil {
+		s.cache.Do(ctx, "FILL.CANCEL", cacheKey(id), token) // The next reader need not wait.
+		return "", err
+	}
+	// An invalidation ends the token, so a slow reader cannot store an old state.
+	return state, s.cache.Do(ctx, "FILL.SET", cacheKey(id), token, state, "EX", 600).Err()
 }
 
 func cacheKey(id int64) string {

@@ -37,6 +37,9 @@ class SqlQueue extends Queue {
   // Returns this queue with an `add` and an `addBulk` that belong to `tx`, a transaction of Drizzle.
   // Once the queue has connected for the first time, they also work while Triune is down.
   within(tx) {
+    // `db` has the same methods, but its pool would add the job on another connection, where it survives a rollback.
+    const isPool = tx.$client?.totalCount !== undefined;
+    if (isPool) throw new TypeError("within needs the `tx` of db.transaction");
     const runCommand = async (command, values) => {
       const [name] = command.split(":");
       const database = (await this.backend.connection.client).options.db;

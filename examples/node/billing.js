@@ -1,7 +1,7 @@
 // Adds each paid order to the revenue, exactly once.
 import { Redis } from "ioredis";
 import { Kafka } from "kafkajs";
-import { brokers, redisUrl } from "./connections.js";
+import { brokers, redisUrl, sasl } from "./connections.js";
 
 const GROUP = "billing";
 const redis = new Redis(redisUrl);
@@ -23,7 +23,7 @@ async function bill({ topic, partition, message }) {
   if (failure) throw failure;
 }
 
-const consumer = new Kafka({ brokers }).consumer({ groupId: GROUP, sessionTimeout: 10_000 });
+const consumer = new Kafka({ brokers, sasl }).consumer({ groupId: GROUP, sessionTimeout: 10_000 });
 // KafkaJS repeats an event after most errors. After the others it stops consuming, but leaves the process running.
 consumer.on(consumer.events.CRASH, ({ payload }) => {
   if (!payload.restart) process.exit(1);

@@ -7,3 +7,6 @@ db.$client.on("error", console.error);
 
 export const redisUrl = process.env.REDIS_URL ?? "redis://127.0.0.1:6379";
 export const brokers = (process.env.KAFKA_BROKERS ?? "127.0.0.1:9092").split(",");
+
+const { KAFKA_USER: username, KAFKA_PASSWORD: password } = process.env;
+export const sasl = username ? { mechanism: "scram-sha-256", username, password } : undefined;

@@ -12,7 +12,6 @@ const cache = new Redis(redisUrl, { db: CACHE });
 // By default, BullMQ gives up a job after one error.
 const defaultJobOptions = { attempts: 15, backoff: { type: "exponential", delay: 1000 } };
 const queue = new SqlQueue("shipping", { connection: { url: redisUrl }, defaultJobOptions });
-await queue.install();
 
 const app = express();
 const httpError = (status, message) => Object.assign(new Error(message), { status });
@@ -23,7 +22,10 @@ app.get("/orders/:id", async (request, response) => {
   if (cached) return response.send(cached);
 
   const [order] = await db.select().from(orders).where(eq(orders.id, id));
-  if (!order) throw httpError(404, "no such order");
+  if (!order) {
+    if (token) await cache.call("FILL.CANCEL", `order:${id}`, token); // The next reader need not wait.
+    throw httpError(404, "no such order");
+  }
   const state = order.paid ? "paid" : "new";
   // An invalidation ends the token, so a slow reader cannot store an old state.
   if (token) await cache.call("FILL.SET", `order:${id}`, token, state, "EX", 600);

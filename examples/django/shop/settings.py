@@ -11,6 +11,14 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "sho
 
 REDIS_URL = os.environ.get("REDIS_URL", "redis://127.0.0.1:6379")
 KAFKA_BROKERS = os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")
+KAFKA_LOGIN = {}
+if "KAFKA_USER" in os.environ:
+    KAFKA_LOGIN = {
+        "security.protocol": "SASL_PLAINTEXT",  # SASL_SSL with TLS
+        "sasl.mechanism": "SCRAM-SHA-256",
+        "sasl.username": os.environ["KAFKA_USER"],
+        "sasl.password": os.environ["KAFKA_PASSWORD"],
+    }
 
 CACHE_DATABASE = 8  # With `triune dev`, database 8 is in memory and 0 is durable.
 CACHES = {

@@ -20,6 +20,7 @@ class Command(BaseCommand):
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,  # MQ.COMMIT does it.
             "session.timeout.ms": 10_000,
+            **settings.KAFKA_LOGIN,
         })
         consumer.subscribe(["orders"])
         while True:

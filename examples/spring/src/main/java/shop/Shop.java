@@ -1,6 +1,8 @@
 package shop;
 
 import java.util.Map;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.cache.annotation.EnableCaching;
@@ -11,6 +13,8 @@ import org.springframework.util.backoff.FixedBackOff;
 @SpringBootApplication
 @EnableCaching
 public class Shop {
+    private static final Logger LOG = LoggerFactory.getLogger(Shop.class);
+
     public static void main(String[] args) {
         SpringApplication.run(Shop.class, args);
     }
@@ -21,6 +25,9 @@ public class Shop {
         var handler = new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
         // Otherwise Spring still skips the record after some exceptions, such as those of a conversion.
         handler.setClassifications(Map.of(), true);
+        // Spring itself does not log the exception while it repeats.
+        handler.setRetryListeners((record, error, attempt) ->
+                LOG.error("record {} of {}-{} failed", record.offset(), record.topic(), record.partition(), error));
         return handler;
     }
 }

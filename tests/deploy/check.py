@@ -49,7 +49,7 @@ def check_files(directory, release):
     other += ",archive.url=s3://a/c,archive.recipient=age1a,archive.identitySecret=f,serviceAccount.annotations.g=h"
     other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.rights={--all},sources.k.secret=m"
     other += ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
-    restore, standby = f"{other},restore.from=s3://a/c", f"{other},standby.url=s3://a/c"
+    restore, standby = f"{other},restore.from=s3://a/d", f"{other},standby.url=s3://a/c"
     for values in "replicas=1", "replicas=6,separateNodes=true", "replicas=7,dataGroups=24,zones=true", restore, standby:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
@@ -69,6 +69,7 @@ def check_mistakes():
         "restore.from=/archive,restore.at=yesterday": "/restore/at",
         "restore.from=/archive": "set rootSecret",
         "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",
+        "restore.from=/archive,archive.url=/archive": "needs restore.at",
         "standby.url=/archive,replicas=6": "at most five members",
         "sources.shop.secret=shop": "needs a user",
         "external.domain=example.com": "needs external.sourceRanges",

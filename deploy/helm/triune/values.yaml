@@ -70,7 +70,7 @@ archive:
 # Fills the volumes of a new installation from an archive or a backup.
 restore:
   from: ""
-  at: ""                  # such as 2026-12-29T14:03:07Z; the default is the newest time, if the old cluster has stopped
+  at: ""                  # such as 2026-12-29T14:03:07Z; an archive needs it
   exact: false            # keeps revisions and offsets; only for a copy that no client of the old cluster uses
 
 # Makes a new installation follow this archive until `triune promote`.

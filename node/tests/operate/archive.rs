@@ -131,7 +131,7 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
     let dir = old.cluster.dir().join("unattended");
     let unattended =
         triune(&[&"restore", &old.archive, &"--data-dir", &dir, &"--if-empty", &"--name=a", &"--initial-cluster=a,b"]);
-    assert!(unattended.unwrap_err().contains("each member would restore another time"));
+    assert!(unattended.unwrap_err().contains("pass the same --at"));
     old.cluster.kill_all();
 
     for (at, value) in [(Some(good.as_str()), "good"), (None, "bad")] {

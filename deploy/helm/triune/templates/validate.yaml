@@ -36,6 +36,9 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- if and .Values.restore.at (not .Values.restore.from) }}
 {{- fail "restore.at needs restore.from" }}
 {{- end }}
+{{- if and .Values.restore.from (eq .Values.restore.from .Values.archive.url) (not .Values.restore.at) }}
+{{- fail "a restore from an archive needs restore.at; `triune archive list` shows the newest time" }}
+{{- end }}
 {{- if and .Values.restore.from .Values.standby.url }}
 {{- fail "set either restore.from or standby.url" }}
 {{- end }}
@@ -44,8 +47,9 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- if gt (int .Values.replicas) 5 }}
 {{- fail "a restored cluster or a standby begins with at most five members; raise replicas once it serves" }}
 {{- end }}
-{{- if and .Values.archive.recipient (not .Values.archive.identitySecret) }}
-{{- fail "the archive is encrypted; set archive.identitySecret to a Secret that has the secret age key as `identity`" }}
+{{- $isOwnArchive := hasPrefix .Values.archive.url (or .Values.restore.from .Values.standby.url) }}
+{{- if and $isOwnArchive .Values.archive.recipient (not .Values.archive.identitySecret) }}
+{{- fail "archive.recipient is set, so the data is probably encrypted; set archive.identitySecret to a Secret that has the secret age key as `identity`" }}
 {{- end }}
 {{- if not (or .Values.rootSecret (lookup "v1" "Secret" .Release.Namespace (include "triune.rootSecret" .))) }}
 {{- fail "the user root keeps its password from the original cluster; set rootSecret to a Secret that has it" }}

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::archive::DayTime;
-use triune_member::clock::wall_ms;
 use triune_member::format::restore::Rewind;
 use triune_member::host::standby::Standby;
 use triune_member::system::founding::Share;
@@ -97,9 +96,8 @@ fn restore_archive(options: &Options, location: &Location, share: Option<Share>)
     // The other founders run the same command by themselves, a little earlier or later. With different cuts they could
     // not form a cluster, and `--if-empty` would keep those cuts.
     let is_unattended = options.if_empty && options.initial_cluster.len() > 1;
-    let is_growing = wall_ms().abs_diff(target.key.day_ms) < GROWING_AGE_MS_MAX;
-    if is_unattended && is_growing && options.at.is_none() {
-        bail!("the archive is still being written, so each member would restore another time; give all --at {time}");
+    if is_unattended && options.at.is_none() {
+        bail!("the members could restore different times; pass the same --at to all of them. The newest is {time}");
     }
     print_line(&format!("restoring {} as of {time}", source.archive.folder()));
 
@@ -152,6 +150,3 @@ fn report_tiered(check: &TieredCheck) {
 fn parse_bucket(text: &str) -> Result<BucketUrl, String> {
     text.parse().map_err(|expected| format!("expected {expected}"))
 }
-
-/// An archive whose newest cut is younger than this probably has a running cluster.
-const GROWING_AGE_MS_MAX: u64 = 60_000;

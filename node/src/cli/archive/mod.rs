@@ -104,18 +104,25 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Goes on after a cluster that fails, because the others can be restored without it.
+/// Verifies every cluster at the URL. It goes on after one that fails, because the others can be restored without it.
 fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> anyhow::Result<()> {
+    let timelines = timelines(url)?;
+    let newest_ms = timelines.iter().map(|timeline| timeline.newest.day_ms).max();
     let mut failures = Vec::new();
-    for Timeline { archive, .. } in timelines(url)? {
+    for Timeline { archive, newest, .. } in &timelines {
         print_line(&archive.folder());
         let mut url = url.clone();
         url.cluster = Some(archive.cluster());
-        if let Err(error) = Source::open(&url, None, identity).and_then(|source| verify(&source, work_dir)) {
+        let source = Source::open(&url, None, identity)?;
+        // An abandoned restore leaves such a folder, and nothing removes it.
+        if source.catalog.spans().is_empty() && Some(newest.day_ms) < newest_ms {
+            print_line("  it ended before its first bases were complete");
+        } else if let Err(error) = verify(&source, work_dir) {
             failures.push(format!("{}: {error:#}", archive.folder()));
         }
     }
-    ensure!(failures.is_empty(), failures.join("\n"));
+    let advice = if timelines.len() > 1 { "\nto verify only one cluster, add its folder to the URL" } else { "" };
+    ensure!(failures.is_empty(), "{}{advice}", failures.join("\n"));
     Ok(())
 }
 

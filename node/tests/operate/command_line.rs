@@ -140,6 +140,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     assert!(shell(&cluster, "triune topic list --user ben:next").is_err());
     assert!(root("user set dora --all").unwrap().contains("password: "));
 
+    assert!(root("user add emma --consume '*.events'").unwrap_err().contains("expected the name of a topic"));
     root("user add emma --topic orders --cache jobs --new-password-file password").unwrap();
     let changes = root("user set emma --consume 'order*' --produce orders --cache jobs").unwrap();
     let expected = [

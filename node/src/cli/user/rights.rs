@@ -30,10 +30,10 @@ pub(super) struct Rights {
     #[arg(long, value_name = "PATTERN")]
     channel: Vec<String>,
     /// Topics, only to read their records
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_topic)]
     consume: Vec<String>,
-    /// Topics, only to append records
-    #[arg(long, value_name = "NAME", conflicts_with = "read_only")]
+    /// Topics, only to append records. A transaction across stores still creates a missing one
+    #[arg(long, value_name = "NAME", value_parser = parse_topic, conflicts_with = "read_only")]
     produce: Vec<String>,
     /// Topics, including the right to create, change and delete them
     #[arg(long, value_name = "NAME")]
@@ -107,6 +107,13 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
         _ => format!("{name}..{end}"),
     };
     [access.to_owned(), option.to_owned(), name]
+}
+
+/// Accepts a topic's name, or a prefix with a final `*`. The cluster would store an ACL that matches no topic.
+fn parse_topic(text: &str) -> Result<String, &'static str> {
+    let example = text.strip_suffix('*').map_or(text.to_owned(), |prefix| format!("{prefix}x"));
+    check_topic_name(&example).map_err(|_| "expected the name of a topic, or its beginning and a *")?;
+    Ok(text.to_owned())
 }
 
 /// One kind of thing that a right can name.

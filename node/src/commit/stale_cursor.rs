@@ -41,6 +41,10 @@ impl Position {
         // Both reads are linearizable, and the end is read last. A valid cursor is therefore never beyond it.
         let values = Handle::<Cursors>::new(Arc::clone(bridge)).read((cursor.clone(), now_ms)).await.ok()?;
         let value = values.first()?.cast_signed();
+        // Another guard has failed, or the last transaction was repeated.
+        if value <= *offset {
+            return None;
+        }
         let end = end_offset(bridge, topic, *partition).await.ok()??;
         let has_record = *offset <= end;
         (has_record && value > end).then(|| {

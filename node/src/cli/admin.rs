@@ -167,7 +167,9 @@ impl HttpPort {
         match timeout(self.timeout, connecting).await {
             Ok(Ok(connection)) => Ok(connection),
             Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => bail!("cannot connect to {addr}: {error}"),
-            Ok(Err(error)) => bail!("cannot connect to {addr}: {error}; check that a member is running there"),
+            Ok(Err(error)) => bail!(
+                "cannot connect to {addr}: {error}; check that a member is running there, or name another with --endpoints"
+            ),
             Err(_) => bail!("{addr} did not answer within {:?}", self.timeout),
         }
     }

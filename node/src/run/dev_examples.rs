@@ -39,7 +39,7 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
     if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != DEFAULT_ETCD_PORT) {
-        stderr::print(format!("For other commands of triune: export TRIUNE_ENDPOINTS={addr}\n"));
+        stderr::print(format!("For other commands of triune: export TRIUNE_ENDPOINTS={scheme}{addr}\n"));
     }
     // The commands come last on a terminal.
     stderr::flush();

@@ -195,6 +195,9 @@ impl KafkaApi {
             (None, -1) => ErrorCode::NONE,
             (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
             (Some(cluster), id) if *cluster == cluster_id(&topology) && is_own(id) => ErrorCode::NONE,
+            // Kafka's own code (KIP-1242) can make `poll` of the Java client 4.4.0 throw an IllegalStateException. After
+            // any other code, that client closes this connection, and bootstraps again once no broker is left.
+            _ if request.client_software_name == "apache-kafka-java" => ErrorCode::BROKER_NOT_AVAILABLE,
             _ => ErrorCode::REBOOTSTRAP_REQUIRED,
         }
     }

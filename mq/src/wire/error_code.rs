@@ -32,6 +32,7 @@ codes! {
     5 LEADER_NOT_AVAILABLE "the cluster has no leader; retry";
     6 NOT_LEADER_OR_FOLLOWER "this broker cannot serve the partition; refresh the metadata and retry";
     7 REQUEST_TIMED_OUT "the request timed out and may have taken effect";
+    8 BROKER_NOT_AVAILABLE "the broker that the client expects is not at this address";
     10 MESSAGE_TOO_LARGE "the record batch exceeds the broker's size limit";
     12 OFFSET_METADATA_TOO_LARGE "the metadata of the offset is too long";
     14 COORDINATOR_LOAD_IN_PROGRESS "the coordinator is not ready, or has reached a limit; retry";

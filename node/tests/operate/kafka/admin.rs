@@ -33,6 +33,8 @@ fn current_clients_and_tools_are_served() {
     assert_eq!(client.call(&DescribeConfigsRequest { resources, ..Default::default() }).results.len(), 1);
     let stranger = ApiVersionsRequest { cluster_id: Some("other".into()), node_id: 1, ..Default::default() };
     assert_eq!(client.call(&stranger).error_code, ErrorCode::REBOOTSTRAP_REQUIRED);
+    let java = ApiVersionsRequest { client_software_name: "apache-kafka-java".into(), ..stranger };
+    assert_eq!(client.call(&java).error_code, ErrorCode::BROKER_NOT_AVAILABLE);
 }
 
 /// Produces, fetches, commits, reads the offset and deletes the topic.

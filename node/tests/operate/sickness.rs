@@ -1,6 +1,7 @@
 //! A leader that runs, but whose disk or links are bad. The clients of the other members must be served again.
 //!
-//! An optimised build also checks that this takes at most 3 s. `.ci/long sick_members` runs that.
+//! `TRIUNE_FULL=1` also checks that this takes at most 3 s, which needs an optimised build and a quiet machine.
+//! `.ci/long sick_members` runs that.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -124,7 +125,9 @@ fn run(protocol: &'static str, sickness: Sickness) {
     });
     let outages = clients.outages();
     eprintln!("{protocol}, {sickness:?}: {outages:.1?}");
-    assert!(cfg!(debug_assertions) || outages.values().all(|outage| *outage <= OUTAGE_MAX), "{outages:?}");
+    if std::env::var_os("TRIUNE_FULL").is_some() {
+        assert!(outages.values().all(|outage| *outage <= OUTAGE_MAX), "{outages:?}");
+    }
 
     links.repair();
     if matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk) {

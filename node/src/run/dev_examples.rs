@@ -38,7 +38,7 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
     if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
-    if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != DEFAULT_ETCD_PORT) {
+    if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != Listener::Etcd.default_port()) {
         stderr::print(format!("For other commands of triune: export TRIUNE_ENDPOINTS={scheme}{addr}\n"));
     }
     // The commands come last on a terminal.
@@ -104,5 +104,3 @@ fn shell_path(path: &str) -> String {
 /// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
 /// The queue's key is `.triune/mq/<topic>/<partition>/<key>`, here without a partition and a record key.
 const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";
-/// Where the client commands look for a member unless they are given another address.
-const DEFAULT_ETCD_PORT: u16 = 2379;

@@ -104,7 +104,8 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Verifies every cluster at the URL. It goes on after one that fails, because the others can be restored without it.
+/// Verifies every cluster at the URL. It goes on after one that cannot be restored, because the others do not need it.
+/// It stops if the bucket cannot be listed.
 fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> anyhow::Result<()> {
     let timelines = timelines(url)?;
     let newest_ms = timelines.iter().map(|timeline| timeline.newest.day_ms).max();

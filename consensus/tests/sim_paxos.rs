@@ -6,6 +6,7 @@
 mod seeds;
 
 use triune_consensus::paxos::Paxos;
+use triune_consensus::world::{self, Plan};
 
 #[test]
 fn any_seed_keeps_every_promise() {
@@ -20,4 +21,9 @@ fn one_seed_gives_one_trace() {
 #[test]
 fn seeds_that_failed_once_hold() {
     seeds::hold_where_they_failed::<Paxos>(&[498_468_192, 498_480_697, 498_501_997, 1_224_076_384, 1_226_048_033]);
+}
+
+#[test]
+fn a_handover_may_replace_the_end_of_a_log_whose_promise_waits_for_a_sync() {
+    world::run::<Paxos>(1_798_772_903_788, &Plan::of(5_000)).unwrap();
 }

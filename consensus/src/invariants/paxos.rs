@@ -119,8 +119,10 @@ impl Watch<Paxos> for PaxosWatch {
             PaxosMsg::Promise { ballot, accepted, last } => {
                 let image = cluster.image(from).expect("a sender has a disk");
                 let (disk_promised, disk_accepted) = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
-                // A later leader may have changed the log since.
-                if disk_promised == *ballot && disk_accepted == *accepted {
+                // The promise has waited for a sync, which can also cover later writes. A leader may have changed the
+                // log in those, or a handover may have replaced its end with decided entries.
+                let has_same_ballots = disk_promised == *ballot && disk_accepted == *accepted;
+                if has_same_ballots && !has_decided_entry(image, last.index, ledger) {
                     assert!(
                         image.contains(*last) || image.applied >= *last,
                         "P1: {from} promises a log its disk lacks"
@@ -193,4 +195,9 @@ fn check_acknowledgement(from: NodeId, to: NodeId, ballot: Epoch, index: Index, 
     if let (Some(theirs), Some(ours)) = (theirs, ours) {
         assert_eq!(ours, theirs, "P5: {from} confirms {index:?} to {to}, whose entry there is another");
     }
+}
+
+/// Whether `index` is decided, and the disk has the decided entry there.
+fn has_decided_entry(image: &Image, index: Index, ledger: &Ledger) -> bool {
+    image.entry(index).is_some_and(|entry| ledger.committed_epoch(index) == Some(entry.position.epoch))
 }

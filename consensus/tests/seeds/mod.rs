@@ -13,13 +13,15 @@ fn env(name: &str, default: u64) -> u64 {
 /// Runs the seeds that the environment names; with enough of them, everything must have been seen.
 pub(crate) fn keep_every_promise<S: Subject>(test: &str) {
     let (first_seed, seeds) = (env("SEED", 1), env("SEEDS", 10));
+    let steps = env("TRIUNE_SIM_STEPS", 5_000);
+    let protocol = S::NAME;
     let replay = format!(
         "SEEDS=1 SEED={{seed}} TRIUNE_SIM_LINES=400 cargo test -p triune-consensus --profile sim \
-         --features world,{} --test {test} any_seed_keeps_every_promise -- --nocapture",
-        S::NAME
+         --features world,{protocol} --test {test} any_seed_keeps_every_promise -- --nocapture\n\
+         every event: cargo run --features sim -- sim --protocol {protocol} --seed {{seed}} --steps {steps}"
     );
     let lines_max = env("TRIUNE_SIM_LINES", 0) as usize;
-    let how = Plan { lines_max, ..Plan::of(env("TRIUNE_SIM_STEPS", 5_000)) };
+    let how = Plan { lines_max, ..Plan::of(steps) };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
     let summary = Seeds { first_seed, seeds, steps_max: 0, replay }

@@ -3,7 +3,7 @@
 //! | check | says | called |
 //! |--|--|--|
 //! | P1 | a disk's promise never falls, and it accepted nothing above it | `durable` |
-//! | P1, G4 | a promise names the log on the sender's disk | `sent` |
+//! | P1, G4 | a promise names the log on the sender's disk, unless decided entries have replaced its end | `sent` |
 //! | P2 | only a ballot's leader sends leader messages | `sent` |
 //! | P5 | only an undecided suffix is cut | `written` |
 //! | P5, G10 | what an acceptor confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |

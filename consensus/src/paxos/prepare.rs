@@ -17,7 +17,8 @@
 //! because the best log of a phase-1 quorum contains all chosen entries. `accepted` does not change until the copy is
 //! complete.
 //!
-//! 1. (P1) A promise and its log are durable before the promise is sent.
+//! 1. (P1) A promise and its log are durable before the promise is sent. A handover may meanwhile replace entries that
+//!    were never chosen.
 //! 2. A proposer promises itself before it asks, or a restart could use its ballot twice (P2).
 //!
 //! A *stop-sign* is the log entry that ends a configuration and names the next. `stopped` is the position of a peer's
@@ -404,8 +405,8 @@ impl Paxos {
         self.send(to, Channel::Vote, msg, self.after_hard_state(), out);
     }
 
-    /// Serves the promised log to a candidate, or a leader's log to a follower under repair. A promised log is stable
-    /// until a higher promise.
+    /// Serves the promised log to a candidate, or a leader's log to a follower under repair. While the candidate
+    /// copies a promised log, only a handover can change it, and that keeps every chosen entry.
     pub(super) fn on_pull(&mut self, from: NodeId, ballot: Epoch, after: Position, out: &mut Effects<PaxosMsg>) {
         if ballot == self.promised && self.role == Role::Leader {
             self.serve_repair(from, after, out);

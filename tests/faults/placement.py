@@ -313,10 +313,13 @@ def tiered(mib=2048):
             print(f"the new member received {received / tails:.3f} times its local records of {tails / 2**20:.0f} MiB")
             fetched = lambda: cluster.metric(3, 'triune_mq_bucket_downloaded_bytes_total{purpose="fetch"}')
             assert fetched() == 0
+            # Consumers read from leaders, and a member is given no leadership in its first seconds.
+            cluster.until("m3 leads a group", lambda: any(group["leader"] == "m3" for group in cluster.data_groups().values()))
             read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
             found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
             assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
-            assert fetched() > RECORD_BYTES and received <= MOVED_MAX * tails
+            assert fetched() > RECORD_BYTES, "the new member has served no record from the bucket"
+            assert received <= MOVED_MAX * tails, "the new member has received much more than its local records"
             print(f"ok: all {count} records were read back")
 
 

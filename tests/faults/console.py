@@ -118,6 +118,8 @@ def add_users(cluster):
     lines = ["role add shop", "role add monitor", *(f"role grant-permission shop read {grant}" for grant in grants)]
     for user, role in ("root", "root"), ("anna", "shop"), ("watcher", "monitor"):
         lines += [f"user add {user}:secret", f"user grant-role {user} {role}"]
+    # A source waits until there is a user with its name and a role.
+    lines += ["user add shop --no-password", "user grant-role shop shop"]
     for line in *lines, "auth enable":
         etcdctl(cluster, *line.split())
 

@@ -11,7 +11,9 @@ use crate::text::{duration, utc};
 pub struct Archive {
     /// A restore would lack the writes of this many ms.
     pub age_ms: u64,
-    /// The time of day of the last cut. An idle cluster takes none.
+    /// The time of day of the last cut, if that can be restored. An idle cluster takes no cuts.
+    ///
+    /// It is `None` while a group waits for its base, as after a restore, a promotion or a gap.
     pub last_cut_ms: Option<u64>,
     /// Why the last attempt has failed, unless one has succeeded since.
     pub error: Option<String>,
@@ -44,7 +46,7 @@ impl Archive {
         });
         Self {
             age_ms: status.age_ms,
-            last_cut_ms: status.last_cut.map(|cut| cut.day_ms),
+            last_cut_ms: status.last_cut.filter(|cut| cut.is_restorable()).map(|cut| cut.day_ms),
             error: status.error.clone(),
             gaps: status.gaps,
             last_gap: status.last_gap.map(|gap| (gap.from_day_ms, gap.to_day_ms)),
@@ -54,9 +56,10 @@ impl Archive {
 
     /// Returns one sentence for the age, one for the last gap, and one for each standby.
     pub fn summary(&self) -> String {
-        let mut text = match self.last_cut_ms {
-            Some(_) => format!("The archive is {} behind.", duration(self.age_ms)),
-            None => "The archive has no cut yet.".into(),
+        let mut text = if self.last_cut_ms.is_none() && self.last_gap.is_none() {
+            "The archive has no cut yet that can be restored.".into()
+        } else {
+            format!("The archive is {} behind.", duration(self.age_ms))
         };
         if let Some((from, to)) = self.last_gap {
             let to = to.map_or("now".into(), |to| format!("{} UTC", utc(to)));
@@ -73,5 +76,27 @@ impl Archive {
             text += &format!(" Standby {} {state}.", members.first().map_or("", |member| &member.standby));
         }
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use triune_member::archive::CutKey;
+
+    use super::*;
+
+    #[test]
+    fn a_cut_is_not_shown_before_the_first_bases_are_complete() {
+        let without_bases = CutKey { log_ms: 5, day_ms: 7, since_ms: 0 };
+        let mut status = ArchiveStatus::default();
+        status.last_cut = Some(without_bases);
+        let archive = Archive::new(&status);
+        assert_eq!(archive.last_cut_ms, None);
+        assert_eq!(archive.summary(), "The archive has no cut yet that can be restored.");
+
+        status.last_cut = Some(CutKey { since_ms: 5, ..without_bases });
+        let archive = Archive::new(&status);
+        assert_eq!(archive.last_cut_ms, Some(7));
+        assert!(archive.summary().ends_with(" behind."));
     }
 }

@@ -79,8 +79,7 @@ impl Site {
         let cut_ms = until("a later cut is archived", || {
             // An idle cluster takes no cut.
             self.put("tick", "").ok()?;
-            let archive = &self.status()?["archive"];
-            archive["last_cut_ms"].as_u64().filter(|ms| *ms > now_ms + 10 && archive["age_ms"].as_u64() < Some(2_000))
+            self.status()?["archive"]["last_cut_ms"].as_u64().filter(|ms| *ms > now_ms + 10)
         });
         DayTime(cut_ms).to_string()
     }
@@ -210,8 +209,10 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
     until("the standby goes on", || new.metric(0, "triune_standby_lag_seconds"));
     until("the primary shows its standby", || old.status()?["archive"]["standbys"][0]["lag_ms"].as_u64());
 
+    // The fence can come before the writer's first put.
+    let first = (0, old.put("n", "0").unwrap());
     let (acknowledged, reports) = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| (0..).map_while(|n| Some((n, old.put("n", &n.to_string()).ok()?))).last());
+        let writer = scope.spawn(|| (1..).map_while(|n| Some((n, old.put("n", &n.to_string()).ok()?))).last());
         let promotions = [(); 2].map(|()| scope.spawn(|| promote(&old)));
         (writer.join().unwrap(), promotions.map(|thread| thread.join().unwrap()))
     });
@@ -220,7 +221,7 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
         "{reports:?}"
     );
     new.cluster.await_ready(0);
-    let (n, revision) = acknowledged.unwrap();
+    let (n, revision) = acknowledged.unwrap_or(first);
     assert_eq!(new.get("n").unwrap(), n.to_string());
     assert_eq!(new.get("while the standby is down").unwrap(), "yes");
     assert_eq!(new.put("next", "").unwrap(), revision + 1);

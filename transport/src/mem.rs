@@ -288,6 +288,13 @@ impl Transport for MemTransport {
         table.routes.iter().filter(|((from, _), _)| *from == self.end.id).map(status).collect()
     }
 
+    fn inbound_peers(&self) -> Vec<(NodeId, String)> {
+        let table = self.hub.table();
+        let mut peers = table.ids();
+        peers.retain(|peer| self.end.inbox().links.get(peer).is_some_and(Link::is_up));
+        peers.into_iter().filter_map(|peer| Some((peer, table.end(peer)?.addr.clone()))).collect()
+    }
+
     fn resume(&self) {
         Self::resume(self);
     }

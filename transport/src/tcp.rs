@@ -379,6 +379,10 @@ impl Transport for TcpTransport {
         peers.values().map(status).collect()
     }
 
+    fn inbound_peers(&self) -> Vec<(NodeId, String)> {
+        self.shared.claims.addresses()
+    }
+
     fn is_connected(&self, peer: NodeId) -> bool {
         self.shared.peer(peer).is_some_and(|peer| peer.main.is_open())
     }

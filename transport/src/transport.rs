@@ -171,6 +171,12 @@ pub trait Transport: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Lists the ends whose main lane to this one is open, in the order of the ids, with the addresses that they
+    /// advertise. A link has one direction, so an unknown one can be answered only after [`Transport::set_peer`].
+    fn inbound_peers(&self) -> Vec<(NodeId, String)> {
+        Vec::new()
+    }
+
     /// Whether the main lane to `peer` is connected.
     fn is_connected(&self, peer: NodeId) -> bool {
         self.peers().iter().any(|status| status.peer == peer && status.connected)

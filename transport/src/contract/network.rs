@@ -44,7 +44,7 @@ macro_rules! network_contract {
     };
 }
 
-/// [`Transport::peers`] and [`Transport::round_trip`] follow the link.
+/// [`Transport::peers`], [`Transport::inbound_peers`] and [`Transport::round_trip`] follow the link.
 pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &mut H) {
     let a = End::bind(hosts.host(), 1, CLUSTER).await;
     let b = End::bind(hosts.host(), 2, CLUSTER).await;
@@ -59,8 +59,12 @@ pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &
 
     assert_eq!(a.send(&b, 0), Ok(()));
     until(hosts, "the frame arrives", || b.sink.frames(a.id()) == 1).await;
+    assert_eq!(b.transport.inbound_peers(), [(a.id(), a.addr.clone())]);
+    assert!(a.transport.inbound_peers().is_empty());
+
     a.transport.remove_peer(b.id());
     until(hosts, "the session ends", || !b.sink.is_up(a.id())).await;
+    until(hosts, "the link is no longer listed", || b.transport.inbound_peers().is_empty()).await;
     assert!(a.transport.peers().is_empty() && !a.transport.is_connected(b.id()));
     assert_eq!(a.send(&b, 1), Err(SendError::Unknown(numbered(1, 8))));
 }

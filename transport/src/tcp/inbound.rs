@@ -484,6 +484,13 @@ impl Claims {
         let claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         claims.get(&(peer, Lane::Main)).map(|claim| claim.hello.clone())
     }
+
+    /// The address in the hello of each open main lane.
+    pub(super) fn addresses(&self) -> Vec<(NodeId, String)> {
+        let claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let main_lanes = claims.iter().filter(|((_, lane), _)| *lane == Lane::Main);
+        main_lanes.map(|((peer, _), claim)| (*peer, claim.hello.peer_addr.clone())).collect()
+    }
 }
 
 impl FrameError {

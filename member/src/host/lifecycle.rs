@@ -257,7 +257,8 @@ impl Lifecycle {
 
         self.tasks.spawn(watch_turns(port.clone(), bridge.watchdog().watch("the member".into())));
         bridge.watchdog().arm();
-        self.tasks.spawn(send_wall_clock(port.clone(), peers));
+        self.tasks.spawn(send_wall_clock(port.clone()));
+        self.tasks.spawn(review_guests(peers, Arc::clone(bridge)));
         self.tasks.spawn(memory::run(settings.memory, port.clone()));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
@@ -399,13 +400,23 @@ impl Lifecycle {
     }
 }
 
-/// Every second, sends the time of day to the member and disconnects removed peers.
-async fn send_wall_clock(port: MemberPort, peers: Arc<Peers>) {
+/// Every second, sends the time of day to the member.
+async fn send_wall_clock(port: MemberPort) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
         // A busy member skips this update and gets the next one.
         let _busy = port.request(Request::WallClock { ms: wall_ms(), at: boot_time() });
+    }
+}
+
+/// Every second, connects and disconnects the peers that are not in the member table.
+async fn review_guests(peers: Arc<Peers>, bridge: Arc<Bridge>) {
+    let mut ticks = interval(Duration::from_secs(1));
+    loop {
+        ticks.tick().await;
+        let leader = bridge.topology().borrow().leader;
+        peers.answer_newcomers(leader);
         peers.expire();
     }
 }

@@ -1,6 +1,7 @@
 //! Tells the transport which members to connect to: first the founders, and then those of each new member table.
 //!
-//! A member that leaves the table stays connected for a few seconds, so that it can learn of its removal.
+//! A *guest* is a peer outside the table, which stays connected for a few seconds. It has left the table and must learn
+//! of its removal, or it has joined while this member was away.
 //!
 //! A *founder* is a member that the cluster was formed with. The *responder* answers the processes that ask to join.
 
@@ -27,8 +28,8 @@ pub(super) struct Peers {
 #[derive(Default)]
 struct PeerSet {
     current: Vec<NodeId>,
-    /// Removed members, each reachable until its deadline so that it can learn of its removal.
-    leaving: Vec<(NodeId, Instant)>,
+    /// Each is reachable until its deadline.
+    guests: Vec<(NodeId, Instant)>,
 }
 
 impl Peers {
@@ -48,18 +49,31 @@ impl Peers {
         }
     }
 
-    /// Reconnects briefly to a removed member that still sends messages, to inform it of its removal.
-    pub(super) fn keep_removed(&self, node: NodeId, addr: &str) {
+    /// Makes guests of the unknown peers that have connected, unless the table has the `leader` of group 0.
+    ///
+    /// The leader, or a candidate that needs this member's vote, may have joined after this member's table was written.
+    /// The newer table is in the log, and a leader sends that only to a member that answers.
+    pub(super) fn answer_newcomers(&self, leader: Option<NodeId>) {
+        if leader.is_some_and(|leader| self.set.lock().current.contains(&leader)) {
+            return;
+        }
+        for (node, addr) in self.transport.inbound_peers() {
+            self.keep_guest(node, &addr);
+        }
+    }
+
+    /// Connects to a peer outside the table, or extends its deadline.
+    pub(super) fn keep_guest(&self, node: NodeId, addr: &str) {
         let mut set = self.set.lock();
         if addr.is_empty() || set.current.contains(&node) {
             return;
         }
-        let until = Instant::now() + REMOVED_GRACE;
-        match set.leaving.iter_mut().find(|(leaving, _)| *leaving == node) {
+        let until = Instant::now() + GUEST_GRACE;
+        match set.guests.iter_mut().find(|(guest, _)| *guest == node) {
             Some((_, at)) => *at = until,
             None => {
                 self.transport.set_peer(node, addr);
-                set.leaving.push((node, until));
+                set.guests.push((node, until));
             }
         }
     }
@@ -79,21 +93,21 @@ impl Peers {
             set.current.push(node);
         }
 
-        let PeerSet { current, leaving } = &mut *set;
-        leaving.retain(|(node, _)| !current.contains(node));
-        let until = Instant::now() + REMOVED_GRACE;
-        leaving.extend(before.into_iter().filter(|node| !current.contains(node)).map(|node| (node, until)));
+        let PeerSet { current, guests } = &mut *set;
+        guests.retain(|(node, _)| !current.contains(node));
+        let until = Instant::now() + GUEST_GRACE;
+        guests.extend(before.into_iter().filter(|node| !current.contains(node)).map(|node| (node, until)));
     }
 
-    /// Disconnects removed members whose deadline has passed.
+    /// Disconnects the guests whose deadline has passed.
     pub(super) fn expire(&self) {
         let now = Instant::now();
         let mut set = self.set.lock();
-        for (node, _) in set.leaving.extract_if(.., |(_, until)| *until <= now) {
+        for (node, _) in set.guests.extract_if(.., |(_, until)| *until <= now) {
             self.transport.remove_peer(node);
         }
     }
 }
 
-/// How long a removed member stays reachable.
-const REMOVED_GRACE: Duration = Duration::from_secs(10);
+/// How long a guest stays reachable.
+const GUEST_GRACE: Duration = Duration::from_secs(10);

@@ -30,6 +30,7 @@ mod groups;
 mod harness;
 mod kafka;
 mod large_requests;
+mod late_return;
 mod locks;
 mod member_add;
 mod memory;

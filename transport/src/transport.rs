@@ -173,6 +173,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Lists the ends whose main lane to this one is open, in the order of the ids, with the addresses that they
     /// advertise. A link has one direction, so an unknown one can be answered only after [`Transport::set_peer`].
+    /// A transport that overrides that method must override this one too.
     fn inbound_peers(&self) -> Vec<(NodeId, String)> {
         Vec::new()
     }

@@ -258,7 +258,7 @@ impl Lifecycle {
         self.tasks.spawn(watch_turns(port.clone(), bridge.watchdog().watch("the member".into())));
         bridge.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone()));
-        self.tasks.spawn(review_guests(peers, Arc::clone(bridge)));
+        self.tasks.spawn(review_peers(peers, Arc::clone(bridge)));
         self.tasks.spawn(memory::run(settings.memory, port.clone()));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
@@ -410,13 +410,13 @@ async fn send_wall_clock(port: MemberPort) {
     }
 }
 
-/// Every second, connects and disconnects the peers that are not in the member table.
-async fn review_guests(peers: Arc<Peers>, bridge: Arc<Bridge>) {
+/// Every second, connects and disconnects the peers that the member table lacks, or has at another address.
+async fn review_peers(peers: Arc<Peers>, bridge: Arc<Bridge>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
         let leader = bridge.topology().borrow().leader;
-        peers.answer_newcomers(leader);
+        peers.answer_inbound(leader);
         peers.expire();
     }
 }

@@ -106,7 +106,7 @@ impl OutputSink<Output> for Outputs {
             }
             Output::ShortOfSpace(groups) => self.bridge.update_topology(|topology| topology.short = groups),
             Output::Stuck(nodes) => self.bridge.update_topology(|topology| topology.stuck = nodes),
-            Output::Farewell { node, addr } => self.peers.keep_guest(node, &addr),
+            Output::Farewell { node, addr } => self.peers.keep_removed(node, &addr),
             Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));
             }

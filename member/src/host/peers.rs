@@ -5,6 +5,7 @@
 //!
 //! A *founder* is a member that the cluster was formed with. The *responder* answers the processes that ask to join.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,9 +28,10 @@ pub(super) struct Peers {
 
 #[derive(Default)]
 struct PeerSet {
-    current: Vec<NodeId>,
+    /// The disks in the table, with their addresses.
+    current: BTreeMap<NodeId, String>,
     /// Each is reachable until its deadline.
-    guests: Vec<(NodeId, Instant)>,
+    guests: BTreeMap<NodeId, Instant>,
 }
 
 impl Peers {
@@ -44,37 +46,51 @@ impl Peers {
             names::learn(disk, &name, "");
             if !peer_addr.is_empty() {
                 self.transport.set_peer(disk, &peer_addr);
-                set.current.push(disk);
+                set.current.insert(disk, peer_addr);
             }
         }
     }
 
-    /// Makes guests of the unknown peers that have connected, unless the table has the `leader` of group 0.
+    /// Dials peers at the addresses that they advertise, while the table does not lead to the `leader` of group 0.
     ///
-    /// The leader, or a candidate that needs this member's vote, may have joined after this member's table was written.
-    /// The newer table is in the log, and a leader sends that only to a member that answers.
-    pub(super) fn answer_newcomers(&self, leader: Option<NodeId>) {
-        if leader.is_some_and(|leader| self.set.lock().current.contains(&leader)) {
-            return;
+    /// The leader, or a candidate that needs this member's vote, may have joined or moved after this member's table was
+    /// written. The newer table is in the log, and a leader sends that only to a member that answers.
+    pub(super) fn answer_inbound(&self, leader: Option<NodeId>) {
+        let mut set = self.set.lock();
+        let is_reachable = |node| node == self.transport.local() || self.transport.is_connected(node);
+        let mut advertised = BTreeMap::new();
+        if !leader.is_some_and(|leader| set.current.contains_key(&leader) && is_reachable(leader)) {
+            advertised.extend(self.transport.inbound_peers().into_iter().filter(|(_, addr)| !addr.is_empty()));
         }
-        for (node, addr) in self.transport.inbound_peers() {
-            self.keep_guest(node, &addr);
+
+        // Either address of a member may be the outdated one, so they take turns until one connects.
+        for status in self.transport.peers().into_iter().filter(|status| !status.connected) {
+            let Some(listed) = set.current.get(&status.peer) else { continue };
+            let other = advertised.get(&status.peer).filter(|_| status.addr == *listed);
+            self.transport.set_peer(status.peer, other.unwrap_or(listed));
+        }
+
+        advertised.retain(|node, _| !set.current.contains_key(node));
+        for (node, addr) in advertised {
+            if !set.guests.contains_key(&node) {
+                if set.guests.len() >= GUESTS_MAX {
+                    continue;
+                }
+                tracing::info!(peer = %node, addr, "answering a peer that is not in this member's table");
+            }
+            set.guests.insert(node, Instant::now() + GUEST_GRACE);
+            self.transport.set_peer(node, &addr);
         }
     }
 
-    /// Connects to a peer outside the table, or extends its deadline.
-    pub(super) fn keep_guest(&self, node: NodeId, addr: &str) {
+    /// Reconnects briefly to a removed member that still sends messages, to inform it of its removal.
+    pub(super) fn keep_removed(&self, node: NodeId, addr: &str) {
         let mut set = self.set.lock();
-        if addr.is_empty() || set.current.contains(&node) {
+        if addr.is_empty() || set.current.contains_key(&node) {
             return;
         }
-        let until = Instant::now() + GUEST_GRACE;
-        match set.guests.iter_mut().find(|(guest, _)| *guest == node) {
-            Some((_, at)) => *at = until,
-            None => {
-                self.transport.set_peer(node, addr);
-                set.guests.push((node, until));
-            }
+        if set.guests.insert(node, Instant::now() + GUEST_GRACE).is_none() {
+            self.transport.set_peer(node, addr);
         }
     }
 
@@ -90,20 +106,20 @@ impl Peers {
         let before = std::mem::take(&mut set.current);
         for (node, addr) in peers {
             self.transport.set_peer(node, addr);
-            set.current.push(node);
+            set.current.insert(node, addr.to_owned());
         }
 
         let PeerSet { current, guests } = &mut *set;
-        guests.retain(|(node, _)| !current.contains(node));
+        guests.retain(|node, _| !current.contains_key(node));
         let until = Instant::now() + GUEST_GRACE;
-        guests.extend(before.into_iter().filter(|node| !current.contains(node)).map(|node| (node, until)));
+        guests.extend(before.into_keys().filter(|node| !current.contains_key(node)).map(|node| (node, until)));
     }
 
     /// Disconnects the guests whose deadline has passed.
     pub(super) fn expire(&self) {
         let now = Instant::now();
         let mut set = self.set.lock();
-        for (node, _) in set.guests.extract_if(.., |(_, until)| *until <= now) {
+        for (node, _) in set.guests.extract_if(.., |_, until| *until <= now) {
             self.transport.remove_peer(node);
         }
     }
@@ -111,3 +127,5 @@ impl Peers {
 
 /// How long a guest stays reachable.
 const GUEST_GRACE: Duration = Duration::from_secs(10);
+/// Bounds the addresses that unknown peers can make this member dial. It is the size of the largest cluster.
+const GUESTS_MAX: usize = 128;

@@ -1,32 +1,65 @@
 //! A member returns to a cluster whose members have changed while it was down.
 
+use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_kv::pb::etcdserverpb::{MoveLeaderRequest, StatusRequest};
+use triune_kv::pb::etcdserverpb::{MemberUpdateRequest, MoveLeaderRequest, StatusRequest};
 
 use super::{channel, get, put, runtime};
 use crate::harness::{Cluster, Server, until_async};
 
+const SERVER: Server = Server::Triune { disk: "real" };
+const ABSENT: usize = 0;
+const CHANGED: usize = 1;
+
 #[test]
 fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
-    let (absent, newcomer) = (0, 1);
-    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 5);
+    let mut cluster = Cluster::prepare_sized(SERVER, 5);
     cluster.start_founders();
-    cluster.kill(absent);
-    cluster.kill(newcomer);
-    std::fs::remove_dir_all(cluster.data(newcomer)).unwrap();
-    cluster.launch(newcomer);
-    cluster.await_ready(newcomer);
+    cluster.kill(ABSENT);
+    cluster.kill(CHANGED);
+    std::fs::remove_dir_all(cluster.data(CHANGED)).unwrap();
+    cluster.launch(CHANGED);
+    cluster.await_ready(CHANGED);
 
     runtime().block_on(async {
         let endpoints = cluster.endpoints();
-        until_async("the new disk leads", async || make_leader(&endpoints, newcomer).await).await;
-        until_async("a put succeeds", async || put(&channel(&endpoints[newcomer]), "key", b"new").await.ok()).await;
-
-        cluster.launch(absent);
-        let returned = channel(&endpoints[absent]);
-        let value = until_async("the member catches up", async || get(&returned, "key", false).await.ok()).await;
-        assert_eq!(value.unwrap(), b"new");
+        until_async("the new disk leads", async || make_leader(&endpoints, CHANGED).await).await;
+        write(&cluster).await;
+        return_and_read(&mut cluster).await;
     });
+}
+
+#[test]
+fn a_member_forms_a_quorum_with_one_that_has_moved_while_it_was_down() {
+    let mut cluster = Cluster::start(SERVER);
+    cluster.kill(ABSENT);
+    runtime().block_on(async {
+        let changed = channel(&cluster.endpoints()[CHANGED]);
+        let status = MaintenanceClient::new(changed.clone()).status(StatusRequest::default()).await.unwrap();
+        let id = status.into_inner().header.unwrap().member_id;
+        let update = MemberUpdateRequest { id, peer_ur_ls: vec![format!("http://{}", cluster.move_peer(CHANGED))] };
+        let mut third = ClusterClient::new(channel(&cluster.endpoints()[2]));
+        until_async("the address is changed", async || third.member_update(update.clone()).await.ok()).await;
+        cluster.kill(CHANGED);
+        cluster.launch(CHANGED);
+        write(&cluster).await;
+
+        // Now there is no quorum without a link to the new address.
+        cluster.kill(2);
+        return_and_read(&mut cluster).await;
+    });
+}
+
+async fn write(cluster: &Cluster) {
+    let changed = channel(&cluster.endpoints()[CHANGED]);
+    until_async("a put succeeds", async || put(&changed, "key", b"new").await.ok()).await;
+}
+
+async fn return_and_read(cluster: &mut Cluster) {
+    cluster.launch(ABSENT);
+    let returned = channel(&cluster.endpoints()[ABSENT]);
+    let value = until_async("the member catches up", async || get(&returned, "key", false).await.ok()).await;
+    assert_eq!(value.unwrap(), b"new");
 }
 
 /// Asks each member to hand over to `target`. Returns `None` if none has done so.

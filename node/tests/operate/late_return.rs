@@ -32,6 +32,9 @@ fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
 #[test]
 fn a_member_forms_a_quorum_with_one_that_has_moved_while_it_was_down() {
     let mut cluster = Cluster::start(SERVER);
+    // Its command line must not tell it the new address.
+    let founders = Vec::from_iter(cluster.peer_addrs().iter().enumerate().map(|(at, addr)| format!("m{at}={addr}")));
+    cluster.start_by(ABSENT, &[("--initial-cluster", founders.join(","))]);
     cluster.kill(ABSENT);
     runtime().block_on(async {
         let changed = channel(&cluster.endpoints()[CHANGED]);

@@ -17,6 +17,7 @@ use super::bootstrap::Responder;
 use super::member_config::formed_members;
 use super::names;
 use super::settings::Settings;
+use crate::placement::MEMBERS_MAX;
 use crate::system::{FormedMember, MemberRecord};
 
 /// The peers of one member. It also passes the member table on to the bootstrap's responder, and to `names`.
@@ -62,24 +63,21 @@ impl Peers {
         if !leader.is_some_and(|leader| set.current.contains_key(&leader) && is_reachable(leader)) {
             advertised.extend(self.transport.inbound_peers().into_iter().filter(|(_, addr)| !addr.is_empty()));
         }
+        self.alternate_addresses(&set.current, &advertised);
+        for (node, addr) in advertised {
+            if set.invite(node, &addr) {
+                self.transport.set_peer(node, &addr);
+            }
+        }
+    }
 
-        // Either address of a member may be the outdated one, so they take turns until one connects.
+    /// Switches each unreachable member between the address in the table and the one that it advertises. Either may be
+    /// the outdated one, so they take turns until one connects.
+    fn alternate_addresses(&self, listed: &BTreeMap<NodeId, String>, advertised: &BTreeMap<NodeId, String>) {
         for status in self.transport.peers().into_iter().filter(|status| !status.connected) {
-            let Some(listed) = set.current.get(&status.peer) else { continue };
+            let Some(listed) = listed.get(&status.peer) else { continue };
             let other = advertised.get(&status.peer).filter(|_| status.addr == *listed);
             self.transport.set_peer(status.peer, other.unwrap_or(listed));
-        }
-
-        advertised.retain(|node, _| !set.current.contains_key(node));
-        for (node, addr) in advertised {
-            if !set.guests.contains_key(&node) {
-                if set.guests.len() >= GUESTS_MAX {
-                    continue;
-                }
-                tracing::info!(peer = %node, addr, "answering a peer that is not in this member's table");
-            }
-            set.guests.insert(node, Instant::now() + GUEST_GRACE);
-            self.transport.set_peer(node, &addr);
         }
     }
 
@@ -125,7 +123,50 @@ impl Peers {
     }
 }
 
+impl PeerSet {
+    /// Makes a peer outside the table a guest, or extends its stay. Returns whether it is a guest now.
+    fn invite(&mut self, node: NodeId, addr: &str) -> bool {
+        if self.current.contains_key(&node) {
+            return false;
+        }
+        if !self.guests.contains_key(&node) {
+            // This bounds the addresses that unknown peers can make this member dial.
+            if self.guests.len() >= MEMBERS_MAX {
+                return false;
+            }
+            tracing::info!(peer = %node, addr, "answering a peer that is not in this member's table");
+        }
+        self.guests.insert(node, Instant::now() + GUEST_GRACE);
+        true
+    }
+}
+
 /// How long a guest stays reachable.
 const GUEST_GRACE: Duration = Duration::from_secs(10);
-/// Bounds the addresses that unknown peers can make this member dial. It is the size of the largest cluster.
-const GUESTS_MAX: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDR: &str = "127.0.0.1:2380";
+
+    #[test]
+    fn a_full_list_of_guests_takes_no_new_one_and_keeps_its_own() {
+        let mut set = PeerSet::default();
+        let count = MEMBERS_MAX as u64;
+        for node in (1..=count).map(NodeId) {
+            assert!(set.invite(node, ADDR));
+        }
+        assert!(!set.invite(NodeId(count + 1), ADDR));
+        assert!(set.invite(NodeId(1), ADDR));
+        assert_eq!(set.guests.len(), MEMBERS_MAX);
+    }
+
+    #[test]
+    fn a_member_of_the_table_is_no_guest() {
+        let mut set = PeerSet::default();
+        set.current.insert(NodeId(1), ADDR.to_owned());
+        assert!(!set.invite(NodeId(1), ADDR));
+        assert!(set.guests.is_empty());
+    }
+}

@@ -2,7 +2,7 @@
 
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_kv::pb::etcdserverpb::{MemberUpdateRequest, MoveLeaderRequest, StatusRequest};
+use triune_kv::pb::etcdserverpb::{MemberUpdateRequest, MoveLeaderRequest, StatusRequest, StatusResponse};
 
 use super::{channel, get, put, runtime};
 use crate::harness::{Cluster, Server, until_async};
@@ -22,8 +22,7 @@ fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
     cluster.await_ready(CHANGED);
 
     runtime().block_on(async {
-        let endpoints = cluster.endpoints();
-        until_async("the new disk leads", async || make_leader(&endpoints, CHANGED).await).await;
+        make_leader(&cluster, CHANGED).await;
         write(&cluster).await;
         return_and_read(&mut cluster).await;
     });
@@ -37,9 +36,7 @@ fn a_member_forms_a_quorum_with_one_that_has_moved_while_it_was_down() {
     cluster.start_by(ABSENT, &[("--initial-cluster", founders.join(","))]);
     cluster.kill(ABSENT);
     runtime().block_on(async {
-        let changed = channel(&cluster.endpoints()[CHANGED]);
-        let status = MaintenanceClient::new(changed.clone()).status(StatusRequest::default()).await.unwrap();
-        let id = status.into_inner().header.unwrap().member_id;
+        let id = status(&cluster, CHANGED).await.header.unwrap().member_id;
         let update = MemberUpdateRequest { id, peer_ur_ls: vec![format!("http://{}", cluster.move_peer(CHANGED))] };
         let mut third = ClusterClient::new(channel(&cluster.endpoints()[2]));
         until_async("the address is changed", async || third.member_update(update.clone()).await.ok()).await;
@@ -65,15 +62,19 @@ async fn return_and_read(cluster: &mut Cluster) {
     assert_eq!(value.unwrap(), b"new");
 }
 
-/// Asks each member to hand over to `target`. Returns `None` if none has done so.
-async fn make_leader(endpoints: &[String], target: usize) -> Option<()> {
-    let client = |endpoint: &str| MaintenanceClient::new(channel(endpoint));
-    let status = client(&endpoints[target]).status(StatusRequest::default()).await.ok()?;
-    let target_id = status.into_inner().header?.member_id;
-    for endpoint in endpoints {
-        if client(endpoint).move_leader(MoveLeaderRequest { target_id }).await.is_ok() {
-            return Some(());
-        }
-    }
-    None
+async fn status(cluster: &Cluster, at: usize) -> StatusResponse {
+    let mut client = MaintenanceClient::new(channel(&cluster.endpoints()[at]));
+    until_async("the member answers", async || client.status(StatusRequest::default()).await.ok()).await.into_inner()
+}
+
+/// Asks the members in turn to hand over to `target`, until one does.
+async fn make_leader(cluster: &Cluster, target: usize) {
+    let endpoints = cluster.endpoints();
+    let mut turns = endpoints.iter().cycle();
+    until_async("the leader hands over", async || {
+        // A new disk has no ID until the member table lists it.
+        let target_id = status(cluster, target).await.header?.member_id;
+        MaintenanceClient::new(channel(turns.next()?)).move_leader(MoveLeaderRequest { target_id }).await.ok()
+    })
+    .await;
 }

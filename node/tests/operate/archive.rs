@@ -239,6 +239,14 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
     let verified = triune(&[&"archive", &"verify", &new.archive]).unwrap();
     assert_eq!(verified.matches("cluster-").count(), 2, "{verified}");
     assert_eq!(new.restore(None, &["--groups=2"]).unwrap().get("next").unwrap(), "");
+
+    // A cluster whose list of cuts cannot be read does not hide the state of the next one.
+    let folders = Vec::from_iter(verified.lines().filter(|line| line.starts_with("cluster-")));
+    for folder in &folders {
+        fs::write(new.archive.join(folder).join("start"), "garbage").unwrap();
+    }
+    let error = triune(&[&"archive", &"verify", &new.archive]).unwrap_err();
+    assert!(error.contains(folders[0]) && error.contains(folders[1]), "{error}");
 }
 
 #[test]

@@ -114,11 +114,9 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
         print_line(&archive.folder());
         let mut url = url.clone();
         url.cluster = Some(archive.cluster());
-        let source = Source::open(&url, None, identity)?;
-        // An abandoned restore leaves such a folder, and nothing removes it.
-        if source.catalog.spans().is_empty() && Some(newest.day_ms) < newest_ms {
-            print_line("  it ended before its first bases were complete");
-        } else if let Err(error) = verify(&source, work_dir) {
+        let has_successor = Some(newest.day_ms) < newest_ms;
+        let verified = Source::open(&url, None, identity).and_then(|source| verify(&source, has_successor, work_dir));
+        if let Err(error) = verified {
             failures.push(format!("{}: {error:#}", archive.folder()));
         }
     }
@@ -127,8 +125,14 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
     Ok(())
 }
 
-fn verify(source: &Source, work_dir: &Path) -> anyhow::Result<()> {
+/// Verifies one cluster. `has_successor` says that another one at the URL has a later cut.
+fn verify(source: &Source, has_successor: bool, work_dir: &Path) -> anyhow::Result<()> {
     let spans = source.catalog.spans();
+    // An abandoned restore leaves such a folder, and nothing removes it.
+    if spans.is_empty() && has_successor {
+        print_line("  it ended before its first bases were complete");
+        return Ok(());
+    }
     ensure!(!spans.is_empty(), "nothing can be restored yet, because the first bases are not complete");
     let dir = work_dir.join(format!("triune-verify-{}", std::process::id()));
     for span in spans {

@@ -18,7 +18,10 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use triune_member::Bridge;
 use triune_member::api::{Call, GroupStatus, Reply};
+use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
+
+use crate::GLOBAL_GROUPS_MAX;
 
 /// How far the replicas of all members have come, as their reports say.
 #[derive(Debug, Default)]
@@ -185,7 +188,8 @@ async fn each_report(bridge: &Bridge, take: impl Fn(&Report)) {
     loop {
         // A member that does not answer sends nothing, and so drops out of sync.
         if let Ok(Reply::Groups(groups)) = bridge.ask(Call::Groups).await {
-            let report = Report(groups.iter().map(|status| position(bridge, status)).collect());
+            let of_queue = groups.iter().filter(|status| can_have_queue(GroupId(status.group)));
+            let report = Report(of_queue.map(|status| position(bridge, status)).collect());
             if report != last || Instant::now() >= repeat_at {
                 take(&report);
                 last = report;
@@ -194,6 +198,11 @@ async fn each_report(bridge: &Bridge, take: impl Fn(&Report)) {
         }
         sleep(SAMPLE_EVERY).await;
     }
+}
+
+/// The queue does not use the global groups beyond its limit.
+fn can_have_queue(group: GroupId) -> bool {
+    group.0 < GLOBAL_GROUPS_MAX || is_data_group(group)
 }
 
 fn position(bridge: &Bridge, status: &GroupStatus) -> Position {

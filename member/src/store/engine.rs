@@ -219,15 +219,18 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         false
     }
     /// Whether the stores of all groups on this member together have used up their [`Space::Spare`]. It runs in every
-    /// turn. The data groups come first, and then the others in order.
+    /// turn of a busy member. The data groups come first, and then the others in order.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         false
     }
-    /// Does the work that concerns several groups. Runs at the end of each turn, if there are several.
+    /// Does the work that concerns several groups, if there are several.
+    ///
+    /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
+    /// A read that is answered at once does not count. Work that waits for a time needs [`Self::next_turn`].
     fn coordinate(groups: &mut impl Groups<Self>) {}
 }
 
-/// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of each turn.
+/// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of a turn.
 pub trait Groups<E: Engine> {
     /// The member's monotonic clock.
     fn now(&self) -> Nanos;

@@ -562,7 +562,7 @@ impl Engine for MqStore {
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
 
-    /// Carries messages between the groups of this member. It is called at the end of each turn.
+    /// Carries messages between the groups of this member.
     fn coordinate(groups: &mut impl Groups<Self>) {
         relay::run(groups);
     }

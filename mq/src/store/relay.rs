@@ -10,9 +10,9 @@
 //! *data group*. Its leader therefore *offers* its messages, that is asks B's leader to propose them. It also tells all
 //! members how many messages it has received.
 //!
-//! At the end of each turn, the member calls [`run`] with the stores of all its groups. One such call is a *round*. A
-//! *stream* is the sequence of messages from one group to another, and `TOPICS` is the stream of topic changes from
-//! group 0 to all others.
+//! At the end of a turn with work, the member calls [`run`] with the stores of all its groups. One such call is a
+//! *round*. A *stream* is the sequence of messages from one group to another, and `TOPICS` is the stream of topic
+//! changes from group 0 to all others.
 //!
 //! Nothing here is durable: after a crash or an election, the next leader finds the same messages.
 

@@ -3,6 +3,7 @@
 //! The leader keeps a local value, its surcharge, and adds it to operations that ask for it. That shows how a store
 //! gets something into the log that only the leader knows.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{CommandId, Refusal};
 use triune_member::store::{
-    Body, Branch, CommandError, Context, Deferrable, Engine, Failure, LeaderReply, LeaderState, Operation, Origin,
-    Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState, Operation,
+    Origin, Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 
@@ -138,6 +139,10 @@ impl Engine for Counter {
     fn digest(&self) -> u64 {
         self.value
     }
+
+    fn coordinate(_: &mut impl Groups<Self>) {
+        COORDINATIONS.set(COORDINATIONS.get() + 1);
+    }
 }
 
 impl LeaderState for Counter {
@@ -170,6 +175,11 @@ impl LeaderState for Counter {
     fn conclude(&mut self, _: &mut Context<Self>, _: CommandId, _executed: bool) {
         self.leader.unconcluded -= 1;
     }
+}
+
+thread_local! {
+    /// The calls of `Engine::coordinate` by all members of this thread's test.
+    pub(crate) static COORDINATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
 const TABLE: Table = Table(200);

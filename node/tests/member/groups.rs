@@ -5,6 +5,7 @@ use triune_member::testing::{MemberError, MemberLimits};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::kit::*;
+use crate::counter::COORDINATIONS;
 use crate::typed::Reply;
 
 fn secs(s: u64) -> Nanos {
@@ -91,6 +92,22 @@ fn idle_groups_share_their_heartbeats_and_write_nothing() {
     });
     // Each of the six directions carries at most ten node heartbeats per second, for all groups together.
     assert!(many <= one + 6 * 10 * 10, "{one} frames with one group, {many} with 31");
+}
+
+#[test]
+fn the_stores_of_an_idle_member_do_not_visit_their_groups() {
+    let mut c = ready(3, 31);
+    c.run_for(secs(30));
+    let before = COORDINATIONS.get();
+    for _ in 0..10 {
+        status(&mut c, 0);
+        c.call(0, get("key")).unwrap();
+        c.run_for(secs(1));
+    }
+    assert_eq!(COORDINATIONS.get(), before);
+
+    probe(&mut c, 0, 7);
+    assert!(COORDINATIONS.get() > before);
 }
 
 #[test]

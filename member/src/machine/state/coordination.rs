@@ -3,21 +3,46 @@
 //! The queue uses this for the messages between its groups, for example. [`Coordination`] is the state machine as a
 //! store sees it then. This file also tells the edge when a store has used up its spare space over all groups.
 //!
-//! The state machine calls `coordinate` at the end of each *turn*, one run over its waiting inputs. The *edge* admits
-//! the clients' writes. A store's *spare space* is its own size limit: once `Engine::is_full` says so, the edge refuses
-//! the writes that need `Space::Spare`. A *data group* has replicas on only some members.
+//! Both visit many groups. An idle member takes dozens of *turns* a second, each one run over its waiting inputs, for
+//! heartbeats and status reports. So both run only in a turn in which a group had work, and in the next one.
+//!
+//! The *edge* admits the clients' writes. A store's *spare space* is its own size limit: once `Engine::is_full` says so,
+//! the edge refuses the writes that need `Space::Spare`. A *data group* has replicas on only some members.
 
 use triune_transport::{GroupId, Nanos};
 
 use super::State;
 use crate::ids::FIRST_DATA_GROUP;
 use crate::list::{AllGroups, Outbox, Stores};
-use crate::machine::queues::{ToLane, Turn};
+use crate::machine::queues::{ToLane, ToState, Turn};
 use crate::store::Op;
 
 impl State {
-    /// Runs at the end of each turn, if there are several groups.
+    /// Whether a message can change what the stores see of each other.
+    pub(super) fn is_work(&self, message: &ToState, now: Nanos) -> bool {
+        match message {
+            ToState::Status(..) | ToState::GroupList(..) => false,
+            // `step_group` decides, because some inputs reach it without passing the inbox.
+            ToState::Group(..) => false,
+            // Most timeouts are those of a replica.
+            ToState::Timeout => self.is_any_group_due(now),
+            _ => true,
+        }
+    }
+
+    /// Lets the stores coordinate at the end of this turn, and of the next one.
+    pub(super) const fn note_work(&mut self) {
+        self.turns_to_coordinate = TURNS_AFTER_WORK;
+    }
+
+    /// Runs at the end of each turn. It does nothing on an idle member, or in a cluster with one group.
     pub(super) fn coordinate(&mut self, turn: &mut Turn<'_>) {
+        let has_several_groups = self.groups.len() > 1 || self.system().tables.placement.has_data_groups();
+        if self.turns_to_coordinate == 0 || !has_several_groups {
+            return;
+        }
+        self.turns_to_coordinate -= 1;
+
         self.list().clone().coordinate(&mut Coordination { state: self, turn });
         // Group 0 reports its progress by itself, but it may be idle while the others fill up.
         if self.spare_was_used != self.is_spare_used() {
@@ -93,6 +118,10 @@ impl AllGroups for Coordination<'_, '_> {
     fn update(&mut self, group: GroupId, change: &mut dyn FnMut(&mut Stores, &mut Outbox)) {
         if self.stores(group).is_some() {
             self.state.run(self.turn, group, |group, _| group.with_stores(change));
+            self.state.note_work();
         }
     }
 }
+
+/// The turn of the work, and the next one: `Engine::turn` follows the coordination, and may change a store too.
+pub(super) const TURNS_AFTER_WORK: u8 = 2;

@@ -36,6 +36,7 @@ use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
 use crate::system::SystemStore;
 use crate::version::ClusterVersion;
+use coordination::TURNS_AFTER_WORK;
 use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
@@ -77,6 +78,8 @@ pub(super) struct State {
     roster: Roster,
     /// Whether a store has reached its own size limit over all groups, as the edge last heard it.
     spare_was_used: bool,
+    /// How many more turns end with `Engine::coordinate`, unless the groups get new work.
+    turns_to_coordinate: u8,
     maintenance: Maintenance,
     /// This member's `--protocol`, which must match the cluster's.
     protocols: String,
@@ -110,6 +113,7 @@ impl State {
             disk_full: false,
             roster: Roster::default(),
             spare_was_used: false,
+            turns_to_coordinate: TURNS_AFTER_WORK,
             maintenance: Maintenance::default(),
             protocols,
             fatal: None,
@@ -127,6 +131,9 @@ impl State {
             if turn.now.since(since) >= STALL_MIN {
                 self.report_stall(turn, since);
             }
+        }
+        if self.is_work(&message, turn.now) {
+            self.note_work();
         }
         match message {
             ToState::Group(id, message) => self.step_group(turn, id, message),
@@ -172,6 +179,9 @@ impl State {
     /// Ends a turn: a slice of each kind of long work, and the flushes that are due.
     pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
         self.needs_turn = self.is_mid_entry();
+        if self.is_any_group_due(turn.now) {
+            self.note_work();
+        }
         if let Some(id) = self.paused
             && self.fatal.is_none()
         {
@@ -183,9 +193,7 @@ impl State {
         }
 
         self.review_hosting(turn);
-        if self.groups.len() > 1 || self.system().tables.placement.has_data_groups() {
-            self.coordinate(turn);
-        }
+        self.coordinate(turn);
         for id in [FIRST_GROUP].into_iter().chain(std::mem::take(&mut self.touched)) {
             if let Err(fatal) = self.run(turn, id, |group, _| group.end_turn()) {
                 return self.fail(fatal);
@@ -307,6 +315,11 @@ impl State {
         self.paused.is_some_and(|id| self.group(id).stores.awaits_input())
     }
 
+    /// Whether a group's deadline has passed, or an entry is half applied.
+    fn is_any_group_due(&self, now: Nanos) -> bool {
+        self.next_group_deadline().is_some_and(|at| at <= now)
+    }
+
     fn next_group_deadline(&self) -> Option<Nanos> {
         if self.needs_turn || self.is_mid_entry() {
             return Some(Nanos::ZERO);
@@ -324,6 +337,7 @@ impl State {
             }
             return;
         }
+        let is_read = matches!(message, ToGroup::Read { .. });
         match message {
             ToGroup::Apply(..) => {
                 self.advance(turn, id, |group, turn| group.step(turn, message));
@@ -337,6 +351,10 @@ impl State {
                     self.fail(fatal);
                 }
             }
+        }
+        // Background tasks read each group several times a second. Only a read that waits can depend on other groups.
+        if !is_read || self.group(id).has_deferred_answers() {
+            self.note_work();
         }
     }
 

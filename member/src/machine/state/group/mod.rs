@@ -250,6 +250,11 @@ impl Group {
         self.paused.is_some()
     }
 
+    /// Whether a store has promised an answer for later.
+    pub(super) fn has_deferred_answers(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     pub(super) fn check_invariants(&self) {
         assert!(!self.established || self.role.leads(), "a follower acts as the leader");
         assert!(self.established || self.preparations.is_empty(), "a preparation has outlived its term");

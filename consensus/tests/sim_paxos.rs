@@ -24,6 +24,11 @@ fn seeds_that_failed_once_hold() {
 }
 
 #[test]
+fn a_learner_with_a_window_of_one_entry_catches_up_with_a_leader_that_batches() {
+    world::run::<Paxos>(1_798_817_736_212, &Plan::of(5_000)).unwrap();
+}
+
+#[test]
 fn a_handover_may_replace_the_end_of_a_log_whose_promise_waits_for_a_sync() {
     world::run::<Paxos>(1_798_772_903_788, &Plan::of(5_000)).unwrap();
 }

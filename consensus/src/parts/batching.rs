@@ -14,11 +14,15 @@
 //! ```
 //! 1. Nothing waits for longer than the delay. To the protocol, that is like a slower link.
 //! 2. A single write is never delayed, and neither is a peer whose own clients write or read.
+//! 3. Entries wait only to fill an append. A peer that lacks more than one append holds gets them at once.
 
 use triune_storage::Index;
 use triune_transport::Nanos;
 
 use crate::Config;
+
+/// An append of this size gains nothing from a delay, because its bytes cost far more than its frame.
+const LARGE_APPEND_BYTES: usize = 256 << 10;
 
 /// How far the leader's log has come.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,6 +51,8 @@ pub(crate) struct Batching {
     streak: u32,
     /// Whether the last commit came before the peer's acknowledgement.
     is_spare: bool,
+    /// Whether the last append ended before the leader's log did.
+    is_behind: bool,
     /// When the wait for the next frame ends. `None` if nothing waits.
     deadline: Option<Nanos>,
 }
@@ -79,10 +85,19 @@ impl Batching {
         self.seen = ends;
     }
 
+    /// Takes note of an append that ends at `last`.
+    pub(super) fn on_append(&mut self, last: Index, bytes: usize) {
+        self.is_behind = last < self.seen.last;
+        if bytes >= LARGE_APPEND_BYTES {
+            self.interrupt();
+        }
+    }
+
     /// Returns whether what is `unsent` waits, and sets or clears the deadline.
     pub(super) fn hold(&mut self, unsent: Option<Unsent>, now: Nanos, cfg: &Config) -> bool {
         let may_wait = match unsent {
-            Some(Unsent::Entries) => self.is_spare,
+            // A peer that is behind is always spare. With one window for each delay, it might never catch up.
+            Some(Unsent::Entries) => self.is_spare && !self.is_behind,
             Some(Unsent::Commit) => true,
             None => false,
         };

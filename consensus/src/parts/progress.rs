@@ -30,9 +30,6 @@ use super::batching::{Batching, Unsent};
 use super::{Fetches, Log, LogEnds, RoundId, Rounds, SendContext, cost};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMeta};
 
-/// An append of this size gains nothing from a delay, because its bytes cost far more than its frame.
-const LARGE_APPEND_BYTES: usize = 256 << 10;
-
 /// How the leader sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum State {
@@ -165,9 +162,7 @@ impl Progress {
     /// Notes that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Nanos) {
         debug_assert!(last >= self.next, "an append without entries is not counted");
-        if bytes >= LARGE_APPEND_BYTES {
-            self.batching.interrupt();
-        }
+        self.batching.on_append(last, bytes);
         match self.state {
             State::Probe => self.probed_at = Some(now),
             State::Replicate => {

@@ -4,7 +4,7 @@
 
 use triune_consensus::invariants::Subject;
 use triune_consensus::world::Notification;
-use triune_consensus::{Index, Input};
+use triune_consensus::{Config, Index, Input};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -23,7 +23,15 @@ struct Cluster<S: Subject> {
 impl<S: Subject> Cluster<S> {
     /// Starts three replicas, and writes until the leader batches.
     fn busy() -> Self {
-        let mut pump = Pump::<S>::with(3, |cfg| (cfg.batch_after, cfg.batch_delay) = (4, DELAY));
+        Self::busy_with(|_| {})
+    }
+
+    fn busy_with(configure: impl Fn(&mut Config)) -> Self {
+        let mut pump = Pump::<S>::with(3, |cfg| {
+            cfg.batch_after = 4;
+            cfg.batch_delay = DELAY;
+            configure(cfg);
+        });
         let leader = pump.elect();
         pump.pass(Nanos::from_secs(1));
         let mut cluster = Self { pump, leader, frames: 0 };
@@ -147,6 +155,17 @@ fn the_spare_follower_replaces_a_late_one_after_one_delay<S: Subject>() {
     }
 }
 
+fn the_spare_follower_keeps_up_if_its_window_is_smaller_than_a_batch<S: Subject>() {
+    let mut cluster = Cluster::<S>::busy_with(|cfg| {
+        cfg.append_bytes_max = 1;
+        cfg.inflight_msgs_max = 1;
+    });
+    cluster.write_many(200, GAP);
+    let [_, spare] = cluster.followers();
+    let lag = cluster.lag(spare);
+    assert!(lag <= 2 * DELAY.0 / GAP.0, "it lacks {lag} entries, more than two batches");
+}
+
 fn a_busy_leader_asks_one_follower_to_confirm_reads<S: Subject>() {
     let mut cluster = Cluster::<S>::busy();
     cluster.pass(DELAY);
@@ -211,6 +230,7 @@ on_each_protocol!(
     a_single_write_reaches_all_at_once,
     a_follower_with_clients_does_not_wait,
     the_spare_follower_replaces_a_late_one_after_one_delay,
+    the_spare_follower_keeps_up_if_its_window_is_smaller_than_a_batch,
     a_busy_leader_asks_one_follower_to_confirm_reads,
     a_late_round_of_reads_goes_to_all_after_one_delay,
     rounds_of_reads_do_not_replace_the_spare_follower_s_heartbeats

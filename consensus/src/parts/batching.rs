@@ -14,7 +14,7 @@
 //! ```
 //! 1. Nothing waits for longer than the delay. To the protocol, that is like a slower link.
 //! 2. A single write is never delayed, and neither is a peer whose own clients write or read.
-//! 3. Entries wait only to fill an append. A peer that lacks more than one append holds gets them at once.
+//! 3. If committed entries did not fit into a peer's last append, the next one does not wait.
 
 use triune_storage::Index;
 use triune_transport::Nanos;
@@ -51,7 +51,8 @@ pub(crate) struct Batching {
     streak: u32,
     /// Whether the last commit came before the peer's acknowledgement.
     is_spare: bool,
-    /// Whether the last append ended before the leader's log did.
+    /// Whether the last append ended before the commit index. The end of the log would not do as the measure, because
+    /// Zab's observers get only committed entries.
     is_behind: bool,
     /// When the wait for the next frame ends. `None` if nothing waits.
     deadline: Option<Nanos>,
@@ -87,7 +88,7 @@ impl Batching {
 
     /// Takes note of an append that ends at `last`.
     pub(super) fn on_append(&mut self, last: Index, bytes: usize) {
-        self.is_behind = last < self.seen.last;
+        self.is_behind = last < self.seen.commit;
         if bytes >= LARGE_APPEND_BYTES {
             self.interrupt();
         }

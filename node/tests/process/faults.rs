@@ -10,7 +10,7 @@ use super::workload::{Random, Shared};
 use crate::harness::{Cluster, MEMBERS};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+pub enum Fault {
     KillLeader,
     PauseLeader,
     KillAll,
@@ -18,15 +18,20 @@ enum Fault {
     PauseAny,
 }
 
-/// Injects `count` faults and returns when the cluster serves again after the last.
-pub async fn inject(cluster: &mut Cluster, shared: &Shared, count: usize, random: &mut Random) {
-    for number in 0..count {
+/// Returns `count` faults, in which the kinds take turns.
+pub fn mixed(count: usize) -> Vec<Fault> {
+    let kinds = [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillAny, Fault::PauseAny];
+    kinds.into_iter().cycle().take(count).collect()
+}
+
+/// Injects the faults in order, and returns when the cluster serves again after the last.
+pub async fn inject(cluster: &mut Cluster, shared: &Shared, faults: &[Fault], random: &mut Random) {
+    let count = faults.len();
+    for (number, &fault) in faults.iter().enumerate() {
         let due = shared.goal * (number + 1) / (count + 1);
         while shared.sent() < due {
             tokio::time::sleep(POLL).await;
         }
-        let fault =
-            [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillAny, Fault::PauseAny][number % 5];
         let victim = match fault {
             Fault::KillLeader | Fault::PauseLeader => leader(shared).await.unwrap_or_else(|| random.below(MEMBERS)),
             Fault::KillAll | Fault::KillAny | Fault::PauseAny => random.below(MEMBERS),

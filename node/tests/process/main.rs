@@ -32,6 +32,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use faults::Fault;
 use harness::{Cluster, Server};
 use order::Violation;
 use workload::{Random, Shared};
@@ -123,10 +124,13 @@ fn a_backup_under_load_has_each_order_in_all_three_stores_or_in_none() {
 }
 
 /// Validates the test itself: without syncs, it must name a lost write.
+///
+/// The only fault is one power failure of all members. A member that fails alone notices its loss and takes a new disk
+/// ID. If two have done so before a power failure, the cluster rightly stays down, and there is no history to check.
 #[cfg(feature = "mutants")]
 #[test]
 fn a_disk_that_does_not_sync_is_caught() {
-    match run(Server::Triune { disk: "lossy,nosync" }, "raft") {
+    match run_with(Server::Triune { disk: "lossy,nosync" }, "raft", &[Fault::KillAll]) {
         Err(Violation::LostWrite(text)) => eprintln!("caught, as it must be: {text}"),
         Err(other) => panic!("caught, but no lost write is named: {other}"),
         Ok(()) => panic!("members that sync nothing lost nothing: this test would not see a loss"),
@@ -145,14 +149,18 @@ fn scenario<F: Future<Output = Result<(), Violation>>>(
 }
 
 fn run(server: Server, protocol: &'static str) -> Result<(), Violation> {
+    run_with(server, protocol, &faults::mixed(if is_full() { 20 } else { 4 }))
+}
+
+fn run_with(server: Server, protocol: &'static str, faults: &[Fault]) -> Result<(), Violation> {
     let (server, flags) = match std::env::var("TRIUNE_PROCESS_SERVER").as_deref() {
         Ok("etcd") => (Server::Etcd, &[][..]),
         Ok(other) => panic!("TRIUNE_PROCESS_SERVER={other}: expected etcd, or nothing"),
         Err(_) => (server, &["--protocol", protocol][..]),
     };
-    let (requests, faults) = if is_full() { (55_000, 20) } else { (4_000, 4) };
+    let requests = if is_full() { 55_000 } else { 4_000 };
     let seed = seed();
-    eprintln!("{server:?} {flags:?}: {requests} requests, {faults} faults, SEED={seed}");
+    eprintln!("{server:?} {flags:?}: {requests} requests, {} faults, SEED={seed}", faults.len());
     on_this_thread(load_and_check(Cluster::start_with(server, flags), requests, faults, seed))
 }
 
@@ -170,7 +178,7 @@ fn on_this_thread<T>(run: impl Future<Output = T>) -> T {
     tokio::task::LocalSet::new().block_on(&runtime, run)
 }
 
-async fn load_and_check(mut cluster: Cluster, requests: usize, faults: usize, seed: u64) -> Result<(), Violation> {
+async fn load_and_check(mut cluster: Cluster, requests: usize, faults: &[Fault], seed: u64) -> Result<(), Violation> {
     let shared = Shared::new(&cluster.endpoints(), requests);
     let mut random = Random(seed);
     let mut clients = tokio::task::JoinSet::new();

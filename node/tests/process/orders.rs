@@ -40,7 +40,7 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
     for member in 0..MEMBERS {
         clients.spawn_local(Rc::clone(&run).observe(member));
     }
-    faults::inject(&mut cluster, &run.shared, fault_count, &mut Random(seed)).await;
+    faults::inject(&mut cluster, &run.shared, &faults::mixed(fault_count), &mut Random(seed)).await;
     run.shared.released.set(true);
     timeout(PATIENCE, clients.join_all()).await.expect("the clients finish once the faults end");
     cluster.check_running();

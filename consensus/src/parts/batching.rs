@@ -51,7 +51,7 @@ pub(crate) struct Batching {
     streak: u32,
     /// Whether the last commit came before the peer's acknowledgement.
     is_spare: bool,
-    /// Whether the last append ended before the commit index. The end of the log would not do as the measure, because
+    /// Whether the last append ended before the commit index. It is not compared with the end of the log, because
     /// Zab's observers get only committed entries.
     is_behind: bool,
     /// When the wait for the next frame ends. `None` if nothing waits.

@@ -4,7 +4,7 @@
 
 use triune_consensus::invariants::Subject;
 use triune_consensus::world::Notification;
-use triune_consensus::{Config, Index, Input};
+use triune_consensus::{Config, ConfigChange, Index, Input};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -166,6 +166,34 @@ fn the_spare_follower_keeps_up_if_its_window_is_smaller_than_a_batch<S: Subject>
     assert!(lag <= 2 * DELAY.0 / GAP.0, "it lacks {lag} entries, more than two batches");
 }
 
+fn a_learner_gets_its_entries_in_batches<S: Subject>() {
+    let mut cluster = Cluster::<S>::busy();
+    let learner = NodeId(4);
+    cluster.pump.add(learner.0, None, |_| {});
+    cluster.pump.change(cluster.leader, ConfigChange::AddLearner(learner));
+    cluster.pump.pass(Nanos::from_secs(1));
+    cluster.write_many(18, GAP);
+
+    // The followers answer only after the next write, so the log always ends beyond the commit index. Zab's observers
+    // get only committed entries, and must not count as behind because of that.
+    let mut frames = 0;
+    for value in 0..80 {
+        let in_flight = std::mem::take(&mut cluster.pump.net);
+        cluster.pump.now = cluster.pump.now.after(GAP);
+        cluster.pump.put(cluster.leader, 0, value);
+        cluster.pump.finish_all_io(cluster.leader);
+        for flying in in_flight {
+            let to = flying.to;
+            frames += usize::from(to == learner && flying.channel == Channel::Log);
+            cluster.pump.deliver(flying);
+            cluster.pump.finish_all_io(to);
+        }
+    }
+    assert!((8..=12).contains(&frames), "{frames} frames in the time of ten batches");
+    let lag = cluster.lag(learner);
+    assert!(lag <= 2 * DELAY.0 / GAP.0, "it lacks {lag} entries, more than two batches");
+}
+
 fn a_busy_leader_asks_one_follower_to_confirm_reads<S: Subject>() {
     let mut cluster = Cluster::<S>::busy();
     cluster.pass(DELAY);
@@ -231,6 +259,7 @@ on_each_protocol!(
     a_follower_with_clients_does_not_wait,
     the_spare_follower_replaces_a_late_one_after_one_delay,
     the_spare_follower_keeps_up_if_its_window_is_smaller_than_a_batch,
+    a_learner_gets_its_entries_in_batches,
     a_busy_leader_asks_one_follower_to_confirm_reads,
     a_late_round_of_reads_goes_to_all_after_one_delay,
     rounds_of_reads_do_not_replace_the_spare_follower_s_heartbeats

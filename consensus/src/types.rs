@@ -481,6 +481,7 @@ impl<M> Effects<M> {
     }
 
     /// Returns a consumed proposal vector for reuse.
+    #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
     pub(crate) fn recycle_proposals(&mut self, mut proposals: Vec<Proposal>) {
         if worth_keeping(&proposals, &self.proposals) {
             proposals.clear();

@@ -89,6 +89,7 @@ impl Image {
 
     /// Returns the end of the written log and of its readable part. Entries that the state machine holds count as
     /// readable.
+    #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(super) fn ends(&self) -> (Position, Position) {
         let applied = self.applied;
         let last = self.last();

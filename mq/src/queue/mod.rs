@@ -702,4 +702,4 @@ const BROKER_SETTINGS: &[u8] = b"b";
 const OUTSIDE_TRANSACTION: QueueError = QueueError::Transaction(ErrorCode::INVALID_TXN_STATE);
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// A queue with the topic `t` of two partitions.
-pub(super) fn setup() -> (Queue, MemDisk) {
+pub(crate) fn setup() -> (Queue, MemDisk) {
     let disk = MemDisk::new();
     let store = SegmentStore::open(MemStore::new(), Arc::new(disk.clone()), "mq").unwrap();
     let mut queue = Queue::load(Arc::new(store)).unwrap();

@@ -62,9 +62,9 @@ impl SchedulerTask {
         Next::Call(Call::read::<MqStore>(Query::Due { now_ms: time.day_ms() }, linearizable).in_group(self.group))
     }
 
-    fn read_if_due(&mut self, due: Box<Due>) -> Next {
+    fn read_if_due(&mut self, now: Now, due: Box<Due>) -> Next {
         if !due.has_work() {
-            return self.pause(INTERVAL);
+            return self.pause(until_next(INTERVAL, now));
         }
         self.state = State::Reading(Some(due));
         Next::Read
@@ -108,9 +108,12 @@ impl Task for SchedulerTask {
     fn step(&mut self, now: Now, outcome: Outcome) -> Next {
         match (&self.state, outcome) {
             (State::Idle, _) => self.ask(now),
-            (State::Asking, Ok(Output::Reply(QueueReply::Due(due)))) if due.has_delay_topics() => self.read_if_due(due),
-            // The group has no delay topics, or the query or the read has failed.
-            (State::Asking, _) | (State::Reading(_), Err(_)) => self.start_over(IDLE_INTERVAL),
+            (State::Asking, Ok(Output::Reply(QueueReply::Due(due)))) if due.has_delay_topics() => {
+                self.read_if_due(now, due)
+            }
+            // The group has no delay topics.
+            (State::Asking, Ok(_)) => self.start_over(until_next(IDLE_INTERVAL, now)),
+            (State::Asking | State::Reading(_), Err(_)) => self.start_over(IDLE_INTERVAL),
             (State::Reading(_), Ok(_)) if self.releases.is_empty() => self.end_round(now),
             (State::Reading(_), Ok(_)) | (State::Retrying, _) => self.log_releases(),
             (State::Logging, Ok(_)) => self.end_round(now),
@@ -127,7 +130,38 @@ impl Task for SchedulerTask {
     }
 }
 
-/// The pause between two rounds. A record is at most this late, plus one write to the log.
+/// Returns the time until log time reaches the next multiple of `interval`.
+///
+/// The idle schedulers of all groups then ask at the same moment, and the member wakes once for all of them. Log
+/// time must be running. It stands still only on a read-only member, which has no schedulers.
+fn until_next(interval: Duration, now: Now) -> Duration {
+    let elapsed_ms = now.time.map_or(0, |time| time.log_ms % interval.as_millis() as u64);
+    interval - Duration::from_millis(elapsed_ms)
+}
+
+/// The longest pause between two rounds. A record is at most this late, plus one write to the log.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// The pause in a group without delay topics, and after a failure.
+/// The longest pause in a group without delay topics, and the pause after a failure.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use triune_member::api::Time;
+
+    use super::*;
+    use crate::queue::tests::setup;
+
+    #[test]
+    fn schedulers_without_delay_topics_ask_again_at_the_same_moment() {
+        let (queue, _) = setup();
+        for log_ms in [1_000, 1_001, 1_250, 1_499] {
+            let now = Now { time: Some(Time { log_ms, day_offset_ms: 0 }), is_leader: true };
+            let mut task = SchedulerTask::new(GroupId(0));
+            task.step(now, Ok(Output::None));
+
+            let next = task.step(now, Ok(Output::Reply(QueueReply::Due(Box::new(queue.due(log_ms))))));
+            let Next::Pause(pause) = next else { panic!("{next:?} is no pause") };
+            assert_eq!(Duration::from_millis(log_ms) + pause, Duration::from_millis(1_500));
+        }
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! A *group* is one replicated log. Every member with the queue sends a *report* to the members with a Kafka port: how
 //! far it has applied each of its groups, and how far it knows each to be committed. Reports bypass the logs, so they
-//! wake no idle group. One is sent when something has changed, and otherwise each second.
+//! wake no idle group. A busy member sends up to five a second, and an idle one sends one.
 //!
 //! The rule is Kafka's: a replica is in sync if it has applied all that was committed at some moment of the last
 //! [`LAG_MAX`]. A busy replica is always a little behind, so each report is also compared with the *goal*, which is the
@@ -15,13 +15,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use triune_member::Bridge;
 use triune_member::api::{Call, GroupStatus, Reply};
-use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
-use crate::GLOBAL_GROUPS_MAX;
+use crate::store::has_queue;
 
 /// How far the replicas of all members have come, as their reports say.
 #[derive(Debug, Default)]
@@ -71,6 +70,15 @@ struct Position {
     /// Without a leader, the replica cannot know what it lacks.
     #[prost(bool, tag = "5")]
     has_leader: bool,
+}
+
+/// Decides when this member samples its replicas, and which samples it sends.
+struct Schedule {
+    last: Report,
+    /// When a sample last differed from the one before.
+    changed_at: Instant,
+    /// When a report is due even without a change.
+    repeat_at: Instant,
 }
 
 impl Progress {
@@ -164,6 +172,39 @@ impl Replica {
     }
 }
 
+impl Position {
+    /// Whether the replica waits for nothing but new entries.
+    fn is_settled(&self) -> bool {
+        self.has_leader && !self.is_starting && self.applied >= self.commit
+    }
+}
+
+impl Schedule {
+    /// Creates the schedule of a busy member whose first report is due.
+    fn new(now: Instant) -> Self {
+        Self { last: Report::default(), changed_at: now, repeat_at: now }
+    }
+
+    /// Takes a sample, and returns it if it must be sent.
+    fn on_sample(&mut self, now: Instant, report: Report) -> Option<&Report> {
+        if report != self.last {
+            self.last = report;
+            self.changed_at = now;
+        } else if now < self.repeat_at {
+            return None;
+        }
+        self.repeat_at = now + REPEAT_EVERY;
+        Some(&self.last)
+    }
+
+    /// Whether the next sample can wait until a report is due. That saves much, because a sample visits every group.
+    fn is_idle(&self, now: Instant) -> bool {
+        let is_quiet = now - self.changed_at >= REPEAT_EVERY && self.last.0.iter().all(Position::is_settled);
+        // A report stays due while the member does not answer. Waiting for that time would be a busy loop.
+        is_quiet && now < self.repeat_at
+    }
+}
+
 /// Sends this member's reports to the other members that have an address of number `address`. It never returns.
 pub(super) async fn announce(bridge: Arc<Bridge>, address: u32) {
     each_report(&bridge, |report| {
@@ -181,28 +222,28 @@ pub(super) async fn announce(bridge: Arc<Bridge>, address: u32) {
     .await;
 }
 
-/// Passes a report of this member to `take` after each change, and at least each [`REPEAT_EVERY`].
+/// Samples this member's replicas. Passes the report to `take` if it has changed, and at least each [`REPEAT_EVERY`].
 async fn each_report(bridge: &Bridge, take: impl Fn(&Report)) {
-    let mut last = Report::default();
-    let mut repeat_at = Instant::now();
+    let mut schedule = Schedule::new(Instant::now());
+    let mut topology = bridge.topology();
     loop {
+        topology.mark_unchanged();
         // A member that does not answer sends nothing, and so drops out of sync.
         if let Ok(Reply::Groups(groups)) = bridge.ask(Call::Groups).await {
-            let of_queue = groups.iter().filter(|status| can_have_queue(GroupId(status.group)));
+            let of_queue = groups.iter().filter(|status| has_queue(GroupId(status.group)));
             let report = Report(of_queue.map(|status| position(bridge, status)).collect());
-            if report != last || Instant::now() >= repeat_at {
-                take(&report);
-                last = report;
-                repeat_at = Instant::now() + REPEAT_EVERY;
+            if let Some(report) = schedule.on_sample(Instant::now(), report) {
+                take(report);
             }
         }
-        sleep(SAMPLE_EVERY).await;
-    }
-}
 
-/// The queue does not use the global groups beyond its limit.
-fn can_have_queue(group: GroupId) -> bool {
-    group.0 < GLOBAL_GROUPS_MAX || is_data_group(group)
+        if !schedule.is_idle(Instant::now()) {
+            sleep(SAMPLE_EVERY).await;
+        } else if timeout_at(schedule.repeat_at, topology.changed()).await.is_ok() {
+            // A new group is reported at once, because clients are sent only to replicas that have reported.
+            schedule = Schedule::new(Instant::now());
+        }
+    }
 }
 
 fn position(bridge: &Bridge, status: &GroupStatus) -> Position {
@@ -247,6 +288,42 @@ mod tests {
 
     fn at(index: u64) -> Position {
         Position { group: 0, commit: index, applied: index, is_starting: false, has_leader: true }
+    }
+
+    #[test]
+    fn a_member_is_idle_after_a_second_without_a_change_and_until_a_report_is_due() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(start);
+        let samples = [
+            // The time in ms, the index, whether the sample is sent, and whether the member is idle after it.
+            (0, 1, true, false),
+            (800, 1, false, false),
+            (1_000, 1, true, true),
+            (2_000, 2, true, false),
+            (2_200, 3, true, false),
+            (3_200, 3, true, true),
+        ];
+        for (ms, index, is_sent, is_idle) in samples {
+            let now = start + Duration::from_millis(ms);
+            assert_eq!(schedule.on_sample(now, Report(vec![at(index)])).is_some(), is_sent, "at {ms} ms");
+            assert_eq!(schedule.is_idle(now), is_idle, "at {ms} ms");
+        }
+        assert!(!schedule.is_idle(schedule.repeat_at));
+    }
+
+    #[test]
+    fn a_member_is_not_idle_while_one_of_its_replicas_waits() {
+        let starting = Position { is_starting: true, ..at(10) };
+        let leaderless = Position { has_leader: false, ..at(10) };
+        let applying = Position { applied: 9, ..at(10) };
+        for position in [starting, leaderless, applying] {
+            let start = Instant::now();
+            let report = Report(vec![position, Position { group: 1, ..at(10) }]);
+            let mut schedule = Schedule::new(start);
+            schedule.on_sample(start, report.clone());
+            schedule.on_sample(start + REPEAT_EVERY, report);
+            assert!(!schedule.is_idle(start + REPEAT_EVERY));
+        }
     }
 
     #[test]

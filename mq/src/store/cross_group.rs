@@ -17,7 +17,7 @@ use prost::Message as _;
 use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_member::placement::is_data_group;
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::{MqStore, Op, QueueReply};
 use crate::queue::groups::outbox::TOPICS;
@@ -31,7 +31,7 @@ pub(super) struct CrossGroup {
     pub(super) is_first: bool,
     /// Whether this is a data group, which has partitions but no coordinators.
     pub(super) is_data: bool,
-    /// False in the global groups beyond [`GLOBAL_GROUPS_MAX`], which the queue does not use.
+    /// Whether the queue uses this group. See [`has_queue`].
     pub(super) has_queue: bool,
     /// How many data groups share this member's memory with this one, including itself.
     pub(super) hosted: usize,
@@ -61,7 +61,7 @@ impl CrossGroup {
         Self {
             is_first: setup.group == FIRST_GROUP,
             is_data: is_data_group(setup.group),
-            has_queue: is_data_group(setup.group) || setup.group.0 < GLOBAL_GROUPS_MAX,
+            has_queue: has_queue(setup.group),
             hosted: 0,
             count: setup.groups.min(GLOBAL_GROUPS_MAX),
             undelivered: BTreeMap::new(),
@@ -264,6 +264,11 @@ impl MqStore {
         self.queue.trim(receipts);
         QueueReply::Layout(self.layout())
     }
+}
+
+/// Whether the queue uses the group: it does not use the global groups beyond [`GLOBAL_GROUPS_MAX`].
+pub(crate) fn has_queue(group: GroupId) -> bool {
+    group.0 < GLOBAL_GROUPS_MAX || is_data_group(group)
 }
 
 /// How long a change of topics waits for the groups that it does not concern. A delivery to a group that has a leader

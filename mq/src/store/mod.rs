@@ -55,6 +55,7 @@ use triune_transport::{GroupId, Nanos};
 use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
 use self::cross_group::CrossGroup;
+pub(crate) use self::cross_group::has_queue;
 pub use self::delivered::{check_room, default_replication_factor, delivered, end_offset};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;

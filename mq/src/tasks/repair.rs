@@ -17,7 +17,8 @@ use triune_member::host::Host;
 use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
-use crate::{AnySegmentStore, GLOBAL_GROUPS_MAX, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};
+use crate::store::has_queue;
+use crate::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};
 
 /// The repair of one member's damaged records. A clone shares it.
 #[derive(Clone, Debug)]
@@ -94,7 +95,7 @@ impl Repair {
         let Some(bridge) = self.bridge.upgrade() else { return };
         let this = self.clone();
         bridge.with_files(move |files| {
-            let stores = files.iter().filter(|(group, _)| group.0 < GLOBAL_GROUPS_MAX || is_data_group(**group));
+            let stores = files.iter().filter(|(group, _)| has_queue(**group));
             let stores =
                 stores.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
             work(&this, &stores.collect());

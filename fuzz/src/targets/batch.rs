@@ -4,12 +4,16 @@ use std::sync::Arc;
 
 use triune_mq::testing::Queue;
 use triune_mq::{
-    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Record, Sequence,
+    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError, Record,
+    Sequence,
 };
 use triune_storage::MemStore;
 
 use super::cap::Cap;
 use super::{PAYLOAD, seal};
+
+/// The bit in byte 22 of a batch, the low byte of its attributes, that makes it part of a transaction.
+const TRANSACTIONAL: u8 = 0x10;
 
 pub(super) fn produce(input: &[u8]) -> bool {
     let mut bytes = input.to_vec();
@@ -17,7 +21,11 @@ pub(super) fn produce(input: &[u8]) -> bool {
     seal(&mut bytes, 17, crc32c::crc32c(input.get(21..).unwrap_or_default()).swap_bytes());
     let cap = if Batch::is_slow_to_parse(input) { Cap::INFLATED } else { Cap::BINARY };
     let Ok(batch) = cap.check(input.len(), || Batch::parse(bytes.into())) else { return false };
-    let fetched = append_and_fetch(batch.clone());
+    let fetched = match append_and_fetch(batch.clone()) {
+        // The queue has no open transaction, so it must refuse a batch that claims to belong to one.
+        Err(QueueError::Transaction(_)) if input[22] & TRANSACTIONAL != 0 => return true,
+        result => result.unwrap(),
+    };
     // The first 16 bytes have the base offset and the leader's epoch, which the broker sets.
     assert_eq!(fetched.bytes()[16..], batch.bytes()[16..]);
     if let Ok(plain) = fetched.compress(Compression::None) {
@@ -28,14 +36,15 @@ pub(super) fn produce(input: &[u8]) -> bool {
     true
 }
 
-fn append_and_fetch(batch: Batch) -> Batch {
+fn append_and_fetch(batch: Batch) -> Result<Batch, QueueError> {
     let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
     queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
-    queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();
+    queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0)?;
     let newest = OffsetQuery { topic: "t".into(), partition: 0, target: OffsetTarget::MaxTimestamp };
     let offset = queue.list_offsets(&[newest]).finish()[0].unwrap().offset;
     let partitions = vec![FetchPartition { topic: "t".into(), partition: 0, offset, bytes_max: 0 }];
-    queue.fetch(&Fetch { partitions, ..Fetch::default() }).finish().remove(0).unwrap().batches().next().unwrap()
+    let fetched = queue.fetch(&Fetch { partitions, ..Fetch::default() }).finish().remove(0).unwrap();
+    Ok(fetched.batches().next().unwrap())
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {

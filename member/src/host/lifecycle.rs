@@ -28,6 +28,7 @@ use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable};
 use super::member_config::member_config;
+use super::metrics::Metrics;
 use super::outputs::{Outputs, Signals};
 use super::peers::Peers;
 use super::port::MemberPort;
@@ -151,11 +152,11 @@ impl Lifecycle {
     /// Forms or joins the cluster if that is still needed, opens the data directory, and starts the member.
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
         self.check_archive().await?;
-        let Host { settings, stores, disk, identity, bridge, services, .. } = &mut self.host;
+        let Host { settings, stores, disk, identity, bridge, services, metrics, .. } = &mut self.host;
         data_dir::record_stores(&**disk, identity, stores)?;
         let (responder, mut announcements) = Responder::new(identity, Arc::clone(bridge));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
-        self.tasks.spawn(watch_ready(Arc::clone(bridge), Arc::clone(&self.transport), ready));
+        self.tasks.spawn(watch_ready(Arc::clone(bridge), Arc::clone(&self.transport), Arc::clone(metrics), ready));
 
         let transport = &self.transport;
         let stop = self.stop.clone();
@@ -437,7 +438,7 @@ async fn watch_turns(port: MemberPort, pulse: Pulse) {
 }
 
 /// Calls `ready` when the member serves. Until then, periodically logs why it does not.
-async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, ready: OnReady) {
+async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, metrics: Arc<Metrics>, ready: OnReady) {
     let mut ticks = interval(READY_POLL_INTERVAL);
     let mut log = interval(READY_LOG_INTERVAL);
     // The first tick is due at once.
@@ -458,7 +459,10 @@ async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, ready: 
                     Some(error) => format!("{} ({error})", peer.addr),
                     None => peer.addr,
                 });
-                tracing::info!(reason, unreachable = lost.collect::<Vec<_>>().join(", "), "not ready yet");
+                let unreachable = lost.collect::<Vec<_>>().join(", ");
+                // A large snapshot takes minutes. Without these figures, the log could not tell it from a hang.
+                let (snapshot_offset, snapshot_bytes) = metrics.incoming_snapshot().unzip();
+                tracing::info!(reason, unreachable, snapshot_offset, snapshot_bytes, "not ready yet");
             }
         }
     }

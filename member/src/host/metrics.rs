@@ -1,7 +1,7 @@
 //! What the host measures about its disk.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -32,9 +32,9 @@ pub struct Metrics {
     /// By how many seconds the purge of deleted data is late.
     pub purge_overdue_s: AtomicU64,
     /// The length of the snapshot that is arriving, or 0.
-    pub incoming_snapshot_bytes: AtomicU64,
+    pub(super) incoming_snapshot_bytes: AtomicU64,
     /// How much of the arriving snapshot is here.
-    pub incoming_snapshot_offset: AtomicU64,
+    pub(super) incoming_snapshot_offset: AtomicU64,
     /// Whether a snapshot has lately found too little space. The store thread sets it, and `free_space` reports it.
     pub(super) snapshot_lacks_space: AtomicBool,
     archive: Mutex<Option<ArchiveStatus>>,
@@ -86,6 +86,14 @@ impl ArchiveStatus {
 }
 
 impl Metrics {
+    /// Returns how far the arriving snapshot has come and its length, both in bytes. If several arrive, it describes
+    /// the one with the latest piece.
+    pub fn incoming_snapshot(&self) -> Option<(u64, u64)> {
+        let offset = self.incoming_snapshot_offset.load(Ordering::Relaxed);
+        let bytes = self.incoming_snapshot_bytes.load(Ordering::Relaxed);
+        (bytes > 0).then_some((offset, bytes))
+    }
+
     /// Returns `None` if the member has no archive.
     pub fn archive(&self) -> Option<ArchiveStatus> {
         self.archive.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -436,6 +436,7 @@ impl Worker {
                 snapshot_sender::Job::Take { view: self.files.get(group).pinned_view(), at_least }
             }
             SnapshotOp::Drop { position } => {
+                self.metrics.incoming_snapshot_bytes.store(0, Ordering::Relaxed);
                 self.receiver.discard(&self.files, group, position);
                 snapshot_sender::Job::Use(op)
             }

@@ -4,7 +4,6 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -62,11 +61,8 @@ async fn joining(bridge: &Bridge, metrics: &Metrics) {
     let mut shown = Unit::None;
     let mut bar = progress::bar("joining", shown, None);
     while let Some(reason) = bridge.not_ready().await {
-        let snapshot_bytes = metrics.incoming_snapshot_bytes.load(Ordering::Relaxed);
         let (unit, done, total, message) = match bridge.status().await {
-            _ if snapshot_bytes > 0 => {
-                (Unit::Bytes, metrics.incoming_snapshot_offset.load(Ordering::Relaxed), snapshot_bytes, "snapshot")
-            }
+            _ if let Some((offset, bytes)) = metrics.incoming_snapshot() => (Unit::Bytes, offset, bytes, "snapshot"),
             Some((_, status)) if status.applied < status.commit => {
                 (Unit::Count("entries"), status.applied, status.commit, "")
             }

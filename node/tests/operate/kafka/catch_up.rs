@@ -97,6 +97,7 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     let readiness = || runtime.block_on(crate::monitoring::page(&endpoint, "/readyz"));
     until("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=1").then_some(()));
     until("only group 1 is behind", || readiness().1.contains("catching up in group 1").then_some(()));
+    until("its log shows the progress", || cluster.log_text(2).contains(" snapshot_offset=").then_some(()));
     until("it names another member as the leader", || {
         let metadata = connect(&cluster, 2).metadata("second", false);
         let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;

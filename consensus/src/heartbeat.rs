@@ -70,7 +70,8 @@ pub enum HeartbeatEffect {
 #[derive(Clone, Debug)]
 struct Peer {
     heard_at: Option<Nanos>,
-    sent_at: Option<Nanos>,
+    /// When this node gets a heartbeat, unless another frame goes to it first.
+    send_at: Nanos,
     /// While this is set, no follower of this node sleeps.
     silent: bool,
     /// The sleeping groups that depend on this node.
@@ -110,10 +111,11 @@ impl HeartbeatBatcher {
         }
     }
 
-    /// Records a frame sent to a node.
+    /// Records a frame sent to a node. That node then needs no heartbeat for up to 1.1 intervals.
     pub fn sent(&mut self, now: Nanos, node: NodeId) {
+        let send_at = now.after(self.heartbeat).after(self.grace());
         if let Some(peer) = self.peer(node) {
-            peer.sent_at = Some(now);
+            peer.send_at = send_at;
         }
     }
 
@@ -155,10 +157,9 @@ impl HeartbeatBatcher {
         let monitored = self.peers.values().filter(|peer| !peer.monitored_by.is_empty());
         monitored
             .map(|peer| {
-                // A node that was never sent a frame is due at once. One that is already silent cannot time out.
-                let send = peer.sent_at.map_or(Nanos::ZERO, |at| at.after(self.heartbeat));
+                // A node that is already silent cannot time out.
                 let silent_at = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.timeout));
-                silent_at.map_or(send, |at| at.min(send))
+                silent_at.map_or(peer.send_at, |at| at.min(peer.send_at))
             })
             .min()
     }
@@ -166,8 +167,8 @@ impl HeartbeatBatcher {
     /// Sends the heartbeats that are due and detects silent nodes.
     pub fn tick(&mut self, now: Nanos, out: &mut Vec<HeartbeatEffect>) {
         for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.monitored_by.is_empty()) {
-            if peer.sent_at.is_none_or(|at| now >= at.after(self.heartbeat)) {
-                peer.sent_at = Some(now);
+            if now >= peer.send_at {
+                peer.send_at = now.after(self.heartbeat);
                 out.push(HeartbeatEffect::Send(*node));
             }
             if !peer.silent && peer.is_overdue(now, self.timeout) {
@@ -179,13 +180,22 @@ impl HeartbeatBatcher {
         }
     }
 
+    /// How late the next frame of an awake group may be, before a heartbeat takes its place.
+    ///
+    /// Such a group sends a frame in each interval, but timers fire a little late. Without this time, a heartbeat would
+    /// leave just before most of those frames. It is short enough that one lost heartbeat never makes a node silent.
+    fn grace(&self) -> Nanos {
+        let margin = self.timeout.0.saturating_sub(self.heartbeat.0.saturating_mul(2));
+        Nanos(self.heartbeat.0.min(margin) / 10)
+    }
+
     /// Returns a node's entry, and creates it if there is room.
     fn peer(&mut self, node: NodeId) -> Option<&mut Peer> {
         let full = self.peers.len() >= PEERS_MAX;
         if full && !self.peers.contains_key(&node) {
             return None;
         }
-        let blank = || Peer { heard_at: None, sent_at: None, silent: true, monitored_by: BTreeSet::new() };
+        let blank = || Peer { heard_at: None, send_at: Nanos::ZERO, silent: true, monitored_by: BTreeSet::new() };
         Some(self.peers.entry(node).or_insert_with(blank))
     }
 }
@@ -267,7 +277,32 @@ mod tests {
         beat.sent(ms(6_050), A);
         at(&mut beat, ms(6_050), |b, now, out| b.heard(now, A, out));
         assert_eq!(at(&mut beat, ms(6_100), HeartbeatBatcher::tick), []);
-        assert_eq!(beat.next_deadline(), Some(ms(6_150)));
+        assert_eq!(beat.next_deadline(), Some(ms(6_160)));
+    }
+
+    #[test]
+    fn the_frames_of_an_awake_group_replace_the_heartbeats_even_if_they_are_a_little_late() {
+        let mut beat = beat();
+        beat.sent(ms(0), A);
+        at(&mut beat, ms(0), |b, now, out| b.asleep(now, GroupId(1), peers(&[A]), out));
+        for n in 1..50 {
+            let now = ms(n * 102);
+            assert_eq!(at(&mut beat, now, HeartbeatBatcher::tick), []);
+            beat.sent(now, A);
+        }
+    }
+
+    #[test]
+    fn two_heartbeats_follow_a_frame_within_the_shortest_timeout() {
+        let timeout = ms(201);
+        let mut beat = HeartbeatBatcher::new(ms(100), timeout);
+        beat.sent(ms(0), A);
+        at(&mut beat, ms(0), |b, now, out| b.asleep(now, GroupId(1), peers(&[A]), out));
+        for _ in 0..2 {
+            let now = beat.next_deadline().unwrap();
+            assert!(now < timeout);
+            assert_eq!(at(&mut beat, now, HeartbeatBatcher::tick), [HeartbeatEffect::Send(A)]);
+        }
     }
 
     #[test]

@@ -289,7 +289,8 @@ const NOBODY: &str = "0000000000000000";
 const REST: Duration = Duration::from_secs(10);
 /// The share of one core that an idle member may use, including group 0.
 const CPU_MAX: f64 = 0.02;
-/// Two frames to each of two peers, ten times a second, plus a margin.
+/// Each of two peers gets ten heartbeats a second and at most as many reports, such as those of health. The rest is a
+/// margin.
 const FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;
 /// `USER_HZ` on Linux.
 const TICKS_PER_S: f64 = 100.0;

@@ -313,8 +313,10 @@ impl KafkaApi {
             return Err(Refusal::NoLeader);
         }
         let changes = auditing::changes_of_call(&call);
-        let call = request_stamp::add(self, group, call);
-        let result = call_patiently(&self.bridge, group, call, wait_max).await;
+        let result = match request_stamp::add(self, group, call).await {
+            Ok(call) => call_patiently(&self.bridge, group, call, wait_max).await,
+            Err(refusal) => Err(refusal),
+        };
         recording::note_changes(auditing::with_outcomes(changes, &result));
         if let Err(refusal) = &result {
             request_stamp::after_failure(refusal);

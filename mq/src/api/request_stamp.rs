@@ -10,8 +10,10 @@
 
 use std::cell::RefCell;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 use triune_listener::login::random;
 use triune_member::api::{Call, Output, Refusal};
 use triune_member::store::Ops;
@@ -70,19 +72,89 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     std::future::pending().await
 }
 
-/// Returns the call with its stamp, if it is a write that needs one.
-pub(super) fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Call {
-    let Call::Write { ops: Ops::One(op), .. } = call else { return call };
+/// Returns the call with its stamp, if it is a write that needs one. Fails if the client has left during a long wait.
+pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<Call, Refusal> {
+    let Call::Write { ops: Ops::One(op), .. } = call else { return Ok(call) };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
-    let Some(stamp) = op.stamp() else { return Call::write(op) };
+    let Some(stamp) = op.stamp() else { return Ok(Call::write(op)) };
+    let client = Presence::current();
+    let now = if op.goes_to_any_broker() {
+        progress_after(kafka.bridge.ask(Call::CatchUp(group)), || now(kafka), || client.has_hung_up()).await?
+    } else {
+        now(kafka)
+    };
     // The socket is looked at last: the client must still have been there when these marks were known.
-    let now = now(kafka);
-    let has_hung_up = Presence::current().has_hung_up();
-    Call::write(CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up)))
+    let has_hung_up = client.has_hung_up();
+    let stamped = CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up));
+    Ok(Call::write(stamped))
+}
+
+/// Returns the progress after `catch_up`, for the stamp of a request that a client may send to any member.
+///
+/// Another member may just have answered the client's previous request. A stamp that has not seen the mark of that
+/// request would take it for a later one.
+///
+/// After [`CATCH_UP_MAX`], newer marks may really be from later requests. So this returns the progress from before
+/// the wait, or fails if the client has left.
+async fn progress_after<P>(
+    catch_up: impl Future,
+    progress: impl Fn() -> P,
+    has_hung_up: impl FnOnce() -> bool,
+) -> Result<P, Refusal> {
+    let deadline = Instant::now() + CATCH_UP_MAX;
+    let before = progress();
+    // After a failure the stamp has seen fewer marks, which is safe.
+    _ = timeout_at(deadline, catch_up).await;
+    let after = progress();
+    // The clock decides, because a process that was paused can find the answer before it finds the timeout.
+    if Instant::now() < deadline {
+        Ok(after)
+    } else if has_hung_up() {
+        Err(Refusal::NeverProposed)
+    } else {
+        Ok(before)
+    }
 }
 
 /// Tells the current connection's state that a call has failed. After an unknown outcome, the connection takes a new
 /// random id, so that the client's next write can overtake the one that may still be on its way.
 pub(super) fn after_failure(refusal: &Refusal) {
     update(|connection| connection.after_failure(refusal, || u64::from_le_bytes(random())));
+}
+
+/// The longest wait of a stamp for the log. It is far shorter than the timeouts of clients, because a member that is
+/// cut off cannot see a client give up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Returns the number of marks for a stamp, if one is applied during a catch-up that ends with `wait`.
+    async fn marks_seen(wait: impl Future, has_hung_up: bool) -> Result<u64, Refusal> {
+        let marks = Cell::new(0);
+        let catch_up = async {
+            marks.set(1);
+            wait.await;
+        };
+        progress_after(catch_up, || marks.get(), || has_hung_up).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stamp_sees_only_the_marks_of_a_catch_up_that_ends_in_time() {
+        let has_hung_up = false;
+        assert_eq!(marks_seen(tokio::time::sleep(CATCH_UP_MAX / 2), has_hung_up).await, Ok(1));
+        assert_eq!(marks_seen(std::future::pending::<()>(), has_hung_up).await, Ok(0));
+        let pause_of_the_process = tokio::time::advance(2 * CATCH_UP_MAX);
+        assert_eq!(marks_seen(pause_of_the_process, has_hung_up).await, Ok(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_write_of_a_client_that_has_left_is_dropped_after_a_long_catch_up() {
+        let has_hung_up = true;
+        assert_eq!(marks_seen(async {}, has_hung_up).await, Ok(1));
+        assert_eq!(marks_seen(std::future::pending::<()>(), has_hung_up).await, Err(Refusal::NeverProposed));
+    }
 }

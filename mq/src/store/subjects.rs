@@ -116,6 +116,20 @@ impl Op {
     pub fn has_one_connection(&self) -> bool {
         matches!(self, Self::Transaction(op) if !matches!(op.action, Action::CommitOffsets(_)))
     }
+
+    /// Whether Kafka accepts this request at every broker, so that a client may send each one to another member. The
+    /// other requests go to a coordinator or a partition's leader, and clients repeat those after a refusal.
+    pub(crate) fn goes_to_any_broker(&self) -> bool {
+        match self {
+            Self::CreateTopics(_)
+            | Self::DeleteTopics(_)
+            | Self::AlterTopics(_)
+            | Self::AlterBrokers(_)
+            | Self::AlterQuotas(_) => true,
+            Self::Share(op) => matches!(**op, share::Op::Configure(_)),
+            _ => false,
+        }
+    }
 }
 
 /// Adds the subjects of a Kafka transaction's operation. They include the epoch, so a fenced producer cannot delay its

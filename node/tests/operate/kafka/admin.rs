@@ -144,9 +144,9 @@ fn a_quota_delays_a_client_that_ignores_it(cluster: &Cluster, leader: usize) {
     connect(cluster, (leader + 1) % 3).produce(&request).unwrap();
     assert!(began.elapsed() >= Duration::from_millis(500));
 
-    set_quota(client, "consumer_byte_rate", 1.0);
+    assert_eq!(set_quota(client, "consumer_byte_rate", 1.0), ErrorCode::NONE);
     assert_eq!(client.call(&fetch("t", 0, 0)).throttle_time_ms, 299_000);
     client.send(&fetch("t", 0, 0));
-    set_quota(admin, "consumer_byte_rate", 0.0);
+    assert_eq!(set_quota(admin, "consumer_byte_rate", 0.0), ErrorCode::NONE);
     assert!(values(client.receive::<FetchRequest>().1).unwrap().len() > 1, "removing the quota ends the wait");
 }

@@ -8,7 +8,9 @@ use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
 
+use super::admin::set_quota;
 use super::client::{Client, batch, produce, record};
+use super::settings::{alter, create};
 use super::transactions::read_committed;
 use super::{connect, set_nospace_alarm};
 use crate::harness::{Cluster, Server, until, until_async};
@@ -169,6 +171,29 @@ fn offsets_batches_and_deletions_that_waited_at_a_paused_leader_are_refused() {
     let found = client.call(&OffsetFetchRequest { group_id: "g".into(), topics: None, ..Default::default() });
     assert_eq!(found.topics[0].partitions[0].committed_offset, 2);
     assert_eq!(client.metadata("old", false).topics[0].error_code, ErrorCode::NONE);
+}
+
+/// Java's admin client (4.4) picks a broker for each change of a quota, and does not repeat one after `NOT_CONTROLLER`.
+#[test]
+fn an_administrators_next_change_is_not_late_at_another_member() {
+    let (cluster, _) = super::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
+    let mut clients = [0, 1, 2].map(|member| greeted(&cluster, member));
+    // A member is behind only for a moment, so it takes many changes to meet one that is.
+    let mut change_at_each = |what: &str, change: fn(&mut Client, usize) -> ErrorCode| {
+        for round in 0..30 {
+            assert_eq!(change(&mut clients[round % 3], round), ErrorCode::NONE, "{what}, round {round}");
+        }
+    };
+    change_at_each("a quota", |client, _| set_quota(client, "producer_byte_rate", 1.0));
+    change_at_each("a topic's settings", |client, _| alter(client, (RESOURCE_TOPIC, "t"), "retention.ms=5000"));
+    change_at_each("the brokers' settings", |client, _| alter(client, (RESOURCE_BROKER, ""), "num.io.threads=3"));
+    change_at_each("a group's settings", |client, _| {
+        alter(client, (RESOURCE_GROUP, "g"), "share.auto.offset.reset=earliest")
+    });
+    change_at_each("a topic's existence", |client, round| {
+        let delete = DeleteTopicsRequest { topics: Vec::new(), topic_names: vec!["t".into()], timeout_ms: 0 };
+        if round % 2 == 0 { client.call(&delete).responses[0].error_code } else { create(client, "t", "") }
+    });
 }
 
 /// Nothing in these writes names their client, so the member must notice that it has gone.

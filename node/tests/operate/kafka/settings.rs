@@ -40,7 +40,7 @@ fn settings_are_set_described_and_applied() {
     assert_eq!(describe(client, (RESOURCE_BROKER, "1"), "num.io.threads"), Ok(("3".into(), 2)));
 }
 
-fn create(client: &mut Client, name: &str, settings: &str) -> ErrorCode {
+pub(super) fn create(client: &mut Client, name: &str, settings: &str) -> ErrorCode {
     let pairs = settings.split_whitespace().filter_map(|setting| setting.split_once('='));
     let configs = pairs.map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) });
     let (name, configs) = (name.into(), configs.collect());

@@ -2,7 +2,7 @@
 
 use triune_member::api::*;
 use triune_member::testing::{MemberError, MemberLimits};
-use triune_transport::{Channel, Nanos, NodeId};
+use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use super::kit::*;
 use crate::counter::COORDINATIONS;
@@ -57,6 +57,12 @@ pub(super) fn age_logs(c: &mut Cluster, n: usize) {
         c.call(n, put("filler", &"x".repeat(1 << 10))).unwrap();
     }
     c.run_for(secs(1));
+}
+
+#[test]
+fn a_read_that_arrives_before_its_group_has_a_replica_is_answered() {
+    let mut cluster = Cluster::with_groups(3, 2, MemberLimits::default(), 10_000);
+    cluster.call(0, Call::CatchUp(GroupId(1))).unwrap();
 }
 
 #[test]

@@ -42,7 +42,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{
-    AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
+    AdminId, AdminOp, Effect, Index, Input, MachineEffect, ReadError, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
 };
 use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
@@ -318,9 +318,14 @@ impl Order {
 
     fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
         let Some(slot) = self.slots.get_mut(&group) else {
-            // Of the messages for a replica that has ended, only its last write still matters.
-            if let ToReplica::Persisted(seq) = message {
-                self.on_closed_write(turn, group, seq);
+            match message {
+                // The last write of a replica that has ended.
+                ToReplica::Persisted(seq) => self.on_closed_write(turn, group, seq),
+                // The replica may be about to open, and the lane asks again only after a failure.
+                ToReplica::Read(id) => {
+                    turn.push_lane(group, ToLane::ReadReady { id, outcome: Err(ReadError::NoLeader) });
+                }
+                _ => {}
             }
             return;
         };

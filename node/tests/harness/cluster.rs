@@ -237,6 +237,21 @@ impl Cluster {
         for at in 0..self.founders {
             self.await_ready(at);
         }
+        // Members share out their leaderships a second after the first elections. A test must not meet that by chance.
+        if self.extra.iter().any(|flag| flag.starts_with("--groups")) {
+            until("the leaderships are balanced", || self.has_balanced_leaders().then_some(()));
+        }
+    }
+
+    /// Whether every group has a leader, and no founder leads two groups more than another.
+    fn has_balanced_leaders(&self) -> bool {
+        let groups_led = |at| {
+            let metrics = self.metrics(at)?;
+            let knows_all_leaders = disk::total(&metrics, "triune_groups_leaderless")? == 0;
+            disk::total(&metrics, "triune_groups_led").filter(|_| knows_all_leaders)
+        };
+        let Some(counts) = (0..self.founders).map(groups_led).collect::<Option<Vec<_>>>() else { return false };
+        counts.iter().max().zip(counts.iter().min()).is_some_and(|(most, least)| most - least <= 1)
     }
 
     /// Waits until a member passes its readiness probe. It must run without TLS.

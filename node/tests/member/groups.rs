@@ -62,6 +62,7 @@ pub(super) fn age_logs(c: &mut Cluster, n: usize) {
 #[test]
 fn a_read_that_arrives_before_its_group_has_a_replica_is_answered() {
     let mut cluster = Cluster::with_groups(3, 2, MemberLimits::default(), 10_000);
+    assert!(cluster.leader().is_none(), "group 1 opens only after the first election of group 0");
     cluster.call(0, Call::CatchUp(GroupId(1))).unwrap();
 }
 

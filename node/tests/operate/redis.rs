@@ -136,6 +136,23 @@ fn blocked_pops_are_served_in_order_and_not_after_a_hang_up() {
 }
 
 #[test]
+fn a_blocked_move_touches_a_watched_key_only_when_it_is_served() {
+    let (_cluster, addr) = one_member(&[]);
+    for select in ["SELECT 0", "SELECT 8"] {
+        let [mut mover, mut watcher] = [&addr; 2].map(|addr| Redis::connect(addr));
+        mover.call(select);
+        mover.send("BRPOPLPUSH from to 0\r\n");
+        watcher.call(select);
+        watcher.await_blocked(1);
+        assert_eq!(watcher.call("WATCH to;MULTI;EXISTS k;EXEC"), "+OK +OK +QUEUED *1 :0");
+
+        assert_eq!(watcher.call("WATCH to;LPUSH from a"), "+OK :1");
+        assert_eq!(mover.reply(), "$1 a");
+        assert_eq!(watcher.call("MULTI;EXISTS k;EXEC"), "+OK +QUEUED *-1");
+    }
+}
+
+#[test]
 fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
     let (cluster, addr) = one_member(&[]);
     let mut good = Redis::connect(&addr);

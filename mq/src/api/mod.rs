@@ -307,7 +307,8 @@ impl KafkaApi {
         self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await
     }
 
-    /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp.
+    /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp first.
+    /// For an administrator's change, that can add up to a second.
     async fn call_in(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);

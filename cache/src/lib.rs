@@ -45,9 +45,9 @@
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 //! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
 //! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
-//! - Trimming a stream with `~` treats each `stream-node-max-entries` added entries as a node, whatever their size.
-//! - The names of groups and consumers have at most
-//!   1,024 bytes. A change of a group also fails a `WATCH` on its stream.
+//! - Trimming a stream with `~` may keep a different number of entries. Unless it stops at its `LIMIT`, those beyond the
+//!   threshold are fewer than `stream-node-max-entries`, and total less than 4 KiB.
+//! - The names of groups and consumers have at most 1,024 bytes. A change of a group also fails a `WATCH` on its stream.
 //! - A set has no order unless it is a small one of integers. A hash keeps its order when its fields get deadlines.
 //! - A field that has expired counts as missing in `HSET` and `HDEL`, as in Valkey.
 //! - `LSET` refuses every index that is out of range.

@@ -130,6 +130,38 @@ fn stream_ids_ascend_although_the_clock_goes_back_and_a_tilde_trims_whole_hundre
 }
 
 #[test]
+fn a_tilde_keeps_less_than_4_kib_beyond_the_threshold() {
+    for (value_bytes, longest) in [(1, 109), (1_000, 13), (100_000, 10)] {
+        let mut client = Client::new(1);
+        let add = format!("XADD s MAXLEN ~ 10 * f {}", "v".repeat(value_bytes));
+        let mut lengths = Vec::new();
+        for _ in 0..250 {
+            client.run(&add);
+            lengths.push(client.run("XLEN s")[1..].parse::<usize>().unwrap());
+        }
+        assert_eq!(lengths[10..].iter().min(), Some(&10), "values of {value_bytes} bytes");
+        assert_eq!(lengths.iter().max(), Some(&longest), "values of {value_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_tilde_spares_only_entries_that_fit_into_a_node_with_the_next_one() {
+    // As a RESP array, an entry with a value of four digits' length has 20 more bytes.
+    let trim = |entry_bytes: &[usize], arguments: &str| {
+        let mut client = Client::new(1);
+        for (at, bytes) in entry_bytes.iter().enumerate() {
+            client.run(&format!("XADD s {} f {}", at + 1, "v".repeat(bytes - 20)));
+        }
+        client.run(&format!("XTRIM s {arguments}"))
+    };
+    assert_eq!(trim(&[2_048, 2_047], "MAXLEN ~ 1"), ":0");
+    assert_eq!(trim(&[2_048, 2_048], "MAXLEN ~ 1"), ":1");
+    assert_eq!(trim(&[1_100, 1_100, 1_100, 9_000], "MINID ~ 3"), ":0");
+    assert_eq!(trim(&[1_100, 1_100, 1_100, 9_000], "MINID ~ 4"), ":3");
+    assert_eq!(trim(&[3_000; 5], "MAXLEN ~ 1 LIMIT 2"), ":2");
+}
+
+#[test]
 fn a_damaged_hyperloglog_is_refused() {
     let mut client = Client::new(1);
     for damage in ["APPEND k x", "SETRANGE k 16 ~~~~", "SETBIT k 39 0"] {

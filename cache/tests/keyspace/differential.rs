@@ -136,6 +136,24 @@ fn a_restored_stream_keeps_the_entries_that_no_consumer_holds() {
     assert!(ours.run("XAUTOCLAIM copy g d 1 0 JUSTID").ends_with(&format!("*1 $15 {first} *0")));
 }
 
+/// Entries of one size, either tiny or large, make Redis' nodes end where our estimate does.
+#[test]
+#[ignore = "needs redis-server 8.8"]
+fn a_tilde_keeps_as_many_entries_as_redis_if_they_have_one_size() {
+    let mut ours = Client::new(1);
+    let mut redis = Redis::start("tilde");
+    for (value_bytes, limit) in [(1, "0"), (1_000, "0"), (1_000, "4"), (3_000, "0"), (3_000, "1"), (100_000, "0")] {
+        let key = format!("stream-{value_bytes}-{limit}");
+        let value = "v".repeat(value_bytes);
+        let add = ["XADD", &key, "MAXLEN", "~", "10", "LIMIT", limit, "*", "f", &value];
+        for step in 0..250 {
+            ours.call(&add);
+            redis.call(&add);
+            assert_eq!(redis.call(&["XLEN", &key]), [ours.run(&format!("XLEN {key}"))], "{key}, step {step}");
+        }
+    }
+}
+
 /// Turns the reply of `DUMP` into a request that restores the key `copy`.
 fn restore(reply: &[String]) -> [Vec<u8>; 5] {
     let payload = reply[0].chars().skip(1).map(|byte| byte as u8).collect();

@@ -1,7 +1,8 @@
 //! Adds, lists and trims the entries of a stream.
 //!
 //! Redis stores entries in nodes, and trimming with `~` removes only whole nodes. The blocks here differ between
-//! replicas, so [`Change::trim_count`] works out what Redis would remove.
+//! replicas, so [`Change::trim_count`] estimates where Redis' nodes would end. It may keep a different number of
+//! entries, but like Redis less than one node beyond the threshold.
 //!
 //! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls `trimmed`
 //! and `selected` before a command runs.
@@ -212,16 +213,20 @@ impl<'a> Change<'a> {
         count
     }
 
-    /// Returns how many entries to remove. With `~`, they end at the boundary of a node of `node_entries` entries.
+    /// Returns how many entries to remove. With `~`, it spares those that could share a node with the first entry that
+    /// must stay. A node has at most `node_entries` entries, and less than [`NODE_BYTES`].
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
+        let len = stream.entries().len();
+        let excess = self.excess(stream, self.trim_limit(node_entries));
+        if !self.approximate || excess == len {
+            return excess;
+        }
         // Node boundaries fall after every `node_entries` entries that were ever added, so those that are gone count
         // too.
-        let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
-        let mut count = self.excess(stream, self.trim_limit(node_entries));
-        if self.approximate && count < stream.entries().len() {
-            count = count.saturating_sub((gone + count) % node_entries);
-        }
-        count
+        let gone = (stream.header().added as usize).saturating_sub(len);
+        let boundary = excess.saturating_sub((gone + excess) % node_entries);
+        // Without a limit in bytes, `MAXLEN ~ 1` would keep up to 100 MiB of a stream whose entries have 1 MiB.
+        if stream.entry_bytes(boundary..excess + 1) < NODE_BYTES { boundary } else { excess }
     }
 
     /// The most entries to remove. As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means
@@ -277,4 +282,6 @@ fn not_negative(name: &str, arg: &[u8]) -> Result<usize> {
 
 /// The default number of entries in a node of Redis.
 pub(super) const NODE_ENTRIES: usize = 100;
+/// Redis' default `stream-node-max-bytes`.
+const NODE_BYTES: usize = 4096;
 const EXHAUSTED: Error = Error::new("ERR The stream has exhausted the last possible ID, unable to add more items");

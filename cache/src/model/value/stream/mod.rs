@@ -90,6 +90,11 @@ impl Stream {
         &self.entries
     }
 
+    /// The size of the entries at these positions, as RESP arrays. They must exist, and the first one has position 0.
+    pub(crate) fn entry_bytes(&self, range: Range<usize>) -> usize {
+        self.entries.slice(range).map(|(_, fields)| fields.len()).sum()
+    }
+
     pub(crate) fn groups(&self) -> &BTreeMap<Arc<[u8]>, Group> {
         &self.groups
     }

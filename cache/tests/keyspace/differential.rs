@@ -306,6 +306,8 @@ impl Leeway {
             "set" if has("GET") && words.windows(2).any(|it| it[0].starts_with("IFD") && it[1].len() != 16) => {
                 return None;
             }
+            // Where Redis' nodes end depends on a stream's whole history. The tests named `a_tilde_…` cover these commands.
+            "xadd" | "xtrim" if may_trim_a_part(words) => return None,
             "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Self::Order,
             "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Self::Order,
             "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Self::Choice,
@@ -373,6 +375,11 @@ impl Leeway {
         }
         items
     }
+}
+
+/// Whether the command has `~` with a length that can leave some entries and remove others. No stream of a run reaches 3,000.
+fn may_trim_a_part(words: &[String]) -> bool {
+    words.windows(2).any(|pair| pair[0] == "~" && pair[1].parse().is_ok_and(|len: u32| (1..3_000).contains(&len)))
 }
 
 pub(crate) struct Redis {

@@ -68,6 +68,8 @@ CHANGES = [
     "EXPIRE hK 86400", "XADD xK MAXLEN ~ 50 * n N", "XGROUP CREATE xK readers 0 MKSTREAM", "XTRIM xK MAXLEN 20",
     "XREADGROUP GROUP readers cN COUNT 2 STREAMS xK >", "XAUTOCLAIM xK readers cN 0 0 COUNT 1", "PFADD pK N", "PFCOUNT pK",
 ]  # fmt: skip
+# RQ lets its workers' keys and its locks for cleaning expire within minutes, which can be during a comparison.
+SHORT_LIVED = b"rq:worker:", b"rq:clean_"
 READS = {
     b"string": ["GET"],
     b"list": ["LRANGE", 0, -1],
@@ -157,11 +159,10 @@ def scan(redis):
 
 
 def compare(source, copy):
-    """Leaves out the keys that RQ lets expire within minutes."""
     count = 0
     for database in DATABASES:
         sides = connect(source, database), connect(copy, database)
-        expected, found = ({key for key in scan(side) if not key.startswith(b"rq:worker:")} for side in sides)
+        expected, found = ({key for key in scan(side) if not key.startswith(SHORT_LIVED)} for side in sides)
         assert expected == found, f"only one side has {sorted(expected ^ found)[:10]}"
         keys = sorted(expected)
         for page in (keys[at : at + 5000] for at in range(0, len(keys), 5000)):

@@ -41,7 +41,11 @@ def start_kafka(cluster):
 
 
 def start_mirror(cluster, name, source, target, topics):
-    """The settings are the book's, with shorter intervals."""
+    """The settings are the book's, with shorter intervals.
+
+    MirrorMaker 4.1.0 lists the target's topics without waiting for their creation. It copies no changed setting to a
+    topic that this list has missed, until its next refresh of the topics. So that interval is short too.
+    """
     settings = cluster.directory / f"{name}.properties"
     settings.write_text(f"""
         clusters = {name}, target
@@ -66,6 +70,7 @@ def start_mirror(cluster, name, source, target, topics):
         sync.group.offsets.interval.seconds = 1
         emit.checkpoints.interval.seconds = 1
         sync.topic.configs.interval.seconds = 3
+        refresh.topics.interval.seconds = 3
         offset.flush.interval.ms = 1000
     """)
     java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{os.environ['MIRROR_PATH']}/libs/*"]

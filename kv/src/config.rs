@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use triune_member::settings::{Invalid, Parsed, positive, positive_size, shared, size};
-use triune_member::sizes::REQUEST_BYTES_CEILING;
 
 use crate::store::compactor::Keep;
 
@@ -73,7 +72,7 @@ pub enum Retention {
 
 fn request_size(text: &str) -> Parsed<usize> {
     let bytes = usize::try_from(size(text)?).ok();
-    bytes.filter(|bytes| (1024..=REQUEST_BYTES_CEILING).contains(bytes)).ok_or("a size from 1KiB to 64MiB")
+    bytes.filter(|bytes| (1024..=64 << 20).contains(bytes)).ok_or("a size from 1KiB to 64MiB")
 }
 
 fn compaction_mode(text: &str) -> Parsed<CompactionMode> {

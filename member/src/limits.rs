@@ -44,8 +44,8 @@ macro_rules! limits {
 limits! {
     WAITING_REQUESTS [] "node.waiting_requests_max" "waiting-requests-max" 20_000,
         "Maximum number of requests of all stores that wait for a leader or a quorum";
-    WAITING_BYTES [] "node.waiting_bytes_max" "waiting-bytes-max" 64 MiB,
-        "Maximum size of the writes of all stores that wait; one write may take half";
+    WAITING_BYTES [] "node.waiting_bytes_max" "waiting-bytes-max" 128 MiB,
+        "Maximum size of the writes of all stores that wait; it is raised to twice the largest request";
     AUTH_RECORDS [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
 }
 

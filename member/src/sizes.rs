@@ -11,11 +11,14 @@
 //!
 //! Append batches, the replication window and log segments always admit one entry of any size.
 
-/// The highest value that the limit on requests can be set to.
-pub const REQUEST_BYTES_CEILING: usize = 64 << 20;
+/// The highest value that any limit on requests can be set to.
+pub const REQUEST_BYTES_CEILING: usize = 128 << 20;
 
-/// The largest frame between members and the largest row of a snapshot: one request plus its headers.
-pub const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_CEILING + (1 << 20);
+/// The largest write: one request plus what its store adds to it.
+pub(crate) const WRITE_BYTES_MAX: usize = REQUEST_BYTES_CEILING + (4 << 20);
+
+/// The largest frame between members and the largest row of a snapshot: one write plus its headers.
+pub const MESSAGE_BYTES_MAX: usize = WRITE_BYTES_MAX + (1 << 20);
 
 /// Raises a backpressure limit, if necessary, so that the largest request takes at most half of it.
 pub(crate) fn backlog_bytes_max(default_bytes: usize, request_bytes_max: usize) -> usize {

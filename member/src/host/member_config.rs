@@ -65,10 +65,11 @@ pub(super) fn member_config(
     let deferred_flush_bytes = settings.memory.buffer_bytes(usual.deferred_flush_bytes);
     // 0 means that the log has no limit on its size.
     let log_bytes_max = if replica.keep_bytes == 0 { u64::MAX } else { replica.keep_bytes };
+    let largest_request_bytes = host.request_bytes_max.max(host.reserved_request_bytes);
     let limits = MemberLimits {
         request_bytes_max: host.request_bytes_max,
         waiting_max: settings.limits.len(limits::WAITING_REQUESTS),
-        waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), host.request_bytes_max),
+        waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), largest_request_bytes),
         quota_bytes: host.quota_bytes,
         free_bytes_min: host.free_bytes_min,
         is_read_only: host.is_read_only,

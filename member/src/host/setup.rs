@@ -51,6 +51,8 @@ pub struct Host {
     pub is_read_only: bool,
     /// The archive of the logs. Default: none.
     pub archive: Option<ArchiveSettings>,
+    /// See [`Self::reserve_request_bytes`].
+    pub(super) reserved_request_bytes: usize,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
     /// The data directory. It stays locked while this exists.
@@ -96,6 +98,7 @@ impl Host {
             free_bytes_min,
             is_read_only: false,
             archive: None,
+            reserved_request_bytes: 0,
             client_urls: Vec::new(),
             client_addrs: ClientAddrs::default(),
             settings,
@@ -112,6 +115,12 @@ impl Host {
             routes: Vec::new(),
             services: Vec::new(),
         })
+    }
+
+    /// Makes the room for waiting writes large enough for a request of this size, beside ordinary traffic. It is for
+    /// operations with [their own size limit](crate::store::Operation::has_own_size_limit).
+    pub fn reserve_request_bytes(&mut self, bytes: usize) {
+        self.reserved_request_bytes = self.reserved_request_bytes.max(bytes);
     }
 
     /// Adds the store `E`, and returns the way to call it. All members of a cluster must add the same stores.

@@ -86,7 +86,7 @@ pub struct MemberLimits {
     pub free_bytes_min: u64,
     /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 20,000.
     pub waiting_max: usize,
-    /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
+    /// Bytes of writes that may wait. One write with its payload may take half of it. Default 128 MiB.
     pub waiting_bytes_max: usize,
     /// The longest that a change waits for a flush. Until then the log has it. Default 1 s.
     pub flush_every: Nanos,

@@ -319,6 +319,11 @@ pub trait Operation: Message {
     fn passes_read_only(&self) -> bool {
         false
     }
+    /// Whether the store's API limits its size. [`Host::request_bytes_max`](crate::host::Host::request_bytes_max) then
+    /// does not apply. Announce the limit with [`Host::reserve_request_bytes`](crate::host::Host::reserve_request_bytes).
+    fn has_own_size_limit(&self) -> bool {
+        false
+    }
 }
 
 /// Which of an operation's two lists of steps runs. All operations of an entry take the same branch.

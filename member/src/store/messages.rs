@@ -53,6 +53,10 @@ impl Op {
         self.0.passes_read_only()
     }
 
+    pub(crate) fn has_own_size_limit(&self) -> bool {
+        self.0.has_own_size_limit()
+    }
+
     pub(crate) fn needs_prepare(&self) -> bool {
         self.0.needs_prepare()
     }
@@ -285,6 +289,7 @@ trait AnyOperation: Any + fmt::Debug + Send + Sync {
     fn since(&self) -> ClusterVersion;
     fn space(&self) -> Space;
     fn passes_read_only(&self) -> bool;
+    fn has_own_size_limit(&self) -> bool;
     fn needs_prepare(&self) -> bool;
     fn encode(self: Box<Self>, body: &mut Body);
     fn to_op(&self) -> Op;
@@ -310,6 +315,10 @@ impl<O: Operation> AnyOperation for O {
 
     fn passes_read_only(&self) -> bool {
         Operation::passes_read_only(self)
+    }
+
+    fn has_own_size_limit(&self) -> bool {
+        Operation::has_own_size_limit(self)
     }
 
     fn needs_prepare(&self) -> bool {

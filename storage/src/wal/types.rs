@@ -23,7 +23,7 @@ pub struct WalConfig {
     /// Keep one segment for [`Wal::append_reserved`](crate::Wal::append_reserved) on a full disk. Once it is used,
     /// other appends return `NoSpace` until it can be replaced. Default true.
     pub reserve: bool,
-    /// Largest batch in bytes, all streams together; at most 1 GiB. Default 256 MiB.
+    /// Largest batch in bytes, all streams together; at most 1 GiB. Default 512 MiB.
     pub batch_bytes_max: u64,
     /// Mixed into every checksum, so that bytes from another log or a client's value are not mistaken for records. Use
     /// the disk id. It must never change. Default 0.
@@ -32,7 +32,7 @@ pub struct WalConfig {
 
 impl Default for WalConfig {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, spare_segments_max: 2, reserve: true, batch_bytes_max: 256 << 20, salt: 0 }
+        Self { segment_bytes: 64 << 20, spare_segments_max: 2, reserve: true, batch_bytes_max: 512 << 20, salt: 0 }
     }
 }
 

@@ -73,12 +73,12 @@ pub use crate::model::error::FormatError;
 pub use crate::model::families::Outcome;
 pub use crate::model::keyspace::{DeadRows, Garbage, Keyspace};
 pub use crate::model::resp::{Parser, ProtocolError, Request};
-pub use crate::store::durable::{Checkpoint, Draft, Durable, Interruption, Loader, Run, Scan, Stamp};
+pub use crate::store::durable::{Checkpoint, Draft, Durable, Interruption, Loader, RequestLimit, Run, Scan, Stamp};
 pub use crate::store::txn::Commit;
 
 /// Estimates the work of a command that runs next, in the unit of [`Budget`](crate::Budget).
 pub fn estimate(keyspace: &Keyspace, call: Call<'_>) -> u64 {
-    crate::store::durable::cost_of(keyspace, call).total()
+    crate::store::durable::cost_of(keyspace, call, crate::Batch::REVISION).total()
 }
 
 /// The user table as the server sees it, and the changes that it asks for.

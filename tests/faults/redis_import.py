@@ -369,7 +369,7 @@ def large_commands(cluster, source, address):
 
 def large_elements(cluster, source, address):
     """A list with an element that cannot be stored is named and left out, and so is a key that is made from it."""
-    element = b"x" * (33 << 20)
+    element = b"x" * (65 << 20)
     source.redis.execute_command("RPUSH", "early", "first", element, "last")
     follower = Follower(cluster, source.address, "--replace")
     source.redis.execute_command("RPUSH", "late", "first", element, "last")
@@ -417,7 +417,7 @@ def bad_keys(cluster, source, target):
     triune(cluster, "import redis source.rdb --replace", "no durable database 9", status=1)
     triune(cluster, "import redis source.rdb --database 9=9", "imported 1 keys")
     connect(source.address, 9).flushdb()
-    call_all(source.redis, [["ARSET", "array", 0, "a"], ["VADD", "vectors", "VALUES", 1, 1, "a"], ["SETRANGE", "long", 40 << 20, "a"]])
+    call_all(source.redis, [["ARSET", "array", 0, "a"], ["VADD", "vectors", "VALUES", 1, 1, "a"], ["SETRANGE", "long", 70 << 20, "a"]])
     follower = Follower(cluster, source.address, "--replace")
     source.redis.execute_command("ARSET", "later", 0, "a")
     names = "array", "vectors", "long", "later"

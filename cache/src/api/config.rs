@@ -2,6 +2,7 @@
 
 use triune_member::memory::MemoryBudget;
 use triune_member::settings::{Invalid, Parsed, shared, size};
+use triune_member::sizes::REQUEST_BYTES_CEILING;
 
 use crate::model::bindings::Bindings;
 use crate::model::classes::{Class, Classes, DATABASES};
@@ -28,6 +29,8 @@ triune_member::settings! {
         /// Like --maxmemory-policy, for the durable databases. Any policy but noeviction can delete jobs and locks
         durable_policy: Policy = policy,
             shared("cache.durable_policy", "cache-durable-policy", "noeviction").named("POLICY");
+        /// Maximum size of a command, a MULTI or the writes of a script in a durable database, 2MiB to 128MiB
+        request_bytes_max: usize = request_size, shared("cache.request_bytes_max", "cache-request-bytes-max", "64MiB");
         /// Keyspace notifications to publish, in Redis's letters, such as Ex or KEA; equal on all members
         notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
@@ -81,6 +84,12 @@ fn memory_limit(text: &str) -> Parsed<MemoryLimit> {
         (_, Ok(bytes)) => Ok(MemoryLimit::Bytes(bytes)),
         _ => Err("a size such as 512MiB or 2GiB, or a share of memory from 1% to 100%"),
     }
+}
+
+fn request_size(text: &str) -> Parsed<usize> {
+    let bytes = usize::try_from(size(text)?).ok();
+    // A batch of pipelined commands must always fit.
+    bytes.filter(|bytes| (2 << 20..=REQUEST_BYTES_CEILING).contains(bytes)).ok_or("a size from 2MiB to 128MiB")
 }
 
 fn policy(text: &str) -> Parsed<Policy> {

@@ -151,7 +151,7 @@ fn member(record: &MemberRecord) -> Member {
 
 /// The Redis error for a refusal, or `None` if a write may have taken effect.
 ///
-/// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
+/// Clients decide by the first word whether to retry. It is the one that Redis uses in the same situation, if any.
 pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
     use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
     Some(match refusal {
@@ -161,7 +161,8 @@ pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         NoMemory => format!("OOM command not allowed when {refusal}"),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
-        other => format!("ERR {other}"),
+        Refusal::TooLarge { .. } => format!("LIMIT {refusal}; raise --cache-request-bytes-max"),
+        other => format!("REJECTED {other}"),
     })
 }
 

@@ -13,6 +13,7 @@ use super::Event;
 use super::commands::second_database_at;
 use crate::model::command::Command;
 use crate::model::number::parse_int;
+use crate::store::durable::RequestLimit;
 
 /// The lost keys of each of Triune's databases.
 #[derive(Default)]
@@ -139,5 +140,5 @@ pub(super) fn number_at(args: &[&[u8]], at: usize) -> Option<u8> {
 
 /// Whether the reply refuses a request that is too large for the log, or a string that would grow too long.
 fn is_about_size(reply: &str) -> bool {
-    ["ERR request is too large", "ERR string exceeds maximum allowed size"].iter().any(|text| reply.starts_with(text))
+    [RequestLimit::EXCEEDED, "LIMIT string exceeds", "ERR string exceeds"].iter().any(|text| reply.starts_with(text))
 }

@@ -210,7 +210,9 @@ fn await_reply(
 /// Whether the import can go on after this error. Others, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more
 /// keys.
 fn concerns_one_key(reply: &str) -> bool {
-    ["ERR ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "].iter().any(|code| reply.starts_with(code))
+    ["ERR ", "LIMIT ", "UNSUPPORTED ", "REJECTED ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "]
+        .iter()
+        .any(|code| reply.starts_with(code))
 }
 
 /// The lanes of one database during a snapshot. Each has one log entry under way, so with only one the members would

@@ -4,6 +4,11 @@
 use std::borrow::Cow;
 
 /// The text of an error reply, without the leading `-`. It may quote arguments, so it need not be UTF-8.
+///
+/// An error that Redis would not return never begins with `ERR`, because phpredis raises no exception for that code. It
+/// begins with `LIMIT`, `UNSUPPORTED` or `REJECTED`, or with the code that Redis has for a similar situation.
+///
+/// The length of a write command's error is part of the log's format, because it counts towards the end of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", String::from_utf8_lossy(.0))]
 pub struct Error(Cow<'static, [u8]>);
@@ -12,7 +17,7 @@ impl Error {
     /// The keyspace is above its limit and nothing can be evicted.
     pub(crate) const OOM: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
     pub(crate) const TOO_MUCH_WORK: Self = Self::new(
-        "ERR the request would hold up the log for too long and was not run; split it, or raise --cache-work-max",
+        "LIMIT the request would block the log for too long and was not run; split it, or raise --cache-work-max",
     );
     /// The command does not apply to the type of the key's value.
     pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
@@ -28,7 +33,7 @@ impl Error {
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
     /// The key only shows a key of the key-value store, so a write to the cache would make the two differ.
     pub(crate) const BOUND_KEY: Self =
-        Self::new("ERR this key is bound to the key-value store by cache.bind; write it there");
+        Self::new("UNSUPPORTED this key is bound to the key-value store by cache.bind; write it there");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
 
     pub(crate) const fn new(text: &'static str) -> Self {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use triune_cache::store::{CacheReply, CacheStore, Input, Limits, Op, Query};
 use triune_cache::testing::{Draft, Interruption};
+use triune_cache::txn::Txn;
 use triune_cache::{Batch, End};
 use triune_member::api::CommandId;
 use triune_member::store::{Context, Effect, Engine as _, Job, LeaderState as _, Origin, Setup, Step, Ticket};
@@ -129,25 +130,74 @@ fn plain_writes_come_before_the_loan_or_after_the_commit() {
 }
 
 #[test]
-fn an_endless_script_delays_others_only_for_the_patience_of_its_loan() {
-    for (failures, patience_ms) in [(0, 50), (1, 100), (9, 2_000)] {
+fn a_first_attempt_delays_others_only_for_the_patience_of_its_loan() {
+    let mut leader = Leader::new();
+    let mut draft = leader.borrow(0);
+    leader.advance(10_000);
+    assert_eq!(run(&mut draft, "INCRBY k 10").unwrap(), ":11", "nobody needs the keyspace");
+    leader.propose(batch("INCR k"));
+    leader.advance(49);
+    assert!(leader.log.is_empty());
+    leader.advance(1);
+    assert_eq!(leader.apply_log(), [":2"]);
+    assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
+}
+
+#[test]
+fn a_second_attempt_commits_however_long_others_wait() {
+    let mut leader = Leader::new();
+    let mut draft = leader.borrow(1);
+    leader.propose(batch("INCR k"));
+    for _ in 0..29 {
+        leader.advance(1_000);
+    }
+    assert_eq!(run(&mut draft, "INCRBY k 10").unwrap(), ":11");
+    let commit = draft.finish(&Batch::default());
+    leader.advance(100);
+    leader.propose(commit);
+    assert_eq!(leader.apply_log(), ["", ":12"]);
+}
+
+#[test]
+fn the_gate_opens_if_the_commit_of_a_second_attempt_is_lost() {
+    let mut leader = Leader::new();
+    let draft = leader.borrow(1);
+    leader.propose(batch("INCR k"));
+    drop(draft);
+    leader.advance(100);
+    leader.advance(100);
+    assert_eq!(leader.apply_log(), [":2"]);
+}
+
+#[test]
+fn a_script_that_cannot_be_stopped_loses_its_loan() {
+    let mut leader = Leader::new();
+    let _draft = leader.borrow(1);
+    leader.propose(batch("INCR k"));
+    leader.advance(35_000);
+    assert_eq!(leader.apply_log(), [":2"]);
+}
+
+#[test]
+fn a_transaction_across_stores_must_be_sent_again_after_a_long_wait() {
+    for (waited_ms, is_refused) in [(2_000, false), (2_001, true)] {
         let mut leader = Leader::new();
-        let mut draft = leader.borrow(failures);
-        leader.advance(10_000);
-        assert_eq!(run(&mut draft, "INCRBY k 10").unwrap(), ":11", "nobody needs the keyspace");
-        leader.propose(batch("INCR k"));
-        leader.advance(patience_ms - 1);
-        assert!(leader.log.is_empty());
-        leader.advance(1);
-        assert_eq!(leader.apply_log(), [":2"]);
-        assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
+        let draft = leader.borrow(1);
+        let id = CommandId { session: 2, seq: 1 };
+        leader.turn(|store, cx| store.prepare(cx, id, Op::Txn(Txn::default())));
+        leader.advance(waited_ms);
+        leader.propose(draft.finish(&Batch::default()));
+
+        let (command, op) = leader.log.pop().unwrap();
+        let origin = Origin { index: Index(1), stamp_ms: STAMP.now_ms, seed: 1, command, ticket: None };
+        assert_eq!(leader.turn(|store, cx| store.apply(cx, &origin, op)).is_err(), is_refused);
     }
 }
 
 #[test]
 fn a_long_undo_runs_on_another_thread_before_the_gate_opens() {
     let mut leader = Leader::new();
-    let mut draft = leader.borrow(1);
+    let mut draft = leader.borrow(0);
     run(&mut draft, "SETRANGE k 1000000 x").unwrap();
     leader.propose(batch("INCR k"));
     leader.advance(100);

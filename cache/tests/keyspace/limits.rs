@@ -11,7 +11,7 @@ fn many_repeated_keys_and_long_sort_patterns_are_refused() {
     let mut client = Client::new(1);
     let keys = ["k"; 18].join(" ");
     for command in [format!("SINTER {keys}"), format!("ZUNION 18 {keys}"), format!("SORT k BY {}", "p".repeat(5_000))] {
-        assert!(client.run(&command).starts_with("-ERR"), "{command}");
+        assert!(client.run(&command).starts_with("-LIMIT"), "{command}");
     }
 }
 
@@ -32,7 +32,7 @@ fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
     (0..2_000).for_each(|n| {
         drop(
             replica.run(&format!(
-                "RPUSH l {n}; SADD s {n}; ZADD z {n} {n}; APPEND a x; XADD x * f v; GEOADD g 1.{n} 1 {n}"
+                "RPUSH l {n}; SADD s {n}; ZADD z {n} {n}; APPEND a x; XADD x * f v; GEOADD g 1.{n} 1 {n}; MSET k{n} v m{n} v"
             )),
         )
     });
@@ -69,12 +69,12 @@ fn replies_end_at_512_mib() {
     }
     for command in ["MGET", "HMGET h"] {
         assert!(
-            replica.run(&format!("{command}{}", " k".repeat(514))) == "-ERR the reply exceeds 512 MiB",
+            replica.run(&format!("{command}{}", " k".repeat(514))) == "-LIMIT the reply exceeds 512 MiB",
             "{command}"
         );
     }
     let transaction = Batch { multi: true, ..batch(&format!("{}INCR n", "GET k;".repeat(513))) };
-    let tail = b"x\r\n-ERR the replies exceed 512 MiB\r\n-ERR the command ran, but the replies exceed 512 MiB\r\n";
+    let tail = b"x\r\n-LIMIT the replies exceed 512 MiB\r\n-LIMIT the command ran, but the replies exceed 512 MiB\r\n";
     assert!(replica.state.apply(&transaction, STAMP, true).bytes.ends_with(tail));
     assert_eq!(replica.run("GET n"), "$1 1");
 }

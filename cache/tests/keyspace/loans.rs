@@ -95,12 +95,7 @@ fn a_small_change_to_a_large_key_costs_little() {
     let members: String = (0..20_000).map(|n| format!(" {n} m{n}")).collect::<Vec<_>>().concat();
     let words: Vec<_> = format!("ZADD z{members}").split(' ').map(str::to_owned).collect();
     replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, false);
-    // This is far too little to read or copy the key.
-    replica.state.set_work_max(100_000);
-    let mut reader = draft(&replica.state.lend(1));
-    assert!(matches!(run(&mut reader, "ZRANGE z 0 -1"), Err(Interruption::Refused(_))));
-
-    let mut writer = draft(&replica.state.lend(2));
+    let mut writer = draft(&replica.state.lend(1));
     assert_eq!(run(&mut writer, "ZPOPMIN z").unwrap(), "*2 $2 m0 $1 0");
     assert_eq!(run(&mut writer, "DBSIZE").unwrap(), ":1");
     let commit = writer.finish(&Batch::default());
@@ -119,5 +114,26 @@ fn an_entry_recalls_the_loan_and_fails_the_commit_only_if_it_changes_what_was_re
         assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
         assert_eq!(replica.state.apply(&draft.finish(&Batch::default()), STAMP, true).end, end);
         assert_eq!(replica.run("GET k"), value);
+    }
+}
+
+#[test]
+fn a_commit_with_too_many_keys_to_list_still_fails_if_one_has_changed() {
+    for (entry, end) in
+        [("GET first", End::Complete), ("SET first 1", End::WatchFailed), ("DEL last", End::WatchFailed)]
+    {
+        let mut replica = Replica::default();
+        replica.run("SET last 1");
+        let mut draft = draft(&replica.state.lend(1));
+        run(&mut draft, "GET first").unwrap();
+        for number in 0..200 {
+            run(&mut draft, &format!("EXISTS {number:010000}")).unwrap();
+        }
+        run(&mut draft, "INCR last").unwrap();
+        let commit = draft.finish(&Batch::default());
+        assert!(commit.speculation.as_ref().unwrap().reads.is_empty());
+
+        replica.run(entry);
+        assert_eq!(replica.state.apply(&commit, STAMP, true).end, end, "{entry}");
     }
 }

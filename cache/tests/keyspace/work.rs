@@ -129,12 +129,40 @@ fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
 }
 
 #[test]
+fn a_walk_over_the_keys_does_not_pay_for_their_values() {
+    let mut replica = Replica::default();
+    fill(&mut replica, "", "SETRANGE k# 20000 x;", 500);
+    let long_prefix = format!("KEYS {}*", "users::".repeat(50));
+    for command in ["KEYS users::*", &long_prefix, "SCAN 0 COUNT 100000", "CLUSTER COUNTKEYSINSLOT 1"] {
+        assert!(replica.state.read(&batch(command), 0, &mut Budget(200_000)).is_some(), "{command}");
+    }
+}
+
+#[test]
+fn a_walk_over_the_keys_pays_for_their_names() {
+    let mut replica = Replica::default();
+    fill(&mut replica, "", &format!("SET {}# v;", "k".repeat(1_000)), 500);
+    assert!(replica.state.read(&batch("KEYS *x"), 0, &mut Budget(200_000)).is_none());
+}
+
+#[test]
+fn an_entry_of_revision_7_keeps_its_estimate_of_keys() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE large 2000000 x");
+    replica.state.set_work_max(1_000_000);
+    for (revision, end) in [(7, End::TooMuchWork), (8, End::Complete)] {
+        let entry = Batch { revision, ..transaction("KEYS *; INCR n") };
+        assert_eq!(replica.state.apply(&entry, STAMP, true).end, end);
+    }
+}
+
+#[test]
 fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_refused() {
     let (mut replica, mut other) = (filled(), filled());
     for (commands, count, first) in [
         ("SORT list-small ALPHA STORE out;".repeat(1_500), 1, ":500"),
         ("INCR n; SORT list ALPHA STORE out; INCR n".into(), 1, ":1"),
-        ("SORT list ALPHA STORE out; INCR n".into(), 1, "-ERR"),
+        ("SORT list ALPHA STORE out; INCR n".into(), 1, "-LIMIT"),
         ("INCR n; SMEMBERS set; INCR n".into(), 1, ":2"),
         ("SMEMBERS set; INCR n".into(), 1, "*20000"),
         ("ZREMRANGEBYRANK zset 0 9999".into(), 1, ":10000"),
@@ -222,7 +250,7 @@ fn a_long_read_runs_on_the_rows_and_gets_the_same_replies() {
     replica.flush();
     replica.run("SELECT 9; FLUSHDB");
     replica.state.set_work_max(WORK_MAX);
-    fill(&mut replica, "MSET", " k# v", 3_000);
+    fill(&mut replica, "MSET", " k# v", 5_000);
     let watch = |key: &'static str, version| Watch { db: 8, key: key.into(), version };
     let version = replica.state.keyspace().version(8, b"list", 0);
     for read in [

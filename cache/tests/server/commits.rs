@@ -178,7 +178,7 @@ fn a_commit_loads_the_bound_keys_that_it_reads_and_does_not_write_them() {
     cluster.prepare(request);
     load(&mut cluster, 1, Some("a"));
     let replies = cluster.conclude().unwrap();
-    assert!(replies[0].starts_with(b"-ERR this key is bound") && replies[1] == "$1\r\na\r\n", "{replies:?}");
+    assert!(replies[0].starts_with(b"-UNSUPPORTED this key is bound") && replies[1] == "$1\r\na\r\n", "{replies:?}");
 }
 
 #[test]

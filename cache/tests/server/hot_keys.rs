@@ -279,7 +279,7 @@ fn sections_beyond_the_work_of_an_entry_run_once_and_only_the_long_one_is_refuse
     for replica in &mut world.replicas {
         replica.set_work_max(200_000);
     }
-    for (long, error) in [("MULTI;COPY long copy;EXEC", "-EXECABORT"), ("COPY long copy", "-ERR")] {
+    for (long, error) in [("MULTI;COPY long copy;EXEC", "-EXECABORT"), ("COPY long copy", "-LIMIT")] {
         world.call(0, "DEL n");
         world.occupy_log();
         let [before, long, after] = ["MULTI;INCR n;EXEC", long, "INCR n"].map(|commands| world.send(0, commands));

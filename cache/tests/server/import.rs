@@ -112,7 +112,7 @@ fn the_options_of_an_increment_are_not_taken_for_an_element() {
 fn a_key_with_an_element_that_is_too_large_is_left_out_with_all_that_is_made_from_it() {
     let member = Member::start("element");
     let source = Source::followed_by(&member);
-    let large = vec![b'x'; 33 << 20];
+    let large = vec![b'x'; 3 << 20];
     source.write_command(&[b"RPUSH", b"list", b"first", &large, b"last"]);
     source.write_command(&[b"MSET", b"before", b"1", b"string", &large, b"after", b"2"]);
     source.write("RPUSH list later; COPY list copy DB 1; SELECT 1; RENAME copy renamed; SET list other; SWAPDB 1 2");
@@ -160,7 +160,8 @@ impl Member {
         let running = runtime.block_on(async {
             let mut host = Host::open(settings).await.unwrap();
             let listeners = Listeners::new(&mut host, listener::Settings::default());
-            service::serve(&mut host, &listeners, addr, &config::Settings::default()).await.unwrap();
+            let cache = config::Settings { request_bytes_max: 2 << 20, ..config::Settings::default() };
+            service::serve(&mut host, &listeners, addr, &cache).await.unwrap();
             host.start(MemNetwork::default()).ready().await.unwrap()
         });
         let member = Self { runtime, running: Some(running), dir, addr };

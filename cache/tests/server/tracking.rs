@@ -131,7 +131,7 @@ fn prefixes_and_deferred_invalidations_are_bounded() {
     cluster.check(
         writer,
         &format!("CLIENT TRACKING ON BCAST{many}"),
-        "-ERR too many tracking prefixes, or they are too long",
+        "-LIMIT too many tracking prefixes, or they are too long",
     );
     let reader = tracker(&mut cluster, 1, "BCAST");
     cluster.check(reader, "XREAD BLOCK 0 STREAMS s 0", "");

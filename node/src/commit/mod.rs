@@ -195,8 +195,9 @@ impl From<Error> for CommitError {
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
                 Self::Rejected(format!("NOPERM {refusal}"))
             }
-            Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } | Refusal::TooLarge { .. } => {
-                Self::Rejected(format!("ERR {refusal}"))
+            Refusal::TooLarge { .. } => Self::Rejected(format!("LIMIT {refusal}")),
+            Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } => {
+                Self::Rejected(format!("REJECTED {refusal}"))
             }
             // A missing or disabled user is a mistake in the setup. With `Rejected`, a SQL source would give up every
             // transaction that it has, instead of waiting for the fix.
@@ -206,7 +207,9 @@ impl From<Error> for CommitError {
                 Self::Transient(refusal.to_string())
             }
             Refusal::NoMemory => Self::Transient(format!("OOM command not allowed when {refusal}")),
-            Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => Self::Transient(format!("ERR {refusal}")),
+            Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => {
+                Self::Transient(format!("REJECTED {refusal}"))
+            }
             _ => Self::Transient(format!("TRYAGAIN {refusal}")),
         }
     }

@@ -49,7 +49,7 @@ impl Position {
         let has_record = *offset <= end;
         (has_record && value > end).then(|| {
             format!(
-                "ERR the cursor {cursor:?} is beyond the end of partition {partition} of the topic {topic}. If the \
+                "REJECTED the cursor {cursor:?} is beyond the end of partition {partition} of the topic {topic}. If the \
                  topic was created again, delete the cursor with TXN.FORGET"
             )
         })

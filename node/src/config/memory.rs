@@ -31,8 +31,9 @@ fn to_text(path: &str, value: u64) -> String {
 const SCALED: &[(&str, MemoryBudget)] = &[
     // Small keys take almost three times as much memory as they count for the quota.
     ("etcd.quota_bytes", MemoryBudget(16 << 30)),
-    // This one also bounds the size of a single write, so it shrinks last.
-    ("node.waiting_bytes_max", MemoryBudget(1 << 30)),
+    // These two bound the size of a single write, so they shrink last.
+    ("node.waiting_bytes_max", MemoryBudget(2 << 30)),
+    ("cache.request_bytes_max", MemoryBudget(2 << 30)),
     ("etcd.buffer_bytes_max", MemoryBudget::AMPLE),
     ("cache.script_bytes_max", MemoryBudget::AMPLE),
     ("cache.tracking_bytes_max", MemoryBudget::AMPLE),

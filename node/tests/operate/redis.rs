@@ -190,7 +190,8 @@ fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
 
 #[test]
 fn a_limit_refuses_the_excess_and_keeps_the_connection() {
-    let (_cluster, addr) = one_member(&["--maxmemory=1000000", "--redis-connections-max=1"]);
+    let (_cluster, addr) =
+        one_member(&["--maxmemory=1000000", "--redis-connections-max=1", "--cache-request-bytes-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
     for db in [0, 8] {
@@ -200,9 +201,9 @@ fn a_limit_refuses_the_excess_and_keeps_the_connection() {
         assert_eq!(redis.call("DEL a;SET c 1"), ":1 +OK");
     }
     assert_eq!(redis.call("CONFIG SET maxmemory 1gb"), "+OK");
-    let value = "x".repeat(33 << 20);
+    let value = "x".repeat(2 << 20);
     redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nc\r\n${}\r\n{value}\r\n", value.len()));
-    assert!(redis.reply().starts_with("-ERR request is too large"));
+    assert!(redis.reply().starts_with("-LIMIT request is too large"));
     assert_eq!(redis.call("GET c"), "$1 1");
 }
 

@@ -36,6 +36,33 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
 }
 
 #[test]
+fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
+    let (_cluster, addr) = one_member(&["--cache-memory-databases=none", "--etcd-request-bytes-max=1KiB"]);
+    let mut redis = Redis::connect(&addr);
+    for keys in [100, 30_000] {
+        let reads = format!("for i = 1, {keys} do redis.call('exists', string.format('%050d', i)) end");
+        assert_eq!(redis.call(&format!("EVAL \"{reads} return redis.call('set', 'n', 1)\" 0")), "+OK");
+    }
+    assert_eq!(redis.call(&format!("WATCH {};MULTI;INCR n;EXEC", "k".repeat(2_000))), "+OK +OK +QUEUED *1 :2");
+}
+
+#[test]
+fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
+    let (cluster, addr) = one_member(&["--cache-memory-databases=none", "--cache-request-bytes-max=2MiB"]);
+    let mut redis = Redis::connect(&addr);
+    let loaded = redis.call("SCRIPT LOAD \"return redis.call('append', 'k', ('x'):rep(1024):rep(ARGV[1]))\"");
+    let sha = loaded.strip_prefix("$40 ").unwrap();
+    redis.call("CONFIG SET slowlog-log-slower-than 1");
+    assert_eq!(redis.call(&format!("EVALSHA {sha} 0 2047")), ":2096128");
+    assert!(redis.call("SLOWLOG GET 1").contains(sha));
+
+    assert!(redis.call(&format!("EVALSHA {sha} 0 2048")).starts_with("-LIMIT request is too large"));
+    assert_eq!(redis.call("STRLEN k"), ":2096128");
+    cluster.await_log(0, sha);
+    cluster.await_log(0, "raise --cache-request-bytes-max");
+}
+
+#[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_restart() {
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);

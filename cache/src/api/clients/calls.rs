@@ -72,6 +72,9 @@ impl Clients {
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => (false, Some(batch)),
             _ => (false, None),
         };
+        if let Some(batch) = batch {
+            self.router.settings.request_limit.check(batch.commands.len())?;
+        }
         let call = self.start_call(conn, |call| Progress::InLog(Sent::new(call, writes, batch)));
         if let Some(batch) = batch {
             self.tracking.begin_call(batch);
@@ -468,9 +471,11 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 /// command must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no
 /// name, after 3 s.
 fn wait_limit(conn: &Connection) -> Nanos {
+    let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {
         "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_WAIT,
         name if name.starts_with("Glide") => IMPATIENT_WAIT,
+        _ if is_durable_script && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,
         "" => Nanos::from_millis(2500),
         _ => Nanos::from_secs(4),
     }
@@ -478,6 +483,9 @@ fn wait_limit(conn: &Connection) -> Nanos {
 
 /// The wait of a client whose library gives up early.
 const IMPATIENT_WAIT: Nanos = Nanos::from_millis(200);
+/// The wait of a durable script that has found its leader. It may be behind a long script, which runs for up to 5 s
+/// before others get `BUSY`, and whose commit then takes about as long.
+const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);
 /// The wait for a result that the command can do without.
 const OPTIONAL_WAIT: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.

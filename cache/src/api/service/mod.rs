@@ -46,6 +46,7 @@ use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
 use crate::memory::messages::{Load, Mode, SourceValue};
+use crate::store::durable::RequestLimit;
 use crate::store::{CacheDecisions, CacheStore, Limits, limits};
 use crate::{Budget, Classes};
 
@@ -123,6 +124,7 @@ pub fn add_store(
         maxmemory,
     });
     host.add_store::<CacheDecisions>(());
+    host.reserve_request_bytes(settings.request_bytes_max);
     Ok(cache)
 }
 
@@ -171,6 +173,7 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
             tracking_bytes: member.limits.len(limits::TRACKING_BYTES),
             fill_bytes: member.limits.len(limits::FILL_BYTES),
         },
+        request_limit: RequestLimit(settings.request_bytes_max),
         busy_reply_threshold_ms: 5000,
         keyspace_events: settings.notify_keyspace_events,
         tuning: Default::default(),

@@ -10,6 +10,7 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::model::keyspace::STREAM_NODE_ENTRIES;
 use crate::model::script::Sources;
+use crate::store::durable::RequestLimit;
 use crate::{Bindings, Classes, EventClasses, Fills, Policy};
 
 /// Local settings. They may differ between members.
@@ -48,6 +49,8 @@ pub struct Settings {
     pub tracking_table_max_keys: u64,
     /// The limits of the tables that all clients share.
     pub capacities: Capacities,
+    /// The largest request to a durable database. For a script, the value of the owner counts.
+    pub request_limit: RequestLimit,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,
     /// Reported as `maxclients`. The embedder enforces it.

@@ -638,7 +638,7 @@ impl Owner {
                 self.interests.describe(name, operands, out)
             }
             (name, _) if name.starts_with("cluster|") => return self.keyspace.execute(call, out),
-            _ => out.error("ERR the owner of the cache does not support this command"),
+            _ => out.error("UNSUPPORTED the owner of the cache does not support this command"),
         }
         Outcome::Done
     }

@@ -30,13 +30,16 @@ use super::{Attempt, Caller, Owner};
 use crate::memory::messages::{
     DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients, for_each_command,
 };
+use crate::model::error::LOADING;
 use crate::model::hash::Hasher;
 use crate::model::script::{Control, KILLED};
+use crate::store::durable::RequestLimit;
 use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
 
 #[derive(Debug)]
 pub(super) struct Scripts {
     pub(super) busy_after_ms: u64,
+    request_limit: RequestLimit,
     /// The Lua interpreter. `None` while a round has it.
     engine: Option<Engine>,
     pub(super) gathered: Vec<Task>,
@@ -116,6 +119,7 @@ impl Scripts {
         let seed = Hasher(settings.seed).long([epoch, group.0.into()].map(u64::to_le_bytes).as_flattened());
         Self {
             busy_after_ms: settings.busy_reply_threshold_ms,
+            request_limit: settings.request_limit,
             engine: Some(Engine::new(seed)),
             gathered: Vec::new(),
             running: None,
@@ -234,8 +238,13 @@ impl Owner {
             substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
             Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
         } else {
-            let mut workspace =
-                Workspace::new(self.group, self.keyspace.slots(), self.keyspace.classes, scripts.conflicts);
+            let mut workspace = Workspace::new(
+                self.group,
+                self.keyspace.slots(),
+                self.keyspace.classes,
+                scripts.request_limit,
+                scripts.conflicts,
+            );
             workspace.is_always_logged = scripts.txn.is_some();
             Store::Durable(Box::new(workspace))
         };
@@ -303,7 +312,7 @@ impl Owner {
                     self.scripts.committing = Some((call, tasks));
                     return (notice, Some(Effect::Durable(call, self.group, commit)));
                 }
-                (None, Some(Failure::Unavailable(error))) => self.fail_tasks(tasks, &Reply::refused(error)),
+                (None, Some(Failure::Unavailable(error))) => self.refuse_round(tasks, &Reply::refused(error)),
                 (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
                 (None, _) => self.defer_tasks(tasks),
             },
@@ -321,6 +330,10 @@ impl Owner {
         self.retry_deferred();
         match result {
             DurableResult::Replies(replies) if replies.end == End::Complete => self.finish_tasks(tasks),
+            // One job's locked key must not hold up the others.
+            DurableResult::Replies(replies) if replies.end == End::TurnedAway && tasks.len() > 1 => {
+                self.retry_alone(tasks)
+            }
             DurableResult::Replies(replies) if replies.end == End::TurnedAway => self.defer_tasks(tasks),
             DurableResult::Replies(_) if conflicts == FAILURES_MAX => self.give_up_first(tasks),
             DurableResult::Replies(_) => {
@@ -328,15 +341,7 @@ impl Owner {
                 tasks.iter_mut().for_each(Task::reset);
                 self.finish_tasks(tasks);
             }
-            // A full disk must not stop the jobs that only read or delete.
-            DurableResult::Refused(error) if error.starts_with("MISCONF") && tasks.len() > 1 => {
-                for task in &mut tasks {
-                    task.reset();
-                    task.job.context.iter_mut().for_each(|context| context.runs_alone = true);
-                }
-                self.finish_tasks(tasks);
-            }
-            DurableResult::Refused(error) => self.fail_tasks(tasks, &Reply::refused(error)),
+            DurableResult::Refused(error) => self.refuse_round(tasks, &Reply::refused(error)),
             _ => self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt)),
         }
     }
@@ -345,7 +350,11 @@ impl Owner {
     pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
-            round.control.stop(TOO_SLOW);
+            let has_stopped_script = round.control.stop(TOO_SLOW);
+            // The round starts again without that script, and the other jobs have not used up the time.
+            if has_stopped_script {
+                round.began = time.now;
+            }
         }
         if let Some(ScriptedTxn::Running { stopwatch, .. }) = &mut self.scripts.txn {
             stopwatch.enforce_limit(time.now, &round.control);
@@ -470,6 +479,27 @@ impl Owner {
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
     }
 
+    /// Handles a round that was refused as a whole. That may be one job's fault, as when it adds data while the disk is
+    /// full. Only the lack of a leader is true for all.
+    fn refuse_round(&mut self, tasks: Vec<Task>, refusal: &Reply) {
+        if tasks.len() == 1 || refusal.bytes == LOADING {
+            self.fail_tasks(tasks, refusal);
+        } else {
+            self.retry_alone(tasks);
+        }
+    }
+
+    /// Runs each job again in a round of its own.
+    fn retry_alone(&mut self, mut tasks: Vec<Task>) {
+        for task in &mut tasks {
+            task.reset();
+            if let Some(context) = &mut task.job.context {
+                context.runs_alone = true;
+            }
+        }
+        self.finish_tasks(tasks);
+    }
+
     /// Refuses the first job of a round that has failed too often. The others go back to the queue.
     fn give_up_first(&mut self, mut tasks: Vec<Task>) {
         self.scripts.conflicts = 0;
@@ -519,7 +549,7 @@ const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
 /// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
 const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
-const TOO_SLOW: Error = Error::new("ERR a script in a durable database may run for 30 s; nothing was changed");
+const TOO_SLOW: Error = Error::new("LIMIT a script in a durable database may run for 30 s; nothing was changed");
 const CONTENDED: &str = "TRYAGAIN other clients keep interrupting this script; nothing was changed";
 const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
     wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";

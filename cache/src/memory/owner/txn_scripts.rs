@@ -129,4 +129,4 @@ impl Owner {
 
 /// The coordinator must get the refusal before it gives up on an attempt, or it would repeat an endless script.
 const TIME_MAX: Nanos = Nanos::from_secs(1);
-const TOO_SLOW: Error = Error::new("ERR the scripts of a transaction across stores or groups may run for 1 s");
+const TOO_SLOW: Error = Error::new("LIMIT the scripts of a transaction across stores or groups may run for 1 s");

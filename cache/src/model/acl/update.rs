@@ -158,4 +158,4 @@ fn join_selectors(mut modifiers: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
 const RULES_BYTES_MAX: usize = 16 << 10;
 /// The limit on the password changes of one command. Each takes several slow hashes.
 const PASSWORD_CHANGES_MAX: usize = 16;
-const TOO_LARGE: &str = "ERR the rules of a user are limited to 16 KiB, and a command to 16 password changes";
+const TOO_LARGE: &str = "LIMIT the rules of a user are limited to 16 KiB, and a command to 16 password changes";

@@ -187,5 +187,5 @@ fn event_of(command: &Command) -> Option<Event> {
 }
 
 const NOT_LOADED: Error = Error::new(
-    "ERR this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
+    "UNSUPPORTED this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
 );

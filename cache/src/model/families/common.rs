@@ -17,7 +17,7 @@ use crate::model::value::{Element, Elements, Side, Variant};
 pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     const REPEATS_MAX: usize = 16;
     if keys.len() > REPEATS_MAX && keys.len() - keys.iter().collect::<BTreeSet<_>>().len() > REPEATS_MAX {
-        return Err(Error::new("ERR more than 16 repeated keys or IDs"));
+        return Err(Error::new("LIMIT more than 16 keys or IDs repeat"));
     }
     Ok(keys)
 }
@@ -26,7 +26,7 @@ pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
 /// value many times.
 pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {
     if out.buffer.len() - start > BULK_BYTES_MAX {
-        return Err(Error::new("ERR the reply exceeds 512 MiB"));
+        return Err(Error::new("LIMIT the reply exceeds 512 MiB"));
     }
     out.optional(value);
     Ok(())

@@ -81,6 +81,6 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
 
 /// The work for each byte of a restored value. A small element takes about 50 bytes.
 const WORK_PER_BYTE: u64 = 12;
-const BAD_OR_LARGE: Error = Error::new("ERR Bad data format, or the value is too large for --cache-work-max");
+const BAD_OR_LARGE: Error = Error::new("LIMIT Bad data format, or a value is too large for --cache-work-max");
 const BAD_IDLE: Error = Error::new("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQ: Error = Error::new("ERR Invalid FREQ value, must be >= 0 and <= 255");

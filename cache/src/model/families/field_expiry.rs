@@ -266,7 +266,7 @@ fn get_and_change(cx: &mut Context, key: &[u8], names: Args, change: Change) -> 
 fn pay_for_values(cx: &mut Context, key: &[u8], names: Args) -> Result {
     let Some(hash) = cx.db.hash(key)? else { return Ok(()) };
     match names.iter().filter_map(|name| hash.get(name)).map(<[u8]>::len).sum::<usize>() {
-        bytes if bytes > BULK_BYTES_MAX => Err(Error::new("ERR the values of these fields exceed 512 MiB")),
+        bytes if bytes > BULK_BYTES_MAX => Err(Error::new("LIMIT the values of the fields exceed 512 MiB")),
         bytes => cx.db.spend(bytes as u64),
     }
 }

@@ -176,4 +176,4 @@ fn database(cx: &mut Context, number: i64) -> Result<u8> {
 
 const SAME_OBJECT: Error = Error::new("ERR source and destination objects are the same");
 const OTHER_CLASS: Error =
-    Error::new("ERR a command cannot use both memory databases (--cache-memory-databases) and durable databases");
+    Error::new("UNSUPPORTED this command uses memory databases (--cache-memory-databases) and durable databases");

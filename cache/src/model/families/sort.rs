@@ -98,7 +98,7 @@ impl<'a> Sort<'a> {
         }
         // Every pattern is expanded for every element.
         if sort.by.iter().chain(&sort.get).map(|pattern| pattern.len() + 1).sum::<usize>() > 4 << 10 {
-            return Err(Error::new("ERR the patterns of SORT exceed 4 KiB"));
+            return Err(Error::new("LIMIT SORT's patterns are above 4 KiB"));
         }
         Ok(sort)
     }
@@ -146,7 +146,7 @@ fn bounded<'a>(values: impl Iterator<Item = Option<&'a [u8]>>) -> Result<Vec<Opt
     for value in values {
         bytes += VALUE_OVERHEAD + value.unwrap_or_default().len();
         if bytes > BULK_BYTES_MAX {
-            return Err(Error::new("ERR the result of SORT exceeds 512 MiB"));
+            return Err(Error::new("LIMIT a result of SORT exceeds 512 MiB"));
         }
         collected.push(value);
     }

@@ -227,7 +227,7 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
     if offset + bytes.len() > DURABLE_BYTES_MAX && cx.db.class() == Class::Durable {
-        return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
+        return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 32 MiB"));
     }
     // Without this check, a `SETRANGE` of 30 bytes with a large offset could take 512 MiB, whatever `maxmemory` is. A
     // limit of 0 means none.

@@ -33,6 +33,8 @@ pub(super) struct Accounting {
     /// The estimated memory of all entries.
     pub(super) bytes: u64,
     pub(super) database_bytes: PerDatabase<u64>,
+    /// The total length of the names of the keys.
+    pub(super) name_bytes: PerDatabase<u64>,
     /// The total length of the long strings (`fragments.rs`).
     pub(super) long_string_bytes: PerDatabase<u64>,
     /// The memory that strings have left unused, which triggers defragmentation.
@@ -77,6 +79,7 @@ pub(super) struct Accounting {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
+    name_len: u64,
     long_len: u64,
     /// The length of the string's allocation, or 0 if there is none that defragmentation would move.
     block_len: usize,
@@ -88,6 +91,7 @@ impl Footprint {
     pub(super) fn of(entry: &Entry) -> Self {
         Self {
             bytes: entry.bytes(),
+            name_len: entry.name().len() as u64,
             long_len: long_len(entry),
             block_len: entry.block().map_or(0, <[u8]>::len),
             deadline: entry.deadline(),
@@ -209,6 +213,7 @@ impl Accounting {
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
+        self.name_bytes[db] = self.name_bytes[db] - before.name_len + after.name_len;
         self.long_string_bytes[db] = self.long_string_bytes[db] - before.long_len + after.long_len;
         self.holes.update(before.block_len, after.block_len);
         if before.deadline != after.deadline {

@@ -408,6 +408,8 @@ impl Keyspace {
                 "the index of fields is wrong"
             );
             assert_eq!(self.accounting.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
+            let name_bytes: u64 = self.databases[db].iter().map(|entry| entry.name().len() as u64).sum();
+            assert_eq!(self.database_name_bytes(db), name_bytes, "the names of database {db} are miscounted");
             let long_string_bytes: u64 = self.databases[db].iter().map(fragments::long_len).sum();
             assert_eq!(self.long_string_bytes(db), long_string_bytes, "long strings of database {db} are miscounted");
             assert_eq!(self.accounting.volatile[db], volatile, "the deadlines of database {db} are miscounted");
@@ -430,6 +432,11 @@ impl Keyspace {
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {
         self.accounting.database_bytes[db]
+    }
+
+    /// The total length of the names of the database's keys.
+    pub(crate) fn database_name_bytes(&self, db: u8) -> u64 {
+        self.accounting.name_bytes[db]
     }
 
     /// The total length of the database's strings that are saved in fragments.

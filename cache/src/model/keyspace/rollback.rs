@@ -69,6 +69,7 @@ impl Keyspace {
         Database {
             table: mem::replace(&mut self.databases[db], new.table),
             bytes: mem::replace(&mut accounting.database_bytes[db], new.bytes),
+            name_bytes: mem::replace(&mut accounting.name_bytes[db], new.name_bytes),
             long_string_bytes: mem::replace(&mut accounting.long_string_bytes[db], new.long_string_bytes),
             volatile: mem::replace(&mut accounting.volatile[db], new.volatile),
             deadlines: accounting.deadlines.replace_table(db, new.deadlines),

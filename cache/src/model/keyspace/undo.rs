@@ -79,6 +79,7 @@ pub(super) enum Content {
 pub(super) struct Database {
     pub(super) table: Table<Entry>,
     pub(super) bytes: u64,
+    pub(super) name_bytes: u64,
     pub(super) long_string_bytes: u64,
     pub(super) volatile: u64,
     pub(super) deadlines: Index,
@@ -168,6 +169,7 @@ impl Database {
         Self {
             table: Table::new(),
             bytes: 0,
+            name_bytes: 0,
             long_string_bytes: 0,
             volatile: 0,
             deadlines: Index::new(),

@@ -624,6 +624,7 @@ impl View<'_> {
         }
         accounting.bytes -= bytes;
         accounting.database_bytes[db] = 0;
+        accounting.name_bytes[db] = 0;
         accounting.long_string_bytes[db] = 0;
         accounting.volatile[db] = 0;
 

@@ -164,4 +164,4 @@ pub(crate) fn read_dump(payload: &[u8]) -> Result<Vec<Bytes>> {
 const RDB_FUNCTION: u8 = 245;
 const BYTES_MAX: usize = 8 << 20;
 const FUNCTIONS_MAX: usize = 4096;
-const FULL: Error = Error::new("ERR the libraries may have 8 MiB and 4096 functions together; delete some first");
+const FULL: Error = Error::new("LIMIT the libraries may have 8 MiB and 4096 functions together; delete some first");

@@ -36,4 +36,4 @@ pub(crate) fn sha1(_: &[u8]) -> String {
     String::new()
 }
 
-const MISSING: Error = Error::new("ERR this server was built without the feature `lua`");
+const MISSING: Error = Error::new("UNSUPPORTED this server was built without the feature `lua`");

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::Section;
 use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
+use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Keyspace, Watch};
 use crate::model::number::parse_int;
 use crate::model::resp::{Parser, Splices};
@@ -130,6 +131,29 @@ impl Batch {
     pub(super) fn watched_and_read_keys(&self) -> impl Iterator<Item = &Watch> {
         let of_scripts = self.speculation.iter().flat_map(|scripts| &scripts.reads);
         of_scripts.chain(&self.watches).chain(self.sections.iter().flat_map(|section| &section.watches))
+    }
+}
+
+/// The most bytes of RESP in a command, in a `MULTI`, or in the write commands that a script calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestLimit(pub usize);
+
+impl RequestLimit {
+    /// How the error for a request above the limit begins.
+    pub(crate) const EXCEEDED: &str = "LIMIT request is too large";
+
+    pub(crate) fn check(self, bytes: usize) -> Result {
+        if bytes <= self.0 {
+            return Ok(());
+        }
+        let advice = "nothing was changed; raise --cache-request-bytes-max";
+        Err(Error::from(format!("{}: its commands exceed {} bytes, and {advice}", Self::EXCEEDED, self.0)))
+    }
+}
+
+impl Default for RequestLimit {
+    fn default() -> Self {
+        Self(64 << 20)
     }
 }
 

@@ -44,8 +44,10 @@ pub(crate) struct Cost {
 }
 
 /// Upper bounds for what the earlier commands of a transaction will have done. A removal does not lower them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Forecast {
+    /// The revision of the batch. An old entry must get the estimates that it got when it was first applied.
+    revision: u32,
     /// By the hash of the key, whatever its database. A collision only raises the estimate.
     keys: BTreeMap<u32, Growth>,
     /// The new keys and their bytes.
@@ -121,6 +123,10 @@ impl Cost {
 }
 
 impl Forecast {
+    pub(super) fn new(revision: u32) -> Self {
+        Self { revision, keys: BTreeMap::new(), total: Size::default(), has_swapped: false }
+    }
+
     /// Estimates the next command, and notes what it may add.
     pub(super) fn advance(&mut self, keyspace: &Keyspace, call: Call<'_>) -> Cost {
         let Call { command, args, .. } = call;
@@ -203,8 +209,8 @@ impl<'a> Estimate<'a> {
         let Call { command, args, .. } = self.call;
         let first = || self.first().size;
         let stored = |per_element| self.result().map_or(0, |(_, size)| size.cost(per_element));
-        // Matching a name takes longer the longer the pattern is, which is at most the longest argument.
-        let pattern = || args.iter().map(|arg| arg.len() as u64 / 8 + 1).max().unwrap_or(1);
+        // Matching a name takes longer the longer the pattern is, and any argument may be the pattern.
+        let pattern = || args.iter().map(|arg| self.pattern_len(arg) as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
         match command.name {
             "swapdb" => {
@@ -550,7 +556,15 @@ impl<'a> Estimate<'a> {
         Size { len: count, bytes } + total.part(count)
     }
 
-    /// The size of the selected database.
+    /// The length of a pattern without its plain prefix, which costs no more than reading the name.
+    fn pattern_len(&self, pattern: &[u8]) -> usize {
+        if self.forecast.revision < NAMES_REVISION {
+            return pattern.len();
+        }
+        pattern.iter().skip_while(|byte| !matches!(byte, b'*' | b'[')).count()
+    }
+
+    /// The number of keys in the selected database, and the length of their names.
     fn own_keys(&self) -> Size {
         self.keys_of(self.call.db)
     }
@@ -560,7 +574,12 @@ impl<'a> Estimate<'a> {
     }
 
     fn all_keys(&self, databases: std::ops::Range<u8>) -> Size {
-        let of = |db| Size { len: self.keyspace.database_len(db), bytes: self.keyspace.database_bytes(db) };
+        let bytes = if self.forecast.revision < NAMES_REVISION {
+            Keyspace::database_bytes
+        } else {
+            Keyspace::database_name_bytes
+        };
+        let of = |db| Size { len: self.keyspace.database_len(db), bytes: bytes(self.keyspace, db) };
         databases.map(of).fold(self.forecast.total, Size::add)
     }
 
@@ -634,9 +653,9 @@ impl<'a> std::iter::Sum<Operand<'a>> for Size {
     }
 }
 
-/// Estimates a command that runs next.
-pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>) -> Cost {
-    Estimate { keyspace, forecast: &Forecast::default(), call }.cost()
+/// Estimates a command that runs next, in a batch of this revision.
+pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>, revision: u32) -> Cost {
+    Estimate { keyspace, forecast: &Forecast::new(revision), call }.cost()
 }
 
 /// Estimates the removal of a key.
@@ -688,6 +707,8 @@ fn magnitude(arg: Option<&&[u8]>) -> u64 {
     arg.and_then(|arg| parse_int(arg)).map_or(0, i64::unsigned_abs)
 }
 
+/// The first revision in which a walk over the keys pays only for their names, and not for their values.
+const NAMES_REVISION: u32 = 8;
 /// Visiting an element and copying it into a reply.
 pub(super) const ELEMENT: u64 = 40;
 /// Finding a key or an element that is not in the processor's caches.

@@ -5,8 +5,9 @@
 //!
 //! 1. A write gets the seed that it will have on a replica, so it makes the same random choices there.
 //! 2. A key's version is noted before the first command on it, so it is the replica's and not the trial's.
-//! 3. No command takes more than the limit on work, even a read, because the replica may be waiting for its keyspace.
-//!    As everywhere, what a command removes does not count towards that limit.
+//! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
+//!    on the digest of the whole keyspace instead.
+//! 4. No command is refused for its work. A library's script often handles a whole backlog, so every retry would fail too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,9 +16,9 @@ use bytes::Bytes;
 
 use super::cost::{copy_cost, cost_of};
 use super::run::command_seeds;
-use super::{Batch, Loan, Speculation};
+use super::{Batch, Loan, RequestLimit, Speculation};
 use crate::model::classes::{CATALOG_DB, Class, DATABASES, RECEIPTS_DB};
-use crate::model::command::Call;
+use crate::model::command::{Call, Flags};
 use crate::model::error::Error;
 use crate::model::hash::Rng;
 use crate::model::keyspace::{Keyspace, STREAM_NODE_ENTRIES, Watch};
@@ -33,17 +34,23 @@ pub struct Draft {
     /// The keys in `basis.reads`, by database.
     read: BTreeMap<u8, BTreeSet<Bytes>>,
     read_bytes: usize,
+    /// See [`Self::list_all_keys`].
+    lists_all_keys: bool,
     watches: Vec<Watch>,
 
     commands: Vec<u8>,
+    /// The [`Batch::flags`] of the commit. Receipts do not count as adding data.
+    flags: u32,
+    request: Request,
     /// The database and the seeds that a replica will have after `commands`.
     selected: u8,
     seeds: Rng,
-    /// The work that `commands` will be for a replica, and the limit on it.
+    /// The estimate of `commands`. Undoing them takes about as long.
     work: u64,
+    /// The replicated limit on the work of other entries.
     work_max: u64,
-    /// The estimate of the changes so far, including removals. Undoing them takes about as long.
-    undo_work: u64,
+    /// See [`Keyspace::trial_bytes`].
+    trial_bytes: u64,
     /// See [`Self::keep_short`].
     is_short: bool,
 
@@ -53,6 +60,14 @@ pub struct Draft {
     used_bytes: u64,
     headroom: u64,
     receipt_bytes: u64,
+}
+
+/// The running script or `MULTI`: its limit, and what the draft had before it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Request {
+    limit: RequestLimit,
+    earlier_written_bytes: usize,
+    earlier_trial_bytes: u64,
 }
 
 /// Why a [`Draft`] cannot go on. It must be dropped.
@@ -86,13 +101,16 @@ impl Draft {
                 basis,
                 read: BTreeMap::new(),
                 read_bytes: 0,
+                lists_all_keys: false,
                 watches: Vec::new(),
                 commands: Vec::new(),
+                flags: 0,
+                request: Request::default(),
                 selected: CATALOG_DB,
                 seeds: command_seeds(seed),
                 work: 0,
                 work_max: keyspace.work_max,
-                undo_work: 0,
+                trial_bytes: 0,
                 is_short: false,
                 slots_digest,
                 used_bytes: keyspace.used_bytes(),
@@ -127,6 +145,7 @@ impl Draft {
         Batch {
             db: CATALOG_DB.into(),
             commands: self.commands.into(),
+            flags: Some(self.flags),
             multi: true,
             watches: self.watches,
             // The memory limit was checked in the trial. A replica that checked it again could refuse half of a script.
@@ -145,6 +164,17 @@ impl Draft {
     /// quickly.
     pub(crate) const fn keep_short(&mut self) {
         self.is_short = true;
+    }
+
+    /// Makes the commit name every key that was used, as a vote must to lock them. The names then count as writes.
+    pub(crate) const fn list_all_keys(&mut self) {
+        self.lists_all_keys = true;
+    }
+
+    /// Begins a script or a `MULTI`. What earlier ones have written does not count towards its limit.
+    pub(crate) const fn begin_request(&mut self, limit: RequestLimit) {
+        self.request =
+            Request { limit, earlier_written_bytes: self.commands.len(), earlier_trial_bytes: self.trial_bytes };
     }
 
     /// Passes a string to `read`, and makes the commit depend on its key.
@@ -183,6 +213,7 @@ impl Draft {
             self.seeds.next();
         }
         encode_request(args, &mut self.commands);
+        self.flags |= Flags::WRITE.0;
         self.seeds.next();
     }
 
@@ -190,12 +221,12 @@ impl Draft {
         self.commands.len()
     }
 
-    /// About the size of the log entry.
+    /// About the size of the log entry, or more if a digest has replaced its keys.
     pub(crate) const fn entry_bytes(&self) -> usize {
         self.commands.len() + self.read_bytes
     }
 
-    /// Whether a further script could be refused for the work of earlier ones.
+    /// Whether the commit has as much work as one entry of a pipeline may have.
     pub(crate) const fn has_much_work(&self) -> bool {
         self.work > self.work_max / 16
     }
@@ -216,13 +247,8 @@ impl Draft {
 
     fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.note_reads(keyspace, call);
-        let cost = cost_of(keyspace, call);
-        if cost.work > self.work_max {
-            return Err(Interruption::Refused(Error::TOO_MUCH_WORK));
-        }
-        if self.is_short && self.undo_work.saturating_add(cost.total()) > SHORT_WORK_MAX {
-            return Err(Interruption::Recalled);
-        }
+        let cost = cost_of(keyspace, call, Batch::REVISION).total();
+        self.check_short(cost)?;
         if call.command.is_write() {
             let mut seeds = self.seeds;
             // The `SELECT` before the command takes a seed too.
@@ -234,32 +260,51 @@ impl Draft {
 
         let mark = keyspace.change_mark();
         let reply_start = out.buffer.len();
-        keyspace.spare_work.set(self.work_max);
+        let spare_work = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
+        keyspace.spare_work.set(spare_work);
         keyspace.execute(call, out);
-        let spare_work = keyspace.spare_work.replace(u64::MAX);
+        let cost = cost.saturating_add(spare_work - keyspace.spare_work.replace(u64::MAX));
+        // A command that has run out of spare work has failed, and the script must not see that.
+        self.check_short(cost)?;
+        self.trial_bytes = keyspace.trial_bytes();
         self.used_bytes = keyspace.used_bytes();
 
         // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
         if keyspace.change_mark() != mark || call.command.name == "ltrim" {
             self.append(call.db, call.args);
-            let unforeseen = self.work_max - spare_work + 4 * copy_cost((out.buffer.len() - reply_start) as u64);
-            self.work = self.work.saturating_add(cost.work).saturating_add(unforeseen);
-            self.undo_work = self.undo_work.saturating_add(cost.total());
+            self.flags |= Batch::flags_of(call.command);
+            let reply_cost = 4 * copy_cost((out.buffer.len() - reply_start) as u64);
+            self.work = self.work.saturating_add(cost).saturating_add(reply_cost);
         }
-        if self.entry_bytes() > ENTRY_BYTES_MAX || keyspace.trial_bytes() > TRIAL_BYTES_MAX {
-            Err(Interruption::Refused(TOO_LARGE))
-        } else if self.work > self.work_max || spare_work == 0 {
-            Err(Interruption::Refused(Error::TOO_MUCH_WORK))
-        } else {
-            Ok(())
+        self.check_size().map_err(Interruption::Refused)
+    }
+
+    /// Fails if the draft must stay short, and has no room for a command with this cost.
+    const fn check_short(&self, cost: u64) -> Result<(), Interruption> {
+        let is_long = self.work.saturating_add(cost) > SHORT_WORK_MAX;
+        if self.is_short && is_long { Err(Interruption::Recalled) } else { Ok(()) }
+    }
+
+    fn check_size(&self) -> Result<(), Error> {
+        let Request { limit, earlier_written_bytes, earlier_trial_bytes } = self.request;
+        let name_bytes = if self.lists_all_keys { self.read_bytes } else { 0 };
+        limit.check(self.commands.len() - earlier_written_bytes + name_bytes)?;
+
+        let trial_bytes_max = TRIAL_BYTES_PER_BYTE * limit.0 as u64;
+        if self.trial_bytes - earlier_trial_bytes > trial_bytes_max {
+            let advice = "nothing was changed; raise --cache-request-bytes-max";
+            return Err(format!(
+                "LIMIT the script's changes need over {trial_bytes_max} bytes of memory, and {advice}"
+            )
+            .into());
         }
+        Ok(())
     }
 
     /// Makes the commit depend on every key that the command can touch.
     fn note_reads(&mut self, keyspace: &Keyspace, Call { command, args, db, .. }: Call<'_>) {
         if command.reaches_any_key(args) {
-            self.basis.digest = Some(self.loan.digest());
-            self.basis.slots_digest = Some(self.slots_digest);
+            self.depend_on_all_keys();
         }
         for key in command.keys(args) {
             self.note_read(keyspace, db, key);
@@ -285,15 +330,25 @@ impl Draft {
             read.insert(key.clone());
             self.basis.reads.push(Watch { db: db.into(), key, version });
         }
+        if self.read_bytes > READ_BYTES_MAX && !self.lists_all_keys {
+            self.depend_on_all_keys();
+            self.basis.reads = Vec::new();
+        }
+    }
+
+    fn depend_on_all_keys(&mut self) {
+        self.basis.digest = Some(self.loan.digest());
+        self.basis.slots_digest = Some(self.slots_digest);
     }
 }
 
 /// About 50 ms, which is well below the time after which followers start an election.
 const SHORT_WORK_MAX: u64 = 50_000_000;
-const ENTRY_BYTES_MAX: usize = 16 << 20;
-/// Bounds the memory of a trial, in which a deletion frees nothing.
-const TRIAL_BYTES_MAX: u64 = 256 << 20;
-const TOO_LARGE: Error =
-    Error::new("ERR a script in a durable database may write 16 MiB and add or change 256 MiB; nothing was changed");
+/// The memory that a trial may take for each byte of the size limit. A deletion in a trial frees nothing, and a short
+/// command such as `COPY` can add any amount.
+const TRIAL_BYTES_PER_BYTE: u64 = 8;
+/// The largest list of keys in a commit. A list is preferred, because a commit with a digest must wait until no
+/// transaction across groups has a lock.
+const READ_BYTES_MAX: usize = 1 << 20;
 /// The size of a read in the entry, besides its key.
 const READ_OVERHEAD_BYTES: usize = 16;

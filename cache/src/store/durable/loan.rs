@@ -106,6 +106,11 @@ impl Durable {
         (!is_quick).then(|| loan.clone())
     }
 
+    /// Whether anybody still has the loan. A borrower drops it when its scripts end.
+    pub(crate) fn has_borrower(&self) -> bool {
+        self.lent.as_ref().is_some_and(|lent| Arc::strong_count(&lent.loan.0) > 1)
+    }
+
     pub(crate) const fn is_lent(&self) -> bool {
         self.lent.is_some()
     }

@@ -31,7 +31,7 @@ mod sections;
 mod speculation;
 mod steps;
 
-pub use batch::{Batch, End, Eviction, Replies, Speculation};
+pub use batch::{Batch, End, Eviction, Replies, RequestLimit, Speculation};
 use bytes::Bytes;
 pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
@@ -390,7 +390,7 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 7;
+    pub const REVISION: u32 = 8;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {
@@ -406,9 +406,9 @@ impl Batch {
     }
 
     /// Whether a full disk is a reason to refuse the batch. *Receipts*, which record the outcome of each connection's
-    /// last script, are bounded and do not count. O(commands).
+    /// last script, are bounded and do not count. O(commands), unless [`Self::flags`] is set.
     pub fn adds_data(&self) -> bool {
-        if self.speculation.is_none() {
+        if self.speculation.is_none() || self.flags.is_some() {
             return self.has(Flags::DENYOOM);
         }
         let mut is_receipt = false;
@@ -453,7 +453,7 @@ impl Batch {
 
     /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
     pub(crate) fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
-        let mut forecast = Forecast::default();
+        let mut forecast = Forecast::new(self.revision);
         let mut work = 0u64;
         self.for_each_call(now_ms, |call| {
             work = work.saturating_add(forecast.advance(keyspace, call).work);

@@ -17,7 +17,7 @@
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
 //!   or its client is exempt.
 //! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
-//! - The commit of scripts was checked against the limit while they ran.
+//! - The commit of scripts is exempt: see `draft.rs`.
 //!
 //! The part of a batch that scripts have added is its `speculation`. A *long read* is a batch that only reads, and
 //! takes too long for a turn.
@@ -350,7 +350,7 @@ impl Run {
             let limit = self.pipeline_limit();
             let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
             let cost = match call {
-                Some(call) if needs_cost => cost_of(keyspace, call),
+                Some(call) if needs_cost => cost_of(keyspace, call, self.batch.revision),
                 _ => Cost::default(),
             };
 
@@ -495,7 +495,7 @@ impl Run {
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
             _ if may_skip && !self.replies_wanted => {}
-            _ if may_skip && has_too_many_replies => out.error("ERR the replies exceed 512 MiB"),
+            _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch;
@@ -525,7 +525,7 @@ impl Run {
         } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.
             self.replies.bytes.truncate(start);
-            self.replies.bytes.extend(b"-ERR the command ran, but the replies exceed 512 MiB\r\n");
+            self.replies.bytes.extend(b"-LIMIT the command ran, but the replies exceed 512 MiB\r\n");
         }
         if self.replies.end == End::Complete {
             self.replies.ends.push(self.replies.bytes.len());

@@ -43,8 +43,8 @@ impl Speculation {
         if !has_same_seed || !self.reads.iter().all(is_unchanged) {
             return false;
         }
-        // The digest is set if the scripts depend on all keys, as with `KEYS`. Then no key at all may have changed, or
-        // have a disputed deadline.
+        // The digest is set if the scripts depend on all keys, as with `KEYS`, or on too many to list. Then no key at all
+        // may have changed, or have a disputed deadline.
         self.digest.is_none_or(|seen| {
             let mut expired = keyspace.expired(disputed.end).chain(keyspace.with_expired_fields(disputed.end));
             seen == keyspace.digest() && (disputed.is_empty() || !expired.any(is_disputed))

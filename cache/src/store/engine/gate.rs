@@ -11,8 +11,9 @@
 //! Unless the gate is open, operations are *held*. They follow the commit in the log, so they cannot make it fail.
 //!
 //! 1. The gate affects only the progress of writes: each commit checks what its scripts have read.
-//! 2. A held operation, or a read, waits for a loan for a limited time, the loan's *patience*. Then the store *recalls*
-//!    the loan, and the scripts start again with twice the patience. A long undo runs on another thread first.
+//! 2. A held operation, or a read, waits for a first attempt only for the loan's *patience*. Then the store *recalls* the
+//!    loan, and the scripts start again. A long undo runs on another thread first. A later attempt keeps its loan for as
+//!    long as it runs, so other clients cannot starve it. Its patience only bounds the wait for a commit that is lost.
 //! 3. A loan stays until somebody needs the keyspace. Expiry and eviction wait for it.
 //! 4. Scripts that have only read need no entry: see [`Gate::vouches_for`].
 
@@ -30,13 +31,21 @@ use crate::{End, Replies};
 pub(super) struct Gate {
     state: State,
     /// The operations that wait for the gate to open. The member limits how many a leader may hold back.
-    held: Vec<(CommandId, Op)>,
+    held: Vec<Held>,
     /// The operations that have passed, until they are applied or dropped.
     in_flight: BTreeSet<CommandId>,
     /// The number of the latest loan. The first is 1.
     last_loan: u64,
     /// The latest loan after which the state has changed by something that has not passed this gate.
     last_bypassed_loan: u64,
+}
+
+/// An operation that waits at the gate.
+#[derive(Debug)]
+struct Held {
+    command: CommandId,
+    op: Op,
+    since: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,6 +64,8 @@ enum State {
     Lent {
         patience: Nanos,
         ends_at: Nanos,
+        /// Until then the patience starts again when it ends. `None` for a first attempt, and once the scripts have ended.
+        renews_until: Option<Nanos>,
     },
 }
 
@@ -77,7 +88,7 @@ impl Gate {
 
     /// Notes that somebody waits for the loan to end, which starts its patience.
     pub(super) fn note_waiter(&mut self, now: Nanos) {
-        if let State::Lent { patience, ends_at } = &mut self.state {
+        if let State::Lent { patience, ends_at, .. } = &mut self.state {
             *ends_at = now.after(*patience).min(*ends_at);
         }
     }
@@ -97,7 +108,7 @@ impl Gate {
     /// Forgets a command that has been applied or dropped.
     pub(super) fn concluded(&mut self, command: CommandId) {
         if !self.in_flight.remove(&command) {
-            self.held.retain(|(held, _)| *held != command);
+            self.held.retain(|held| held.command != command);
         }
     }
 
@@ -111,8 +122,8 @@ impl Gate {
     }
 
     /// Holds the operation that ends the loan, so that it passes before those that have waited for the loan.
-    pub(super) fn hold_first(&mut self, command: CommandId, op: Op) {
-        self.held.insert(0, (command, op));
+    pub(super) fn hold_first(&mut self, now: Nanos, command: CommandId, op: Op) {
+        self.held.insert(0, Held { command, op, since: now });
     }
 
     pub(super) const fn is_lent_as(&self, loan: u64) -> bool {
@@ -132,7 +143,7 @@ impl CacheStore {
             return Some(op);
         }
         self.gate.note_waiter(cx.now);
-        self.gate.held.push((command, op));
+        self.gate.held.push(Held { command, op, since: cx.now });
         None
     }
 
@@ -163,7 +174,8 @@ impl CacheStore {
             job::take_rows(&mut self.durable, &mut self.rows);
         }
         let patience = Nanos(PATIENCE_MIN.0 << failures.min(16)).min(PATIENCE_MAX);
-        self.gate.state = State::Lent { patience, ends_at: cx.now.after(LOAN_MAX) };
+        let ends_at = cx.now.after(LOAN_MAX);
+        self.gate.state = State::Lent { patience, ends_at, renews_until: (failures > 0).then_some(ends_at) };
         if !self.gate.held.is_empty() || !self.reads.is_empty() {
             self.gate.note_waiter(cx.now);
         }
@@ -178,11 +190,21 @@ impl CacheStore {
         }
     }
 
-    /// Opens the gate because its time is up, or starts the job after which it opens.
+    /// Handles the end of the patience: renews it, opens the gate, or starts the job after which it opens.
     pub(super) fn time_out_gate(&mut self, cx: &mut Context<Self>) {
+        if let State::Lent { patience, ends_at, renews_until } = &mut self.gate.state
+            && renews_until.is_some_and(|until| cx.now < until)
+        {
+            *ends_at = cx.now.after(*patience);
+            // The scripts may have ended just now, so their commit gets this whole patience to arrive.
+            if !self.durable.has_borrower() {
+                *renews_until = None;
+            }
+            return;
+        }
         let Some(loan) = self.durable.recall() else { return self.open_gate(cx) };
         // Waiting for the command and the undo here would stop the heartbeats, and could cause an election.
-        self.gate.state = State::Lent { patience: LOAN_MAX, ends_at: cx.now.after(LOAN_MAX) };
+        self.gate.state = State::Lent { patience: LOAN_MAX, ends_at: cx.now.after(LOAN_MAX), renews_until: None };
         Job::Undo(loan).offload(cx);
     }
 
@@ -192,7 +214,14 @@ impl CacheStore {
             cx.answer(ticket, Ok(no_loan()));
         }
         self.durable.reclaim();
-        for (command, op) in self.gate.held.drain(..) {
+        for Held { command, mut op, since } in self.gate.held.drain(..) {
+            // Writes to other stores pass the gate. A client that has given up on this transaction may have made one,
+            // which the transaction must not overwrite.
+            if let Op::Txn(txn) = &mut op
+                && cx.now.since(since) > PATIENCE_MAX
+            {
+                txn.mark_stale();
+            }
             self.gate.in_flight.insert(command);
             cx.prepared(command, op);
         }

@@ -9,7 +9,7 @@
 //! ```
 //! A Redis command cannot stop halfway, so the keyspace moves into the job and comes back with the result. The entry is
 //! paused meanwhile: no store is read or changed, but heartbeats and votes go on. The replicated limit on work keeps
-//! that short. The jobs of `background.rs` pause nothing.
+//! that short, except for scripts. The jobs of `background.rs` pause nothing.
 
 use triune_member::store::{Context, Ticket};
 use triune_storage::StoreBatch;

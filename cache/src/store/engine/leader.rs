@@ -156,7 +156,7 @@ impl CacheStore {
         let loan = txn.loan();
         match self.preparations.evaluated(id) {
             Some(command) if loan.is_some_and(|loan| self.gate.is_lent_as(loan)) => {
-                self.gate.hold_first(command, Op::Txn(txn));
+                self.gate.hold_first(cx.now, command, Op::Txn(txn));
             }
             Some(command) => {
                 if let Some(op) = self.pass_gate(cx, command, Op::Txn(txn)) {

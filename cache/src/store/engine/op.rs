@@ -110,6 +110,11 @@ impl Operation for Op {
         }
     }
 
+    /// The server applies `--cache-request-bytes-max`. A transaction across stores has one limit for all of them.
+    fn has_own_size_limit(&self) -> bool {
+        !matches!(self, Self::Txn(_))
+    }
+
     /// Says what a full disk does to the operation: `Growing` ones are refused, and `Essential` ones pass every alarm.
     fn weight(&self) -> Weight {
         match self {

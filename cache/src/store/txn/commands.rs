@@ -35,7 +35,10 @@ impl Step {
         let command = Command::resolve(&slices(args))?;
         if !command.is_data() {
             let name = command.name;
-            return Err(format!("ERR '{name}' cannot be part of a transaction across stores, classes or groups").into());
+            return Err(format!(
+                "UNSUPPORTED '{name}' cannot be part of a transaction across stores, classes or groups"
+            )
+            .into());
         }
         // Redis checks this only when it runs the command. After a split, the complete pairs would be stored.
         if command.name == "mset" && args.len().is_multiple_of(2) {

@@ -137,7 +137,7 @@ impl Durable {
             }
         }
         if let Some(outcome) = txn.script_outcome(succeeded) {
-            // The limit on work was applied in the leader's trial.
+            // Scripts have a time limit in the leader's trial, and no limit on work.
             if is_full && outcome.writes.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }

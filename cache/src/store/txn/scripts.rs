@@ -108,6 +108,11 @@ impl Txn {
         self
     }
 
+    /// Makes every replica refuse the transaction, as one whose trial has failed. Its coordinator then tries again.
+    pub(crate) fn mark_stale(&mut self) {
+        self.scripts = Some(Box::default());
+    }
+
     /// The loan of the keyspace that the trial has left open, if there was a trial.
     pub(crate) fn loan(&self) -> Option<u64> {
         self.scripts.as_ref().filter(|scripts| scripts.outcome.is_some()).map(|scripts| scripts.loan)
@@ -158,7 +163,7 @@ impl Txn {
             Ok(replies) => ScriptOutcome { writes, replies, publications, failure: None },
             // The versions stay. A script may have failed only because a key was locked, and still had its old value.
             Err(reason) => {
-                let writes = Batch { commands: Bytes::new(), ..writes };
+                let writes = Batch { commands: Bytes::new(), flags: None, ..writes };
                 ScriptOutcome { writes, failure: Some(reason), ..ScriptOutcome::default() }
             }
         };
@@ -239,4 +244,4 @@ const FAILURE_BYTES_MAX: usize = 1 << 10;
 /// Every replica checks the keys of an outcome without a pause, and a vote stores it in a row.
 const OUTCOME_BYTES_MAX: usize = 4 << 20;
 const TOO_LARGE: &str =
-    "ERR the writes, the names of keys, the replies and the messages of a transaction with scripts may have 4 MiB";
+    "LIMIT the writes, the names of keys, the replies and the messages of a transaction with scripts may have 4 MiB";

@@ -240,9 +240,9 @@ fn what_a_script_writes_publishes_and_registers_is_bounded() {
     let mut world = World::new();
     let conn = world.connect(0, 9);
     let repeat = |command| {
-        format!("local s = 'x' for _ = 1, 20 do s = s .. s end for i = 1, 40 do redis.call('{command}', i, s) end")
+        format!("local s = 'x' for _ = 1, 20 do s = s .. s end for i = 1, 65 do redis.call('{command}', i, s) end")
     };
-    assert_has(world.eval(conn, &repeat("set")), "may write 16 MiB");
+    assert_has(world.eval(conn, &repeat("set")), "-LIMIT request is too large");
     assert_has(world.eval(conn, &repeat("publish")), "may publish 32 MiB");
     let many = "#!lua name=many\nfor i = 0, 4096 do redis.register_function('f' .. i, function() end) end";
     assert_has(world.call(conn, &["FUNCTION", "LOAD", many]), "4096 functions");
@@ -274,7 +274,7 @@ fn a_script_cannot_go_on_after_selecting_the_other_class() {
             let select = select.replace("DB", &other.to_string());
             for before in ["", "redis.call('set', 'earlier', 1)"] {
                 let reply = world.eval(conn, &format!("{before} {select} return redis.call('set', 'lock', 1, 'NX')"));
-                assert!(reply.starts_with("-ERR") && reply.contains("--cache-memory-databases"), "{reply}");
+                assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("--cache-memory-databases"), "{reply}");
             }
         }
         world.check(conn, "EXISTS lock;EXISTS earlier", if db == 0 { ":0 :1" } else { ":0 :0" });

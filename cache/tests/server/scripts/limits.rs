@@ -1,5 +1,6 @@
 //! Scripts when memory or the disk is full, and under steady load.
 
+use triune_cache::testing::RequestLimit;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input, Settings};
 use triune_cache::{Batch, Speculation};
 
@@ -75,11 +76,48 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
 }
 
 #[test]
-fn the_names_of_missing_keys_are_limited() {
-    let mut world = World::new();
+fn reads_do_not_count_towards_the_size_limit() {
+    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
     let conn = world.connect(0, 9);
-    let script = "local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end";
-    assert_has(world.eval(conn, script), "16 MiB");
+    let script = "local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end
+        return redis.call('incr', 'n')";
+    assert_eq!(world.eval(conn, script), ":1");
+}
+
+#[test]
+fn each_script_of_a_round_has_the_whole_size_limit() {
+    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+    // The first entry of a log sets the hash seed, which a commit of scripts cannot know.
+    world.log.write("DEL k", world.cluster.now);
+    let [first, second, too_large, last] = [900, 900, 1_000, 900].map(|bytes| {
+        let conn = world.connect(0, 9);
+        world.send(conn, &["EVAL", &format!("return redis.call('append', 'k', ('x'):rep({bytes}))"), "0"]);
+        conn
+    });
+    assert_eq!([first, second, last].map(|conn| world.output(conn)), [":900", ":1800", ":2700"]);
+    assert_has(world.output(too_large), "-LIMIT request is too large");
+    assert_eq!(world.log.entries.len(), 2, "the scripts share one entry");
+}
+
+#[test]
+fn the_scripts_of_a_multi_share_the_size_limit() {
+    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+    let conn = world.connect(0, 9);
+    let eval = "EVAL \"redis.call('append', 'k', ('x'):rep(600))\" 0";
+    world.cluster.send(conn, &format!("MULTI;{eval};{eval};EXEC"));
+    assert_has(world.output(conn), "-EXECABORT Transaction discarded because of: LIMIT");
+    world.check(conn, "EXISTS k", ":0");
+}
+
+#[test]
+fn a_script_waits_for_the_long_commit_of_another() {
+    let mut world = World::with_list(0);
+    let [first, second] = [0, 1].map(|member| world.connect(member, 9));
+    world.send(first, &["EVAL", "return redis.call('incr', 'n')", "0"]);
+    world.carry_out(0, &mut |_| ());
+    world.send(second, &["EVAL", "return redis.call('incr', 'n')", "0"]);
+    world.cluster.advance(6_000);
+    assert_eq!(world.output(second), ":2");
 }
 
 #[test]
@@ -98,6 +136,17 @@ fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_lis
 
 #[test]
 fn a_full_disk_stops_only_the_scripts_that_add_data() {
+    assert_eq!(replies_if_new_data_is_refused("MISCONF"), ["+PONG", ":40", "-MISCONF", "$1 x"]);
+}
+
+#[test]
+fn the_refusal_of_a_shared_entry_reaches_only_the_script_that_causes_it() {
+    assert_eq!(replies_if_new_data_is_refused("OOM"), ["+PONG", ":40", "-OOM", "$1 x"]);
+    assert_eq!(replies_if_new_data_is_refused("LIMIT"), ["+PONG", ":40", "-LIMIT", "$1 x"]);
+}
+
+/// Runs four scripts, of which only the third adds data.
+fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
     let mut world = World::with_list(0);
     let calls = ["'ping'", "'llen', 'list'", "'set', 'k', 1", "'lpop', 'list'"];
     let conns = calls.map(|_| world.connect(0, 9));
@@ -108,26 +157,32 @@ fn a_full_disk_stops_only_the_scripts_that_add_data() {
     while let Some((member, effect)) = world.cluster.effects.first() {
         match effect {
             Effect::Durable(call, _, DurableRequest::Write(batch)) if batch.adds_data() => {
-                let (member, refusal) = (*member, Input::Durable(*call, DurableResult::Refused("MISCONF".into())));
+                let (member, refusal) = (*member, Input::Durable(*call, DurableResult::Refused(error.into())));
                 world.cluster.effects.remove(0);
                 world.cluster.step(member, refusal);
             }
             _ => world.carry_out(0, &mut |_| ()),
         }
     }
-    assert_eq!(conns.map(|conn| world.output(conn)), ["+PONG", ":40", "-MISCONF", "$1 x"]);
+    conns.map(|conn| world.output(conn))
 }
 
 #[test]
-fn a_script_whose_writes_would_hold_up_the_log_changes_nothing() {
+fn the_limit_on_work_does_not_apply_to_scripts() {
     let mut world = World::with_list(0);
-    world.log.replica.set_work_max(1_000_000);
+    world.log.replica.set_work_max(10_000);
     let conn = world.connect(0, 9);
-    let sorts = |count| format!("for i = 1, {count} do redis.call('sort', 'list', 'alpha', 'store', 'out') end");
-    assert_has(world.eval(conn, &sorts(100)), "--cache-work-max");
-    world.check(conn, "EXISTS out", ":0");
-    assert_eq!(world.eval(conn, &sorts(10)), "$-1");
-    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort_ro', 'list', 'alpha') end"), "$-1");
+    assert_eq!(world.eval(conn, "return #redis.call('sort_ro', 'list', 'alpha')"), ":40");
+    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort', 'list', 'alpha', 'store', 'out') end"), "$-1");
+    world.check(conn, "LLEN out", ":40");
+}
+
+#[test]
+fn a_script_does_not_see_that_its_first_attempt_ran_out_of_spare_work() {
+    let mut world = World::with_list(0);
+    let conn = world.connect(0, 9);
+    world.check(conn, "SETRANGE x 500000 x", ":500001");
+    assert_eq!(world.eval(conn, "return #redis.pcall('sort_ro', 'list', 'by', '*', 'alpha')"), ":40");
 }
 
 impl World {

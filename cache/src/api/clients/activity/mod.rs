@@ -11,6 +11,7 @@ mod batches;
 mod changes;
 mod latency;
 mod monitor;
+mod refusals;
 mod slowlog;
 mod statistics;
 
@@ -21,6 +22,7 @@ use triune_transport::Nanos;
 use self::batches::Batches;
 pub use self::batches::{ChangeKind, CommandSink, ServedBatch};
 use self::latency::Spikes;
+use self::refusals::RefusalLog;
 use self::slowlog::Slowlog;
 use self::statistics::Statistics;
 use super::Clients;
@@ -35,6 +37,7 @@ pub(crate) struct Activity {
     pub(super) statistics: Statistics,
     pub(super) monitors: BTreeSet<ConnectionId>,
     pub(super) batches: Batches,
+    refusals: RefusalLog,
     slowlog: Slowlog,
     spikes: Spikes,
 }
@@ -80,6 +83,7 @@ impl Clients {
         self.activity.batches.add(conn.db, command, args, duration);
         if let Some(error) = error {
             self.activity.batches.add_error(error);
+            self.activity.refusals.note(self.router.time.now, conn, answered);
         }
         self.audit(conn, command, args, error);
         let has_run = self.activity.statistics.count(command, error, duration);

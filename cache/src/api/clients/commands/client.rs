@@ -262,7 +262,7 @@ pub(super) fn client_name(what: &str, name: &[u8]) -> Result<String, String> {
         return Err(format!("ERR {what} cannot contain spaces, newlines or special characters."));
     }
     if name.len() > NAME_BYTES_MAX {
-        return Err(format!("ERR {what} cannot be longer than {NAME_BYTES_MAX} bytes."));
+        return Err(format!("LIMIT {what} cannot be longer than {NAME_BYTES_MAX} bytes."));
     }
     Ok(String::from_utf8_lossy(name).into_owned())
 }

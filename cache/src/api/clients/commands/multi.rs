@@ -325,7 +325,7 @@ impl Clients {
             Err(Stop::Wait) => return Err(Stop::Wait),
             Err(Stop::Error(text)) => text,
             // The part has run, so a reply can be missing only if the owner does not know the command.
-            Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
+            Ok(()) => b"UNSUPPORTED the owner of the cache does not support this command".to_vec(),
         };
 
         // `multi` stays set, which tells the handlers that they must not wait.

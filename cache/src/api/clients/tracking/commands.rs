@@ -209,7 +209,7 @@ impl Options {
     /// Adds the tracker's `existing` prefixes to the new ones, and checks that none overlaps another.
     fn add_prefixes(&mut self, existing: &[Bytes]) -> Result<(), String> {
         if self.prefixes.iter().chain(existing).map(|prefix| prefix.len() + 64).sum::<usize>() > PREFIXES_BYTES_MAX {
-            return Err("ERR too many tracking prefixes, or they are too long".into());
+            return Err("LIMIT too many tracking prefixes, or they are too long".into());
         }
         let mut rest = &*self.prefixes;
         while let Some(prefix) = rest.split_off_first() {

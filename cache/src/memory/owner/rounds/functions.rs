@@ -95,7 +95,9 @@ impl Engine {
         let load = |code| catalog.add(self.runtime.load_library(self.rng.next(), code, session)?);
         added.into_iter().try_for_each(load).inspect_err(|_| self.runtime.retain_libraries(&self.catalog.decoded))?;
         let (Store::Durable(workspace), FIRST) = (&mut *session.store, session.group) else {
-            return Err(Error::new("ERR functions cannot be changed in a transaction with keys outside group 0"));
+            return Err(Error::new(
+                "UNSUPPORTED functions cannot be changed in a transaction with keys outside group 0",
+            ));
         };
         let encoded = catalog.encode_to_vec();
         let command: &[&[u8]] =
@@ -180,6 +182,6 @@ pub(crate) fn write_stats(running: Option<(&str, &[u8], u64)>, size: (usize, usi
     out.count(size.1);
 }
 
-const UNREADABLE: Error = Error::new("ERR the stored functions cannot be read");
+const UNREADABLE: Error = Error::new("REJECTED the stored functions cannot be read");
 const WRONG_POLICY: Error =
     Error::new("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.");

@@ -255,6 +255,11 @@ impl Engine {
         for_each_command(batch, |command, args| {
             let out = &mut Writer::new(&mut bytes, if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
             session.position = ends.len();
+            if let Store::Durable(workspace) = session.store
+                && (ends.is_empty() || !batch.multi)
+            {
+                workspace.begin_request();
+            }
             let rejection = context.rejected.filter(|position| *position == ends.len() as u64);
             match rejection {
                 Some(_) => out.error(&context.rejection),
@@ -331,7 +336,7 @@ impl Engine {
             }
             ("flush", _) => return Err(Error::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
             (_, [mode]) if mode.eq_ignore_ascii_case(b"no") => out.ok(),
-            _ => return Err(Error::new("ERR the Lua debugger is not supported")),
+            _ => return Err(Error::new("UNSUPPORTED the Lua debugger is not supported")),
         }
         Ok(())
     }

@@ -195,7 +195,7 @@ impl<'a> Session<'a> {
             (name @ ("publish" | "spublish"), [word, channel, payload]) => {
                 self.published_bytes += size_of::<Publication>() + channel.len() + payload.len();
                 if self.published_bytes > PUBLISHED_BYTES_MAX {
-                    return out.error("ERR a script may publish 32 MiB");
+                    return out.error("LIMIT a script may publish 32 MiB");
                 }
                 self.ask_server(&[word, channel, b""], out);
                 let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
@@ -328,7 +328,7 @@ impl Host for Session<'_> {
 }
 
 const BOTH_CLASSES: &str =
-    "ERR a script cannot use both memory databases (--cache-memory-databases) and durable databases";
+    "UNSUPPORTED a script cannot use both memory databases (--cache-memory-databases) and durable databases";
 const ROUND_BYTES: usize = 1 << 20;
 const PUBLISHED_BYTES_MAX: usize = 32 << 20;
 const LOGGED_LINES_MAX: usize = 1000;

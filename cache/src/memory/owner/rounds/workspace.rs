@@ -10,7 +10,7 @@ use super::ScriptHost;
 use super::receipts::{Receipt, Receipts};
 use crate::memory::messages::{Context, DurableRequest, DurableResult, Reply};
 use crate::model::partition::SlotSet;
-use crate::store::durable::{Draft, Interruption};
+use crate::store::durable::{Draft, Interruption, RequestLimit};
 use crate::{Batch, Call, Classes, Command, DATABASES, Error, Loan, Protocol, SLOTS, Watch, Writer};
 
 #[derive(Debug)]
@@ -20,6 +20,7 @@ pub(crate) struct Workspace {
     slots: Option<SlotSet>,
     slots_digest: u64,
     pub(super) classes: Classes,
+    limit: RequestLimit,
     /// The earlier attempts of these scripts that have had a conflict or a recall.
     pub(crate) failures: u32,
     /// Whether the commit is part of a transaction across stores, which is logged even if the scripts have only read.
@@ -43,17 +44,18 @@ pub(crate) enum Failure {
     NoLoan,
     /// The running command must get this error and leave no trace.
     Rejected(Error),
-    /// The replica cannot be read. All jobs get this error.
+    /// The round cannot run. A job gets this error if it fails in a round of its own too.
     Unavailable(Error),
 }
 
 impl Workspace {
-    pub(crate) fn new(group: GroupId, slots: SlotSet, classes: Classes, failures: u32) -> Self {
+    pub(crate) fn new(group: GroupId, slots: SlotSet, classes: Classes, limit: RequestLimit, failures: u32) -> Self {
         Self {
             group,
             slots_digest: slots.digest(),
             slots: (slots.count() < SLOTS.into()).then_some(slots),
             classes,
+            limit,
             failures,
             is_always_logged: false,
             loan: None,
@@ -77,10 +79,21 @@ impl Workspace {
             Ok(loan) => (Some(loan), None),
             Err(failure) => (None, Some(failure)),
         };
+        let Some((_, draft)) = &mut self.loan else { return };
+        if self.is_always_logged {
+            draft.list_all_keys();
+        }
         // Only during a first attempt can a flush need the keyspace. The member's loop then waits for the running
         // command and the undo, so long work is left to the second attempt.
-        if let (Some((_, draft)), 0) = (&mut self.loan, self.failures) {
+        if self.failures == 0 {
             draft.keep_short();
+        }
+    }
+
+    /// Begins a script or a `MULTI`, which gets the whole size limit.
+    pub(super) const fn begin_request(&mut self) {
+        if let Some((_, draft)) = &mut self.loan {
+            draft.begin_request(self.limit);
         }
     }
 

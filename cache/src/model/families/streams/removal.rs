@@ -69,7 +69,7 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
     let groups: Vec<_> = stream.groups().keys().filter(|_| policy != Policy::KeepPending).cloned().collect();
     let lookups = ids.len() as u64 * groups.len() as u64;
     if lookups > LOOKUPS_MAX {
-        return Err(Error::new("ERR too many IDs for a stream with this many groups"));
+        return Err(Error::new("LIMIT too many IDs for a stream with so many groups"));
     }
     // A replicated write has a limit on its work, because it holds up the log. This fails beyond that limit.
     cx.db.spend(lookups * WORK_PER_LOOKUP)?;

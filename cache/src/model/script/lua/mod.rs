@@ -79,6 +79,7 @@ impl Interpreter {
     }
 
     pub(super) fn compile(&self, source: &[u8]) -> std::result::Result<Compiled, Error> {
+        check_source_size(source)?;
         compile(&self.lua, source, "@user_script", &self.environment)
             .and_then(|function| self.lua.create_registry_value(function).map(Compiled))
             .map_err(|error| Error::join(&[b"ERR Error compiling script (new function): ", &message(&error)]))
@@ -90,6 +91,7 @@ impl Interpreter {
         source: &[u8],
         host: &mut dyn Host,
     ) -> std::result::Result<Vec<(Signature, Compiled)>, Error> {
+        check_source_size(source)?;
         let body = compile(&self.lua, source, "@user_function", &self.environment)
             .map_err(|error| Error::join(&[b"ERR Error compiling function: ", &message(&error)]))?;
         let show = |globals| self.environment.metatable().expect("it is a proxy").raw_set("__index", globals);
@@ -231,10 +233,11 @@ fn check_buffer(lua: &Lua, len: usize) -> Result<()> {
     if len > HEAP_BYTES_MAX { Err(raise(OUT_OF_MEMORY)) } else { check_stop(lua) }
 }
 
+const fn check_source_size(source: &[u8]) -> std::result::Result<(), Error> {
+    if source.len() > SOURCE_BYTES_MAX { Err(Error::new("LIMIT the source is larger than 4 MiB")) } else { Ok(()) }
+}
+
 fn compile(lua: &Lua, source: &[u8], name: &str, environment: &Table) -> Result<Function> {
-    if source.len() > SOURCE_BYTES_MAX {
-        return Err(mlua::Error::runtime("the source is larger than 4 MiB"));
-    }
     if source.starts_with(b"\x1b") {
         return Err(mlua::Error::runtime("binary chunks cannot be loaded"));
     }
@@ -253,7 +256,8 @@ fn load_string(args: Args<'_>) -> Result<MultiValue> {
     let name = args.bytes(1)?;
     let name = String::from_utf8_lossy(name.get(..128).unwrap_or(&name)).replace('\0', " ");
     let environment = args.get(2).as_table().expect("the sandbox passes it");
-    match compile(args.lua, &source, &name, environment) {
+    let size_check = check_source_size(&source).map_err(mlua::Error::runtime);
+    match size_check.and_then(|()| compile(args.lua, &source, &name, environment)) {
         Ok(function) => one(Value::Function(function)),
         Err(error) => Ok([Value::Nil, string(args.lua, &message(&error))?].into_iter().collect()),
     }
@@ -351,7 +355,7 @@ const LIBRARIES: [(&str, &[Native]); 8] = [
 
 /// The limit on Lua's memory. Garbage counts too, so a script can rely on about half of it.
 const HEAP_BYTES_MAX: usize = 256 << 20;
-const OUT_OF_MEMORY: &str = "ERR not enough memory: a script may use 256 MiB";
+const OUT_OF_MEMORY: &str = "LIMIT not enough memory: a script may use 256 MiB";
 const NESTING_MAX: usize = 1000;
 /// Lua's limit for the results of a function.
 const RESULTS_MAX: usize = 8000;

@@ -63,7 +63,7 @@ pub(super) fn register_function(args: Args<'_>) -> Result<MultiValue> {
     let loading = state.loading.as_mut().ok_or_else(|| misuse("", " can only be called on FUNCTION LOAD command"))?;
     loading.bytes += size_of::<Signature>() + name.len() + description.as_ref().map_or(0, Vec::len);
     if loading.bytes > SOURCE_BYTES_MAX {
-        return Err(raise("ERR the names and descriptions of the functions are larger than 4 MiB"));
+        return Err(raise("LIMIT the names and descriptions of the functions are larger than 4 MiB"));
     }
     match loading.functions.insert(name.to_ascii_lowercase(), (Signature { name, description, flags: flags.0 }, code)) {
         Some(_) => Err(raise("ERR Function already exists in the library")),

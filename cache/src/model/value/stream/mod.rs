@@ -245,6 +245,6 @@ pub(crate) fn short_name(name: &[u8]) -> Result<&[u8]> {
     if name.len() <= 1024 {
         Ok(name)
     } else {
-        Err(Error::new("ERR the name of a group or consumer exceeds 1024 bytes"))
+        Err(Error::new("LIMIT a name of a group or consumer exceeds 1024 bytes"))
     }
 }

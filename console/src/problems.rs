@@ -6,7 +6,7 @@
 //! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters. A
 //! *source* is a SQL database whose transactions take effect in Triune.
 
-use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, Status};
+use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::{Level, Usage};
 use triune_member::memory;
 use triune_txn::source;
@@ -77,16 +77,18 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             add("Too many disks are full", "All stores refuse new data. Delete data, or enlarge the disks.");
         }
     }
-    if status.room.own_memory_is_short {
+    if status.room.own_memory == MemoryLevel::Stuck {
+        add("The memory budget is used up", "The member drops behind. Restart it with more memory (--memory-bytes).");
+    } else if status.room.is_short_of_memory() {
         add(
             "The memory budget is nearly used up",
             "Delete data and compact the history of keys, or give this member more memory (--memory-bytes).",
         );
     }
-    if status.room.any_memory_is_short {
+    if status.room.lacks_memory {
         add(
             "A member is short of memory",
-            "All stores refuse new data. If that member has stopped, this lasts for five minutes, or until you remove it.",
+            "All stores refuse new data, because that member leads a group or a majority needs it.",
         );
     }
     // A full disk also stops the log, and is listed above.
@@ -100,7 +102,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     // A quota that has raised its alarm is already listed above, and so is a shortage of memory.
     let is_listed = |limit: &str| match limit {
         QUOTA => alarms.contains(&AlarmKind::Quota),
-        memory::SETTING => status.room.own_memory_is_short,
+        memory::SETTING => status.room.is_short_of_memory(),
         _ => false,
     };
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {

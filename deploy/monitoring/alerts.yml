@@ -149,7 +149,7 @@ groups:
         expr: max_over_time(triune_memory_short[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses writes, because {{ $labels.instance }} is near its memory budget."
+          summary: "{{ $labels.instance }} is near its memory budget, so {{ $labels.job }} may refuse writes."
           runbook: docs/operating/monitoring.md#triunememoryshort
 
       - alert: TriuneAlarm

@@ -6,7 +6,7 @@
 //! on only some members. A group's *rows* are its state on disk, and a *flush* writes the changed ones. A member votes
 //! under its *disk* ID, a `NodeId`. A large entry is *paused* between the slices in which it is applied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use triune_consensus::{LeaseNeed, Role};
@@ -20,7 +20,9 @@ pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;
 use crate::placement::{Pace, Placement};
-pub use crate::status::{AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, Reports, Room, Status};
+pub use crate::status::{
+    AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports, Room, Status,
+};
 pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
 use crate::system::MemberRecord;
@@ -64,6 +66,10 @@ pub enum Request {
     GroupOpened { group: GroupId, state: Box<StoredState> },
     /// Answers [`Output::DeleteGroup`].
     GroupDeleted(GroupId),
+    /// The member has caught up in group 0 after its start, and has yet to in these groups.
+    CatchingUp(BTreeSet<GroupId>),
+    /// The member has caught up in one of the groups of `CatchingUp`.
+    CaughtUp(GroupId),
     /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
     WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
@@ -243,15 +249,20 @@ pub enum Output {
     /// Another member has said that it leads this data group, or no longer says so.
     Leader { group: GroupId, leader: Option<NodeId> },
     /// The data groups whose leaders refuse the writes that need [`Space::Spare`](crate::store::Space::Spare).
-    ShortOfSpace(std::collections::BTreeSet<GroupId>),
+    ShortOfSpace(BTreeSet<GroupId>),
     /// This member begins or ceases to be [short of memory](crate::memory). Data outside the log must not grow meanwhile.
     ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].
     Members(Vec<MemberRecord>),
-    /// The members that drop behind because their disks are full or hang, possibly this one. Send no clients to them.
+    /// The members that drop behind for lack of disk space or memory, or because their disks hang. This one may be
+    /// among them. Send no clients to them.
     Stuck(Vec<NodeId>),
+    /// The progress of all replicas of `member`, which may be this one. It is repeated at least once a second.
+    Replicas { member: NodeId, replicas: Vec<ReplicaProgress> },
+    /// The link to this peer has closed.
+    Disconnected(NodeId),
     /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
     Farewell { node: NodeId, addr: String },
     /// The member has stopped for this reason.

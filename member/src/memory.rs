@@ -10,6 +10,7 @@
 //! those gaps, and only the resident bytes show that.
 //!
 //! The rest of the budget is for what cannot be refused: the writes under way, reads, deletions and snapshots.
+//! With 7/8 of the budget resident, that reserve is exhausted too.
 
 use crate::limits::Usage;
 
@@ -62,6 +63,17 @@ impl MemoryUse {
         let margin = if was_short { self.budget.0 / 32 } else { 0 };
         self.allocated_bytes + margin >= self.budget.allocated_bytes_max()
             || self.resident_bytes + margin >= self.budget.resident_bytes_max()
+    }
+
+    /// Whether further entries could get the process killed. Like a shortage, this ends somewhat below its level.
+    pub(crate) const fn is_exhausted(self, was_exhausted: bool) -> bool {
+        let margin = if was_exhausted { self.budget.0 / 32 } else { 0 };
+        self.resident_bytes + margin >= self.budget.0 / 8 * 7
+    }
+
+    /// Whether this use would end a shortage at a member with that `budget`.
+    pub(crate) const fn fits(self, budget: MemoryBudget) -> bool {
+        !Self { budget, ..self }.is_short(true)
     }
 
     /// Whether a second copy of the member's state would fit beside the first.

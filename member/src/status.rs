@@ -46,10 +46,9 @@ impl AlarmKind {
 }
 
 /// How short of disk space a member is. The numbers appear in messages and metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum DiskLevel {
     /// There is room for all writes.
-    #[default]
     Ample = 0,
     /// The writes that may use only [spare space](crate::store::Space::Spare) are refused, to keep the rest for the
     /// others.
@@ -62,8 +61,17 @@ pub enum DiskLevel {
     Stuck = 4,
 }
 
-impl DiskLevel {
-    pub(crate) const ALL: [Self; 5] = [Self::Ample, Self::Low, Self::Tight, Self::Full, Self::Stuck];
+/// Whether a member is [short of memory](crate::memory), and what follows from that. The numbers appear in messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum MemoryLevel {
+    /// The member has enough memory.
+    Ample = 0,
+    /// It is short, but its groups can do without it. They accept all writes, and it still applies them.
+    Short = 1,
+    /// It is short, and it leads a group or a quorum needs it. Its groups refuse the writes that add data.
+    Blocking = 2,
+    /// It was `Short`, and has used up its reserve too. It drops behind.
+    Stuck = 3,
 }
 
 /// The disk space and the memory of the cluster, as one member sees them.
@@ -73,24 +81,28 @@ pub struct Room {
     pub own: DiskLevel,
     /// The level of group 0's quorum. `Low` refuses the writes that use spare space, and `Full` all that add data.
     pub quorum: DiskLevel,
-    /// Whether this member is [short of memory](crate::memory).
-    pub own_memory_is_short: bool,
-    /// Whether any member is. The global groups then refuse the writes that add data.
-    pub any_memory_is_short: bool,
+    /// The level of this member's memory.
+    pub own_memory: MemoryLevel,
+    /// Whether any member is [`MemoryLevel::Blocking`]. The global groups then refuse the writes that add data.
+    pub lacks_memory: bool,
 }
 
 impl Room {
+    /// Whether this member is [short of memory](crate::memory).
+    pub fn is_short_of_memory(self) -> bool {
+        self.own_memory != MemoryLevel::Ample
+    }
+
     /// Whether this member is stuck and the others go on without it. If they cannot, it still serves reads.
     pub(crate) fn drops_behind(self) -> bool {
-        self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full
+        (self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full) || self.own_memory == MemoryLevel::Stuck
     }
 }
 
 /// How fast a member is, compared with the others. The numbers appear in messages and metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum Condition {
     /// It is not much slower than a majority of the voters. That is also the case if all are slow.
-    #[default]
     Healthy = 0,
     /// It was slow in the last 30 seconds, and is given no leadership yet.
     Recovering = 1,
@@ -98,10 +110,6 @@ pub enum Condition {
     Slow = 2,
     /// It is slow, and its log completes no write. It refuses writes and linearizable reads.
     Stalled = 3,
-}
-
-impl Condition {
-    pub(crate) const ALL: [Self; 4] = [Self::Healthy, Self::Recovering, Self::Slow, Self::Stalled];
 }
 
 /// What a member measures of its own speed.
@@ -121,6 +129,26 @@ impl Health {
     pub fn is_disk_stuck(&self) -> bool {
         self.condition == Condition::Stalled || self.log_wait_ms >= 5_000
     }
+}
+
+/// How far a replica has come, as its member reports to all others.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct ReplicaProgress {
+    /// The number of the replica's group.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The last index that the replica knows to be committed.
+    #[prost(uint64, tag = "2")]
+    pub commit: u64,
+    /// The last index that it has applied.
+    #[prost(uint64, tag = "3")]
+    pub applied: u64,
+    /// The member has not caught up in this group since its start. Whatever was known of it before is void.
+    #[prost(bool, tag = "4")]
+    pub is_starting: bool,
+    /// Whether the replica has a leader. Without one, it cannot know what it lacks.
+    #[prost(bool, tag = "5")]
+    pub has_leader: bool,
 }
 
 /// One group, as this member's replica sees it.

@@ -122,7 +122,8 @@ pub struct Topology {
     pub leader: Option<NodeId>,
     /// The epoch of this member's replica of group 0.
     pub epoch: u64,
-    /// The members that drop behind because their disks are full or hang. Send no clients to them.
+    /// The members that drop behind for lack of disk space or memory, or because their disks hang.
+    /// Send no clients to them.
     pub stuck: Vec<NodeId>,
     /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,

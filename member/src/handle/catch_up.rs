@@ -10,7 +10,7 @@
 //! checks and the APIs ask for the result.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,14 +19,12 @@ use tokio::time::sleep;
 use triune_transport::{GroupId, NodeId};
 
 use super::{Bridge, Topology};
-use crate::api::Call;
+use crate::api::{Call, Request};
 use crate::ids::is_data_group;
 
 /// The groups in which the member may be behind. Group 0 is kept apart: logins and health checks test it themselves.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
-    /// Whether group 0 has caught up, which it does before all others.
-    has_first: AtomicBool,
     /// The lowest global group that is not known to have caught up, or `u32::MAX` once all have.
     next: AtomicU32,
     /// The data groups that were behind at the last attempt. One without a quorum does not hold up the others.
@@ -35,7 +33,7 @@ pub(crate) struct CatchUp {
 
 impl Default for CatchUp {
     fn default() -> Self {
-        Self { has_first: false.into(), next: 1.into(), behind: watch::Sender::default() }
+        Self { next: 1.into(), behind: watch::Sender::default() }
     }
 }
 
@@ -46,28 +44,33 @@ impl Bridge {
         while self.ask(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
-        let CatchUp { has_first, next, behind } = &self.catch_up;
-        has_first.store(true, Ordering::Relaxed);
+        let CatchUp { next, behind } = &self.catch_up;
         let data_groups = self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect();
         behind.send_replace(data_groups);
+        let others: BTreeSet<_> = (1..groups).map(GroupId).chain(behind.borrow().iter().copied()).collect();
+        self.tell(|| Request::CatchingUp(others.clone())).await;
         for group in (1..groups).map(GroupId) {
             next.store(group.0, Ordering::Relaxed);
-            while !self.has_caught_up(group).await {
-                sleep(RETRY_INTERVAL).await;
-            }
+            self.catch_up_in(group).await;
         }
         next.store(u32::MAX, Ordering::Relaxed);
 
         let follow = async |group| {
-            while !self.has_caught_up(group).await {
-                sleep(RETRY_INTERVAL).await;
-            }
+            self.catch_up_in(group).await;
             behind.send_modify(|behind| {
                 behind.remove(&group);
             });
         };
         let placed = behind.borrow().clone();
         join_all(placed.into_iter().map(follow)).await;
+    }
+
+    /// Waits until the member has caught up in the group, and lets it report that to its peers.
+    async fn catch_up_in(&self, group: GroupId) {
+        while !self.has_caught_up(group).await {
+            sleep(RETRY_INTERVAL).await;
+        }
+        self.tell(|| Request::CaughtUp(group)).await;
     }
 
     /// Checks one group. A member that has replaced its disk waits until the group has a voter in place of the lost one.
@@ -93,11 +96,6 @@ impl Bridge {
     pub fn lagging_group(&self) -> Option<GroupId> {
         let global = Some(self.catch_up.next.load(Ordering::Relaxed)).filter(|group| *group != u32::MAX);
         global.map(GroupId).or_else(|| self.catch_up.behind.borrow().first().copied())
-    }
-
-    /// Whether this member has caught up in the group since its start. Unlike [`Self::may_lag_in`], it covers group 0.
-    pub fn has_caught_up_in(&self, group: GroupId) -> bool {
-        self.catch_up.has_first.load(Ordering::Relaxed) && !self.may_lag_in(group)
     }
 
     /// Whether this member is not known to have caught up in the group.

@@ -51,8 +51,12 @@ impl OutputSink<Output> for Outputs {
         }
         let Some(output) = self.bridge.deliver(output) else { return };
         match output {
-            // An event that nobody observes is dropped. The other two concern only hosted services.
-            Output::Store { .. } | Output::Lease { .. } | Output::ShortOfMemory(_) => {}
+            // These concern only observers, and there may be none.
+            Output::Store { .. }
+            | Output::Lease { .. }
+            | Output::ShortOfMemory(_)
+            | Output::Replicas { .. }
+            | Output::Disconnected(_) => {}
             // No hosted service has taken this, so nothing needs to be copied.
             Output::HandOver { group, epoch, candidates } => {
                 let bridge = Arc::clone(&self.bridge);

@@ -5,7 +5,7 @@
 //! ID, which changes when its data directory is replaced.
 //!
 //! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames. Only a
-//! [`HealthReport`] travels on `Channel::Heartbeat`, where it does not wait behind commands.
+//! [`PeerStatus`] travels on `Channel::Heartbeat`, where it does not wait behind commands.
 //!
 //! ```text
 //! 0         2      4       8
@@ -16,16 +16,15 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
-use triune_transport::{Channel, GroupId, Nanos, NodeId};
+use triune_transport::{Channel, GroupId};
 
-use crate::api::{Condition, DiskLevel};
+use super::peer_status::PeerStatus;
 use crate::cut::CutPoint;
 use crate::format::command::{Command, ControlOp, Envelope};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::placement::Transferred;
 use crate::store::Question;
-use crate::time::{Report, Time};
 use crate::version::ClusterVersion;
 
 /// A message from one member to another. The frame's header names the group that it concerns.
@@ -46,21 +45,12 @@ pub(crate) enum Forward {
     /// The sender has no leader. It gets an answer only if it was removed or replaced. A learner never campaigns, so it
     /// has no other way to find that out.
     Leaderless,
-    /// The sender's disk space. It is repeated while it is short.
-    Disk(DiskLevel),
-    /// Whether the sender is short of memory, at each change and each second.
-    Memory { is_short: bool },
-    /// How fast the sender is, four times a second.
-    Health(HealthReport),
-    /// The sender's system clock and its view of the cluster's time, each second. `order/clock.rs` sets the time by
-    /// them.
-    Time(Report),
+    /// The sender's report on itself, four times a second.
+    Status(PeerStatus),
     /// The cluster version, sent when a link opens. It stops a binary that is too old even to read a snapshot.
     Version(ClusterVersion),
     /// From the leader of a data group, to every member.
     LeaderGossip(LeaderGossip),
-    /// From every member of a cluster with data groups, each second.
-    MemberGossip(MemberGossip),
     /// A store's command, for the leader to propose under its own session. It gets no answer, and may be lost.
     Offer(Command),
     /// A step of a cut, between the leader of group 0 and the other leaders.
@@ -69,26 +59,8 @@ pub(crate) enum Forward {
 
 impl Forward {
     pub(crate) const fn channel(&self) -> Channel {
-        if matches!(self, Self::Health(_)) { Channel::Heartbeat } else { Channel::Forward }
+        if matches!(self, Self::Status(_)) { Channel::Heartbeat } else { Channel::Forward }
     }
-}
-
-/// What the members compare their speed by. See `order/health.rs`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HealthReport {
-    /// The sender's monotonic clock.
-    pub(crate) sent_at: Nanos,
-    /// `sent_at` of the last report that the sender has got from the receiver, or 0.
-    pub(crate) echo: Nanos,
-    /// The time since the sender started.
-    pub(crate) uptime: Nanos,
-    /// The sender's average wait for its log, its entries or a majority.
-    pub(crate) delay: Nanos,
-    pub(crate) condition: Condition,
-    /// The member whose links the sender finds unreliable. See `order/ouster.rs`.
-    pub(crate) accused: Option<NodeId>,
-    /// How often the receiver's link to the sender has ended.
-    pub(crate) breaks: u32,
 }
 
 /// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
@@ -149,17 +121,6 @@ pub(crate) enum CutStep {
     Confirmed = 4,
 }
 
-/// Whether a member can take groups and leaderships.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct MemberGossip {
-    /// The free disk space above `DiskLevel::Low`.
-    #[prost(uint64, tag = "1")]
-    pub(crate) spare_bytes: u64,
-    /// Whether the member is shutting down.
-    #[prost(bool, tag = "2")]
-    pub(crate) is_stopping: bool,
-}
-
 /// Why a leader has not logged a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
@@ -182,7 +143,7 @@ impl Rejection {
 pub(crate) fn is_forward(channel: Channel, frame: &[u8]) -> bool {
     match channel {
         Channel::Forward => kind_of(frame) != 0,
-        Channel::Heartbeat => kind_of(frame) == HEALTH,
+        Channel::Heartbeat => kind_of(frame) == STATUS,
         _ => false,
     }
 }
@@ -242,53 +203,19 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
                 put_bytes(&mut buf, response);
             }
         }
-        Forward::Time(Report { wall_ms, time }) => {
-            header(&mut buf, TIME, group);
-            buf.put_u64_le(*wall_ms);
-            if let Some(time) = time {
-                buf.put_u64_le(time.log_ms);
-                buf.put_i64_le(time.day_offset_ms);
-            }
-        }
-        Forward::LeaderGossip(gossip) => {
-            header(&mut buf, LEADER_GOSSIP, group);
-            put_bytes(&mut buf, &gossip.encode_to_vec().into());
-        }
-        Forward::MemberGossip(gossip) => {
-            header(&mut buf, MEMBER_GOSSIP, group);
-            put_bytes(&mut buf, &gossip.encode_to_vec().into());
-        }
+        Forward::LeaderGossip(gossip) => put_protobuf(&mut buf, LEADER_GOSSIP, group, gossip),
+        Forward::Status(status) => put_protobuf(&mut buf, STATUS, group, status),
         Forward::Offer(command) => {
             header(&mut buf, OFFER, group);
             put_command(&mut buf, command);
         }
-        Forward::Cut(frame) => {
-            header(&mut buf, CUT, group);
-            put_bytes(&mut buf, &frame.encode_to_vec().into());
-        }
+        Forward::Cut(frame) => put_protobuf(&mut buf, CUT, group, frame),
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
         Forward::Version(version) => {
             header(&mut buf, VERSION, group);
             buf.put_u8(version.0);
-        }
-        Forward::Memory { is_short } => {
-            header(&mut buf, MEMORY, group);
-            buf.put_u8((*is_short).into());
-        }
-        Forward::Health(HealthReport { sent_at, echo, uptime, delay, condition, accused, breaks }) => {
-            header(&mut buf, HEALTH, group);
-            for time in [sent_at, echo, uptime, delay] {
-                buf.put_u64_le(time.0);
-            }
-            buf.put_u8(*condition as u8);
-            buf.put_u64_le(accused.map_or(0, |node| node.0));
-            buf.put_u32_le(*breaks);
-        }
-        Forward::Disk(level) => {
-            header(&mut buf, DISK, group);
-            buf.put_u8(*level as u8);
         }
     }
     buf.freeze()
@@ -313,20 +240,13 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
             let req = frame.try_get_u64_le().ok()?;
             Forward::Response { req, response: if frame.is_empty() { None } else { Some(take_bytes(&mut frame)?) } }
         }
-        TIME => {
-            let wall_ms = frame.try_get_u64_le().ok()?;
-            Forward::Time(Report { wall_ms, time: if frame.is_empty() { None } else { Some(take_time(&mut frame)?) } })
-        }
         LEADER_GOSSIP => Forward::LeaderGossip(LeaderGossip::decode(take_bytes(&mut frame)?).ok()?),
-        MEMBER_GOSSIP => Forward::MemberGossip(MemberGossip::decode(take_bytes(&mut frame)?).ok()?),
+        STATUS => Forward::Status(PeerStatus::decode(take_bytes(&mut frame)?).ok()?),
         OFFER => Forward::Offer(take_command(&mut frame, stores)?),
         CUT => Forward::Cut(CutFrame::decode(take_bytes(&mut frame)?).ok()?),
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
-        DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
-        MEMORY => Forward::Memory { is_short: frame.try_get_u8().ok()? != 0 },
-        HEALTH => Forward::Health(take_health(&mut frame)?),
         VERSION => Forward::Version(ClusterVersion(frame.try_get_u8().ok()?)),
         _ => return None,
     };
@@ -347,22 +267,6 @@ fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
     Some((id, if frame.try_get_u8().ok()? == 0 { Rejection::NotLeader } else { Rejection::Busy }))
 }
 
-fn take_time(frame: &mut Bytes) -> Option<Time> {
-    Some(Time { log_ms: frame.try_get_u64_le().ok()?, day_offset_ms: frame.try_get_i64_le().ok()? })
-}
-
-fn take_health(frame: &mut Bytes) -> Option<HealthReport> {
-    Some(HealthReport {
-        sent_at: Nanos(frame.try_get_u64_le().ok()?),
-        echo: Nanos(frame.try_get_u64_le().ok()?),
-        uptime: Nanos(frame.try_get_u64_le().ok()?),
-        delay: Nanos(frame.try_get_u64_le().ok()?),
-        condition: *Condition::ALL.get(usize::from(frame.try_get_u8().ok()?))?,
-        accused: Some(NodeId(frame.try_get_u64_le().ok()?)).filter(|node| node.0 != 0),
-        breaks: frame.try_get_u32_le().ok()?,
-    })
-}
-
 fn take_command(frame: &mut Bytes, stores: &StoreList) -> Option<Command> {
     let envelope = Envelope::take(frame).ok()?;
     let head = take_bytes(frame)?;
@@ -376,6 +280,15 @@ fn take_command(frame: &mut Bytes, stores: &StoreList) -> Option<Command> {
         sections.push(take_bytes(frame)?);
     }
     Some(Command { envelope, head, sections })
+}
+
+/// Writes a whole frame whose body is one protobuf message behind its length.
+fn put_protobuf(buf: &mut BytesMut, kind: u16, group: GroupId, message: &impl prost::Message) {
+    let len = message.encoded_len();
+    buf.reserve(FRAME_HEADER_BYTES + size_of::<u32>() + len);
+    header(buf, kind, group);
+    buf.put_u32_le(u32::try_from(len).unwrap_or(u32::MAX));
+    message.encode(buf).expect("the space is reserved");
 }
 
 fn put_bytes(buf: &mut BytesMut, bytes: &Bytes) {
@@ -399,19 +312,17 @@ const LEADERLESS: u16 = 7;
 const REJECTED: u16 = 8;
 const QUESTION: u16 = 9;
 const RESPONSE: u16 = 10;
-const DISK: u16 = 14;
-const MEMORY: u16 = 15;
-const TIME: u16 = 16;
 const VERSION: u16 = 17;
 const LEADER_GOSSIP: u16 = 18;
-const MEMBER_GOSSIP: u16 = 19;
 const OFFER: u16 = 20;
-const HEALTH: u16 = 24;
 const CUT: u16 = 25;
+const STATUS: u16 = 26;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::ReplicaProgress;
+    use crate::machine::peer_status::{Availability, HealthReport};
 
     const SYSTEM_OP: &[u8] = b"\x8a\x01\0";
 
@@ -436,22 +347,31 @@ mod tests {
             Forward::Replaced,
             Forward::Removed,
             Forward::Leaderless,
-            Forward::Disk(DiskLevel::Stuck),
-            Forward::Memory { is_short: true },
-            Forward::Health(HealthReport {
-                sent_at: Nanos(1),
-                echo: Nanos(2),
-                uptime: Nanos(3),
-                delay: Nanos(4),
-                condition: Condition::Slow,
-                accused: Some(NodeId(5)),
-                breaks: 6,
+            Forward::Status(PeerStatus {
+                health: HealthReport {
+                    sent_at_ns: 1,
+                    echo_ns: 2,
+                    uptime_ns: 3,
+                    delay_ns: 4,
+                    condition: 2,
+                    accused_disk: Some(5),
+                    breaks: 6,
+                },
+                availability: Availability { disk: 4, memory: 1, memory_budget_bytes: 8, is_stopping: true },
+                spare_bytes: Some(7),
+                wall_ms: 1,
+                log_ms: Some(5),
+                day_offset_ms: -3,
+                replicas: vec![ReplicaProgress {
+                    group: 1,
+                    commit: 3,
+                    applied: 2,
+                    is_starting: true,
+                    has_leader: true,
+                }],
             }),
             Forward::Version(ClusterVersion::CLUSTER_NAME),
-            Forward::Time(Report { wall_ms: 1, time: None }),
-            Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),
-            Forward::MemberGossip(MemberGossip { spare_bytes: 7, is_stopping: true }),
             Forward::Cut(CutFrame { points: vec![CutPoint::default()], ..CutFrame::new(7, CutStep::Held) }),
             Forward::Offer(command.clone()),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),

@@ -27,6 +27,7 @@ pub(crate) mod data_log;
 mod edge;
 pub(crate) mod forward;
 mod order;
+mod peer_status;
 mod queues;
 mod state;
 
@@ -74,7 +75,7 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
     Nothing,
-    OnlyHealthReports,
+    OnlyPeerStatus,
     Other,
 }
 
@@ -206,9 +207,8 @@ impl Member {
         match part {
             Part::Order => {
                 let Some(message) = turn.queues.order.pop_front() else { return false };
-                let is_report = matches!(message, ToOrder::PeerHealth(..));
-                self.activity =
-                    self.activity.max(if is_report { Activity::OnlyHealthReports } else { Activity::Other });
+                let is_report = matches!(message, ToOrder::PeerStatus(..));
+                self.activity = self.activity.max(if is_report { Activity::OnlyPeerStatus } else { Activity::Other });
                 self.order.step(turn, message);
             }
             // A large entry is applied in slices, over several turns, and no message may see a part of it.
@@ -402,8 +402,8 @@ impl Machine for Member {
 
     fn idle(&mut self, now: Nanos, out: &mut Effects) {
         self.run(now, out);
-        // Each peer sends several health reports a second, and they leave no work for the end of a turn.
-        if self.activity == Activity::OnlyHealthReports && !self.wants_turn() {
+        // Each peer sends its status several times a second. One that leaves work behind also sets a deadline.
+        if self.activity == Activity::OnlyPeerStatus && !self.wants_turn() {
             self.activity = Activity::Nothing;
             return;
         }
@@ -542,12 +542,8 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
-        Forward::Time(report) => turn.queues.order.push_back(ToOrder::Clock(ToClock::Report(from, report))),
+        Forward::Status(status) => turn.queues.order.push_back(ToOrder::PeerStatus(from, status)),
         Forward::LeaderGossip(gossip) => turn.queues.edge.push_back(ToEdge::LeaderGossip(group, from, gossip)),
-        Forward::MemberGossip(gossip) => {
-            turn.queues.order.push_back(ToOrder::PeerStopping(from, gossip.is_stopping));
-            turn.queues.edge.push_back(ToEdge::MemberGossip(from, gossip));
-        }
         Forward::Offer(command) => {
             if state.stop_unless_understood(command.envelope.version) {
                 turn.push_lane(group, ToLane::Offered(command));
@@ -556,9 +552,6 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Cut(frame) => turn.queues.order.push_back(ToOrder::CutFrame(from, frame)),
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
-        Forward::Memory { is_short } => turn.queues.order.push_back(ToOrder::PeerMemory { peer: from, is_short }),
-        Forward::Health(report) => turn.queues.order.push_back(ToOrder::PeerHealth(from, report)),
-        Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),
         Forward::Removed => state.fail(Fatal::Removed),
@@ -604,6 +597,8 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Unload(group) => turn.push_group(group, ToGroup::Unload),
         Request::GroupOpened { group, state } => turn.queues.state.push_back(ToState::Opened(group, state)),
         Request::GroupDeleted(group) => turn.queues.state.push_back(ToState::Deleted(group)),
+        Request::CatchingUp(groups) => turn.queues.order.push_back(ToOrder::CatchingUp(groups)),
+        Request::CaughtUp(group) => turn.queues.order.push_back(ToOrder::CaughtUp(group)),
         Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),
         Request::Lease { group, need } => turn.push_replica(group, ToReplica::Lease(need)),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),

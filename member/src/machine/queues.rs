@@ -32,7 +32,8 @@ use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
 use super::data_log::Owner;
-use super::forward::{self, CutFrame, Forward, HealthReport, LeaderGossip, MemberGossip, Rejection};
+use super::forward::{self, CutFrame, Forward, LeaderGossip, Rejection};
+use super::peer_status::PeerStatus;
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile, Timeline,
@@ -130,16 +131,12 @@ pub(super) enum ToOrder {
     SnapshotRefused(bool),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
-    /// A peer has reported how short of disk space it is.
-    PeerDisk(NodeId, DiskLevel),
     /// The host has measured the memory of the process.
     Memory(MemoryUse),
-    /// A peer has reported whether it is short of memory.
-    PeerMemory {
-        peer: NodeId,
-        is_short: bool,
-    },
-    PeerHealth(NodeId, HealthReport),
+    PeerStatus(NodeId, PeerStatus),
+    /// The groups in which this member has yet to catch up after its start.
+    CatchingUp(BTreeSet<GroupId>),
+    CaughtUp(GroupId),
     Clock(ToClock),
     /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
@@ -166,8 +163,6 @@ pub(super) enum ToOrder {
         replica: NodeId,
         applied: Option<SnapshotMark>,
     },
-    /// Whether this peer is shutting down.
-    PeerStopping(NodeId, bool),
     /// Take a cut for this call, unless the logs end at these indexes.
     Cut(RequestId, BTreeMap<GroupId, u64>),
     CutFrame(NodeId, CutFrame),
@@ -348,7 +343,7 @@ pub(super) enum ToGroup {
 pub(super) struct Shortage {
     /// The level of its quorum's disks.
     pub(super) disk: DiskLevel,
-    /// Whether any of its replicas is on a member that is short of memory.
+    /// Whether any of its replicas is on a member that is `MemoryLevel::Blocking`.
     pub(super) lacks_memory: bool,
 }
 
@@ -374,9 +369,8 @@ pub(super) enum ToEdge {
     Room(Room),
     /// The data groups that are short of disk space or memory.
     ShortGroups(BTreeMap<GroupId, Shortage>),
-    /// The bytes that this member can write before its disk counts as low.
-    SpareBytes(u64),
-    MemberGossip(NodeId, MemberGossip),
+    /// The bytes that a member can write before its disk counts as low.
+    SpareBytes(NodeId, u64),
     /// The other members, as this one sees them as the leader of group 0. It is sent several times a second.
     Followers(BTreeMap<NodeId, Follower>),
     /// Gossip about a data group, from the member that claims to lead it.

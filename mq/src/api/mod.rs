@@ -115,8 +115,6 @@ pub async fn serve(
 pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
     let (queue, tasks) = tasks::add_store(host, settings);
     listeners.collectors().add(Arc::new(QueueMetrics { monitor: Monitor::add(host, queue_metrics::SERVICE), tasks }));
-    // A member without a Kafka port has replicas too.
-    host.spawn(progress::announce(Arc::clone(host.bridge()), brokers::ADDRESS));
     queue
 }
 
@@ -145,7 +143,6 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
     let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), recorder, ..kafka });
     let closing = host.closing();
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
-    host.route(progress::SERVICE, kafka.replica_progress.clone());
     listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
         let server = Arc::clone(&kafka);
@@ -199,13 +196,15 @@ impl KafkaApi {
         let bridge = Arc::clone(logins.bridge());
         let progress = Arc::new(SharedProgress::default());
         let topic_settings = Arc::new(TopicSettings::default());
+        let replica_progress = Arc::new(Progress::default());
+        bridge.observe(replica_progress.clone());
         bridge.observe(progress.clone());
         bridge.observe(topic_settings.clone());
         let budget = |limit| Semaphore::new(permits(&bridge, limit));
         Self {
             logins,
             progress,
-            replica_progress: Arc::default(),
+            replica_progress,
             advertise,
             settings,
             topic_settings,
@@ -240,13 +239,12 @@ impl KafkaApi {
         tracing::debug!(%reason, "Kafka connection closed");
     }
 
-    /// Follows the leaders, the replicas and the quotas. Run it as long as connections are served.
+    /// Follows the leaders and the quotas. Run it as long as connections are served.
     async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
             () = self.watch_leader() => {}
             () = self.watch_data_groups() => {}
-            () = self.replica_progress.follow_own(&self.bridge) => {}
             () = self.watch_quotas() => {}
         }
     }

@@ -461,6 +461,8 @@ impl Cluster {
             | Output::Lease { .. }
             | Output::Role { .. }
             | Output::Members(_)
+            | Output::Replicas { .. }
+            | Output::Disconnected(_)
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }

@@ -9,7 +9,7 @@ use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
 use triune_mq::{Append, Batch, NewTopic, Record, TopicChange};
 use triune_storage::DiskSpace;
-use triune_transport::Nanos;
+use triune_transport::{Channel, Nanos};
 
 use super::kit::*;
 use crate::typed::{Reply, WithKv as _};
@@ -143,17 +143,23 @@ fn a_stuck_member_serves_reads_if_no_other_can() {
 
 /// Reports that the member has allocated this much of 100 MiB.
 fn set_memory_mib(c: &mut Cluster, n: usize, mib: u64) {
-    let used = MemoryUse { budget: MemoryBudget(100 << 20), allocated_bytes: mib << 20, resident_bytes: 70 << 20 };
+    set_memory(c, n, mib, MemoryBudget(100 << 20));
+}
+
+fn set_memory(c: &mut Cluster, n: usize, mib: u64, budget: MemoryBudget) {
+    let used = MemoryUse { budget, allocated_bytes: mib << 20, resident_bytes: mib.max(70) << 20 };
     c.step(n, MachineInput::Request(Request::Memory(used)));
     c.run_for(SECOND);
 }
 
 #[test]
-fn one_follower_that_is_short_of_memory_stops_new_data_before_the_log_but_no_deletion() {
+fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_deletion() {
     let mut c = cluster(1, MemberLimits::default());
     c.call(0, put("k", "v")).unwrap();
     let follower = c.a_follower();
-    set_memory_mib(&mut c, follower, 65);
+    let other_follower = 3 - follower - c.leader().unwrap();
+    set_memory_mib(&mut c, follower, 90);
+    set_memory_mib(&mut c, other_follower, 65);
     let log_writes = c.log_writes;
     for n in 0..3 {
         let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
@@ -172,43 +178,90 @@ fn one_follower_that_is_short_of_memory_stops_new_data_before_the_log_but_no_del
 }
 
 #[test]
-fn a_member_that_stops_while_it_is_short_of_memory_is_protected_for_minutes_only() {
-    let mut c = cluster(1, MemberLimits::default());
-    let follower = c.a_follower();
-    let other = (follower + 1) % 3;
-    set_memory_mib(&mut c, follower, 65);
-    c.stop(follower);
-    c.run_for(Nanos::from_secs(280));
-    assert_eq!(c.call(other, put("k", "v")), Err(Refusal::NoMemory));
-    c.run_for(Nanos::from_secs(30));
-    assert_eq!(accepts(&mut c, other), [true; 2]);
+fn a_member_that_dies_or_hangs_while_it_is_short_of_memory_stops_nothing() {
+    let hang = |c: &mut Cluster, n: usize| c.cut = c.nodes.iter().map(|to| (c.nodes[n].id, to.id)).collect();
+    for fail in [Cluster::stop, hang] {
+        let mut c = cluster(1, MemberLimits::default());
+        let short = c.leader().unwrap();
+        let other = c.a_follower();
+        set_memory_mib(&mut c, short, 65);
+        assert_eq!(c.call(other, put("k", "v")), Err(Refusal::NoMemory));
+        fail(&mut c, short);
+        c.run_for(Nanos::from_secs(3));
+        assert_eq!(accepts(&mut c, other), [true; 2]);
+    }
 }
 
 #[test]
-fn a_restart_ends_a_shortage_of_memory_only_when_the_member_has_caught_up() {
+fn a_follower_that_is_short_of_memory_stops_nothing_and_drops_behind_before_it_is_killed() {
     let mut c = cluster(1, MemberLimits::default());
-    let follower = c.a_follower();
     let leader = c.leader().unwrap();
-    set_memory_mib(&mut c, follower, 65);
-    c.stop(follower);
-    c.start(follower);
-    set_memory_mib(&mut c, follower, 10);
+    let short = c.a_follower();
+    set_memory_mib(&mut c, short, 65);
+    assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
+
+    set_memory_mib(&mut c, short, 90);
+    let position = c.member(short).position();
+    c.call(leader, put("k", "new")).unwrap();
+    c.run_for(Nanos::from_secs(5));
+    assert_eq!(c.member(short).position(), position);
+    assert_eq!(c.call(short, get("k")), Err(Refusal::NoLeader));
+    assert_eq!(c.leader(), Some(leader));
+
+    set_memory_mib(&mut c, short, 50);
+    assert_eq!(value_of(c.call(short, get("k"))).as_deref(), Some("new"));
+}
+
+#[test]
+fn a_follower_that_is_short_of_memory_stops_new_data_while_the_quorum_needs_it() {
+    let mut c = cluster(1, MemberLimits::default());
+    let leader = c.leader().unwrap();
+    let short = c.a_follower();
+    set_memory_mib(&mut c, short, 90);
+    c.stop(3 - leader - short);
+    c.run_for(SECOND);
     assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoMemory));
-    set_memory_mib(&mut c, follower, 50);
-    assert_eq!(accepts(&mut c, leader), [true; 2]);
+    c.call(leader, Call::Probe { group: 0 }).unwrap();
+}
+
+#[test]
+fn a_leader_that_is_short_of_memory_hands_over_only_to_a_member_with_a_larger_budget() {
+    let mut c = cluster(3, MemberLimits::default());
+    let short = c.leader().unwrap();
+    let other = c.a_follower();
+    set_memory_mib(&mut c, other, 50);
+    set_memory_mib(&mut c, short, 65);
+    assert_eq!(c.leader(), Some(short));
+
+    set_memory(&mut c, other, 50, MemoryBudget(200 << 20));
+    for _ in 0..10 {
+        assert_eq!(groups_led(&c, short), 0);
+        c.call(other, put("k", "v")).unwrap();
+        c.run_for(SECOND);
+    }
 }
 
 #[test]
 fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
     let mut c = cluster(1, MemberLimits::default());
-    set_memory_mib(&mut c, 0, 65);
-    c.cut.insert((c.nodes[0].id, c.nodes[1].id));
-    set_memory_mib(&mut c, 0, 50);
+    let leader = c.leader().unwrap();
+    let peer = c.a_follower();
+    set_memory_mib(&mut c, leader, 65);
+    c.cut.insert((c.nodes[leader].id, c.nodes[peer].id));
+    set_memory_mib(&mut c, leader, 50);
+    assert_eq!(c.call(peer, put("k", "v")), Err(Refusal::NoMemory));
     c.cut.clear();
-    c.run_for(Nanos::from_secs(5));
-    assert_eq!(c.call(1, put("k", "v")), Err(Refusal::NoMemory));
-    set_memory_mib(&mut c, 0, 50);
-    assert_eq!(accepts(&mut c, 1), [true; 2]);
+    assert_eq!(accepts(&mut c, peer), [true; 2]);
+}
+
+#[test]
+fn a_shortage_reaches_the_peers_immediately_and_not_behind_commands() {
+    let mut c = cluster(1, MemberLimits::default());
+    c.mute = Some(Channel::Forward);
+    c.step(0, MachineInput::NoSpace);
+    c.step(1, MachineInput::NoSpace);
+    c.run_for(c.latency);
+    assert_eq!(c.call(2, put("k", "v")), Err(Refusal::NoSpace));
 }
 
 #[test]

@@ -286,7 +286,7 @@ impl Edge {
         if is_data_group(group) {
             self.short_groups.get(&group).copied().unwrap_or_default()
         } else {
-            Shortage { disk: self.room.quorum, lacks_memory: self.room.any_memory_is_short }
+            Shortage { disk: self.room.quorum, lacks_memory: self.room.lacks_memory }
         }
     }
 

@@ -94,8 +94,6 @@ impl Edge {
     /// runs the replicas.
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
-        // Gossip at once that this member is stopping, so that the peers do not hand its leaderships back.
-        self.gossip.repeat_at = None;
         turn.queues.state.push_back(ToState::Drain);
         turn.queues.order.push_back(ToOrder::Drain);
     }

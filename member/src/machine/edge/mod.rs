@@ -102,6 +102,8 @@ pub(super) struct Edge {
     started_at: Option<Nanos>,
     /// The data groups that are short of disk space or memory.
     short_groups: BTreeMap<GroupId, Shortage>,
+    /// The last known spare space of each disk, for the planner. A disk that was never measured has no limit.
+    spare_bytes: BTreeMap<NodeId, u64>,
     gossip: GossipTable,
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
@@ -153,6 +155,7 @@ impl Edge {
             followers: BTreeMap::new(),
             started_at: None,
             short_groups: BTreeMap::new(),
+            spare_bytes: BTreeMap::new(),
             gossip: GossipTable::default(),
             table_changed: false,
             lanes: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_lane(group))).collect(),
@@ -193,8 +196,9 @@ impl Edge {
                 }
             }
             ToEdge::ShortGroups(groups) => self.short_groups = groups,
-            ToEdge::SpareBytes(bytes) => self.gossip.set_spare_bytes(self.config.node, bytes),
-            ToEdge::MemberGossip(peer, gossip) => self.gossip.set_spare_bytes(peer, gossip.spare_bytes),
+            ToEdge::SpareBytes(disk, bytes) => {
+                self.spare_bytes.insert(disk, bytes);
+            }
             ToEdge::Followers(followers) => self.on_followers(turn.now, followers),
             ToEdge::Report(group, update) => self.gossip.update_own(group, update),
             ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),

@@ -8,7 +8,7 @@
 //! unset ─┬─ a report from a member whose clocks run ──────────────────────────▶ running
 //!        └─ leads group 0, has applied its log, and has heard from a majority ─▶ running
 //! ```
-//! Members send each other a [`Report`] every second.
+//! Each status that a member sends to a peer has a [`Report`].
 //!
 //! 1. Log time never goes back. A member adopts any later one that it sees, so a delayed report does no harm.
 //! 2. Only the second way to start derives log time from the time of day. That is how downtime counts.

@@ -58,7 +58,7 @@ impl Order {
             let heard_at = *self.followers.heard_at.entry(disk).or_insert(turn.now);
             let heard_at = self.followers.stuck_since.get(&disk).map_or(heard_at, |since| heard_at.min(*since));
             let has_caught_up = first.replica.matched(disk).is_some_and(|matched| matched >= needed);
-            let is_fit = has_caught_up && self.space.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
+            let is_fit = has_caught_up && self.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
             report.insert(disk, Follower { heard_at, is_fit });
         }
         if !report.is_empty() {

@@ -108,9 +108,7 @@ impl Order {
         // member is better than none.
         let may_choose = wanted.is_none() || self.placement.draining;
         let goal = self.placement.goal_of(group);
-        // A fit member is connected, is to remain a voter, and has disk space.
-        let is_fit =
-            |node: &NodeId| self.links.contains_key(node) && goal.voters.contains(node) && self.space.may_lead(*node);
+        let is_fit = |node: &NodeId| goal.voters.contains(node) && self.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
         voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_fit(node))));
         // The wanted member comes first. Equally healthy ones follow at random, so that one that cannot win an election

@@ -1,7 +1,7 @@
 //! Finds out whether this member is much slower than its peers, and makes it give up its leaderships if it is.
 //!
 //! Nothing here is replicated or written, because a member whose disk hangs cannot write. At each *tick*, a member
-//! samples what it waits for, and sends a [`HealthReport`] to each peer:
+//! samples what it waits for, and sends each peer its status, which has a [`HealthReport`]:
 //!
 //! | wait | grows with |
 //! |---|---|
@@ -35,10 +35,11 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::handover::UNTRACKED;
 use super::ouster::Accusation;
+use super::peers::Peers;
 use super::{Order, ReplicaSlot};
-use crate::api::{Condition, FIRST_GROUP, Health};
+use crate::api::{Condition, Health, MemoryLevel};
 use crate::ids::is_data_group;
-use crate::machine::forward::{Forward, HealthReport};
+use crate::machine::peer_status::HealthReport;
 use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
 
 /// What the order machine knows about the speed of all members.
@@ -80,7 +81,7 @@ pub(super) struct HealthMonitor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fitness {
     Fit,
-    /// It keeps up now, but was slow or down a short while ago.
+    /// It keeps up now, but is short of memory, or was slow or down a short while ago.
     OnProbation,
     /// It is slow or silent.
     Unfit,
@@ -178,7 +179,7 @@ impl HealthMonitor {
 
     /// Lists the members that are [`Condition::Stalled`], possibly this one.
     pub(super) fn stalled(&self) -> impl Iterator<Item = NodeId> {
-        let peers = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report?.condition)));
+        let peers = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report?.condition())));
         let all = peers.chain([(self.node, self.condition)]);
         all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
     }
@@ -217,7 +218,7 @@ impl HealthMonitor {
     fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         // The peer was silent because it was down. That says nothing about this member's links.
-        if report.uptime < now.since(peer.echoed) {
+        if report.uptime() < now.since(peer.echoed) {
             *peer = Peer::new(now);
             self.accusation.take_if(|accusation| accusation.peer == from);
         }
@@ -229,12 +230,12 @@ impl HealthMonitor {
             peer.reported_break_at = Some(now);
         }
         // An echo from the future belongs to a run of this member before its machine restarted.
-        if peer.echoed < report.echo && report.echo <= now {
-            peer.echoed = report.echo;
+        if peer.echoed < report.echo() && report.echo() <= now {
+            peer.echoed = report.echo();
             peer.heard_at = now;
         }
         let previous = peer.report.replace(report);
-        report.accused.is_some() && report.accused != previous.and_then(|previous| previous.accused)
+        report.accused().is_some() && report.accused() != previous.and_then(|previous| previous.accused())
     }
 
     pub(super) fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
@@ -309,7 +310,7 @@ impl HealthMonitor {
         let peers = voters.iter().filter_map(|voter| self.peers.get(voter));
         let current = peers.filter(|peer| peer.echoed >= self.resumed_at);
         let reports = current.filter_map(|peer| peer.recent_report(now, self.unit));
-        let faster = reports.filter(|report| report.delay.0 <= self.delay.0 / SLOW_FACTOR).count();
+        let faster = reports.filter(|report| report.delay_ns <= self.delay.0 / SLOW_FACTOR).count();
         self.is_delay_high() && 2 * faster > voters.len()
     }
 
@@ -317,7 +318,7 @@ impl HealthMonitor {
     /// cause, and the other members are only faster because they are idle.
     fn is_as_slow_as(&self, now: Nanos, hosts: &[NodeId]) -> bool {
         let reports = hosts.iter().filter_map(|host| self.peers.get(host)?.recent_report(now, self.unit));
-        let similar = reports.filter(|report| report.delay.0 > self.delay.0 / SLOW_FACTOR).count();
+        let similar = reports.filter(|report| report.delay_ns > self.delay.0 / SLOW_FACTOR).count();
         similar > 0 && 2 * (similar + 1) > hosts.len()
     }
 
@@ -335,17 +336,18 @@ impl HealthMonitor {
     }
 
     /// Rates each peer. Returns whether any rating has changed.
-    fn rate_peers(&mut self, now: Nanos) -> bool {
+    fn rate_peers(&mut self, now: Nanos, statuses: &Peers) -> bool {
         let uptime = now.since(self.started_at);
         let accused = self.accused();
         let mut has_changed = false;
         for (node, peer) in &mut self.peers {
+            let is_short_of_memory = statuses.get(*node).is_some_and(|status| status.memory() != MemoryLevel::Ample);
             let fitness = match peer.recent_report(now, self.unit) {
                 None => Fitness::Unfit,
-                Some(report) if report.condition >= Condition::Slow => Fitness::Unfit,
-                Some(report) if report.condition == Condition::Recovering => Fitness::OnProbation,
-                Some(report) if has_just_started(report.uptime, uptime) => Fitness::OnProbation,
-                Some(_) if accused == Some(*node) => Fitness::OnProbation,
+                Some(report) if report.condition() >= Condition::Slow => Fitness::Unfit,
+                Some(report) if report.condition() == Condition::Recovering => Fitness::OnProbation,
+                Some(report) if has_just_started(report.uptime(), uptime) => Fitness::OnProbation,
+                Some(_) if accused == Some(*node) || is_short_of_memory => Fitness::OnProbation,
                 Some(_) => Fitness::Fit,
             };
             has_changed |= std::mem::replace(&mut peer.fitness, fitness) != fitness;
@@ -356,7 +358,7 @@ impl HealthMonitor {
     /// Whether this member has just started, compared with `peer`.
     fn is_newer_than(&self, now: Nanos, peer: NodeId) -> bool {
         let report = self.peers.get(&peer).and_then(|peer| peer.report);
-        report.is_some_and(|report| has_just_started(now.since(self.started_at), report.uptime))
+        report.is_some_and(|report| has_just_started(now.since(self.started_at), report.uptime()))
     }
 
     /// Whether `peer` may take over from this member because this one is slow or new.
@@ -365,7 +367,7 @@ impl HealthMonitor {
     /// rotating. So they take over only from a leader whose disk hangs.
     fn may_succeed(&self, now: Nanos, peer: NodeId) -> bool {
         let report = self.peers.get(&peer).and_then(|peer| peer.report);
-        let is_recovering = report.is_some_and(|report| report.condition == Condition::Recovering);
+        let is_recovering = report.is_some_and(|report| report.condition() == Condition::Recovering);
         !is_recovering || self.writes.wait(now) >= percent(self.unit, HANGING_PERCENT)
     }
 
@@ -393,17 +395,15 @@ impl HealthMonitor {
         waits.get(voters.len() / 2).copied()
     }
 
-    fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
+    pub(super) fn report_for(&self, now: Nanos, peer: NodeId) -> HealthReport {
         let peer = self.peers.get(&peer);
-        let echo = peer.and_then(|peer| peer.report).map_or(Nanos::ZERO, |report| report.sent_at);
-        let uptime = now.since(self.started_at);
         HealthReport {
-            sent_at: now,
-            echo,
-            uptime,
-            delay: self.delay,
-            condition: self.condition,
-            accused: self.accused(),
+            sent_at_ns: now.0,
+            echo_ns: peer.and_then(|peer| peer.report).map_or(0, |report| report.sent_at_ns),
+            uptime_ns: now.since(self.started_at).0,
+            delay_ns: self.delay.0,
+            condition: self.condition.into(),
+            accused_disk: self.accused().map(|node| node.0),
             breaks: peer.map_or(0, |peer| peer.breaks),
         }
     }
@@ -426,7 +426,8 @@ impl Order {
             turn.queues.edge.push_back(ToEdge::Stalled(after == Condition::Stalled));
         }
         self.review_accusation(now, &voters);
-        self.send_reports(turn);
+        self.expire_statuses(now);
+        self.broadcast_status(turn);
         self.publish_stuck(turn);
 
         // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
@@ -435,7 +436,7 @@ impl Order {
             turn.queues.state.push_back(ToState::Stalled { since: now.since(excused) });
         }
 
-        let has_changed = self.health.rate_peers(now);
+        let has_changed = self.health.rate_peers(now, &self.peers);
         if has_changed && self.slots.len() > 1 {
             self.placement.review_soon(now);
         }
@@ -455,12 +456,6 @@ impl Order {
         self.views().next().map(|(_, view)| view.config.voters).unwrap_or_default()
     }
 
-    fn send_reports(&self, turn: &mut Turn<'_>) {
-        for peer in self.links.keys() {
-            turn.send(*peer, FIRST_GROUP, &Forward::Health(self.health.report_for(turn.now, *peer)));
-        }
-    }
-
     /// The members that vote in the group.
     pub(super) fn hosts_of(&self, group: GroupId) -> Vec<NodeId> {
         let Some(slot) = self.slots.get(&group) else { return Vec::new() };
@@ -473,7 +468,7 @@ impl Order {
             let before = self.health.accused();
             self.review_accusation(turn.now, &self.first_voters());
             if self.health.accused() != before {
-                self.send_reports(turn);
+                self.broadcast_status(turn);
             }
         }
         if std::mem::take(&mut self.health.gives_way_on_report) {
@@ -531,15 +526,11 @@ impl Order {
             return None;
         }
 
-        let may_lead = |disk| {
-            is_better_off(disk)
-                && self.health.may_succeed(now, disk)
-                && self.space.may_lead(disk)
-                && !self.placement.is_stopping(disk)
-        };
+        let may_succeed = |disk| is_better_off(disk) && self.health.may_succeed(now, disk) && self.may_lead(disk);
         let voters = config.voters.iter().filter_map(|voter| Some((*voter, aliases.disk_of(*voter)?)));
+        let candidates: Vec<_> = voters.filter(|(_, disk)| may_succeed(*disk)).collect();
         // Equal candidates are chosen at random, which spreads the groups over them.
-        let best = voters.filter(|(_, disk)| may_lead(*disk)).min_by_key(|(voter, disk)| {
+        let best = candidates.into_iter().min_by_key(|(voter, disk)| {
             (self.health.fitness(*disk), Reverse(replica.matched(*voter)), self.rng.draw())
         });
         best.map(|(voter, _)| voter)
@@ -595,8 +586,8 @@ impl Peer {
 
     /// Whether it accuses `accused`, and could help to replace it.
     fn accuses(&self, accused: NodeId) -> bool {
-        let report = self.report.filter(|report| !self.is_failing && report.condition != Condition::Stalled);
-        report.is_some_and(|report| report.accused == Some(accused))
+        let report = self.report.filter(|report| !self.is_failing && report.condition() != Condition::Stalled);
+        report.is_some_and(|report| report.accused() == Some(accused))
     }
 
     /// The last report, unless it may be old. The time of its arrival proves nothing, because it may have waited.
@@ -716,6 +707,12 @@ const PROBATION: Nanos = Nanos::from_secs(10);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::FIRST_GROUP;
+
+    /// A report that echoes one of this moment.
+    fn report(now: Nanos, delay: Nanos) -> HealthReport {
+        HealthReport { echo_ns: now.0, uptime_ns: now.0, delay_ns: delay.0, ..HealthReport::default() }
+    }
 
     /// The condition of member 1 of seven after a write has waited for a second. It hosts a group with members 2 and 3,
     /// which report `host_delay`. The others are idle.
@@ -729,7 +726,7 @@ mod tests {
             now = now.after(TICK);
             for peer in (2..=7).map(NodeId) {
                 let delay = if hosts.contains(&peer) { host_delay } else { Nanos::ZERO };
-                monitor.on_report(now, peer, HealthReport { echo: now, uptime: now, delay, ..HealthReport::default() });
+                monitor.on_report(now, peer, report(now, delay));
             }
             monitor.tick(now, &voters, &hosts);
         }
@@ -746,7 +743,7 @@ mod tests {
         let mut delays = vec![Nanos::ZERO; lag_ticks];
         for tick in 0..12 {
             now = now.after(TICK);
-            let report = HealthReport { echo: now, uptime: now, delay: delays[tick], ..HealthReport::default() };
+            let report = report(now, delays[tick]);
             for peer in [2, 3].map(NodeId) {
                 monitor.on_report(now, peer, report);
             }

@@ -15,6 +15,7 @@
 //! | `propose` | stamps commands and proposes them in batches |
 //! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
+//! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
 //! | `ouster` | replaces a leader whose links are too bad for a handover |
 //! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
@@ -29,6 +30,7 @@ mod followers;
 mod handover;
 mod health;
 mod ouster;
+mod peers;
 mod placement;
 mod propose;
 mod retention;
@@ -59,6 +61,7 @@ use cut::Cuts;
 use followers::Followers;
 use health::HealthMonitor;
 use ouster::LastVote;
+use peers::Peers;
 pub(super) use placement::Factory;
 use placement::{Aliases, Pacing, Reconciler};
 use propose::Proposals;
@@ -77,6 +80,7 @@ pub(super) struct Order {
     rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
     /// The connected peers.
     links: BTreeMap<NodeId, LinkSession>,
+    peers: Peers,
     /// One heartbeat for each peer, on behalf of all sleeping groups.
     heartbeats: HeartbeatBatcher,
     heartbeat_frame: Bytes,
@@ -91,7 +95,7 @@ pub(super) struct Order {
     /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
     cuts: Cuts,
-    /// How full the disks of all members are.
+    /// How full this member's disk and memory are, and which writes its groups refuse.
     space: Space,
     /// How fast all members are.
     health: HealthMonitor,
@@ -162,11 +166,12 @@ impl Order {
             gathered: BTreeSet::new(),
             rejected: BTreeMap::new(),
             links: BTreeMap::new(),
+            peers: Peers::default(),
             heartbeats: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
             retention: Retention::new(factory.config.keep_bytes, factory.log_keep).for_archive(factory.archive),
             cuts: Cuts::default(),
-            space: Space::new(node, factory.free_bytes_min),
+            space: Space::new(factory.free_bytes_min),
             health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
             placement: Reconciler::default(),
@@ -196,13 +201,13 @@ impl Order {
             ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
             ToOrder::DiskSpace(space) => {
                 let spare_bytes = self.space.on_measured(turn.now, space);
-                turn.queues.edge.push_back(ToEdge::SpareBytes(spare_bytes));
+                turn.queues.edge.push_back(ToEdge::SpareBytes(self.node, spare_bytes));
             }
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToOrder::Memory(used) => self.on_memory_measured(turn, used),
-            ToOrder::PeerMemory { peer, is_short } => self.space.on_memory_report(turn.now, peer, is_short),
-            ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
-            ToOrder::PeerHealth(peer, report) => self.on_health_report(turn, peer, report),
+            ToOrder::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
+            ToOrder::CatchingUp(groups) => self.peers.catching_up = Some(groups),
+            ToOrder::CaughtUp(group) => self.peers.on_caught_up(group),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => {
                 for (group, mark) in marks {
@@ -221,7 +226,6 @@ impl Order {
                 }
                 self.placement.set_tables(turn.now, index, config, table);
             }
-            ToOrder::PeerStopping(peer, is_stopping) => self.placement.set_stopping(peer, is_stopping),
             ToOrder::Cut(call, unless_at) => self.begin_cut(turn, call, unless_at),
             ToOrder::CutFrame(from, frame) => self.on_cut_frame(turn, from, frame),
             ToOrder::Archived(indexes) => self.retention.on_archived(indexes),
@@ -245,6 +249,7 @@ impl Order {
         self.review_space(turn);
         self.expire_log(turn);
         self.review_health(turn);
+        self.broadcast_status_if_changed(turn);
         self.replace_accused(turn);
         self.review_placement(turn);
         self.report_followers(turn);
@@ -403,8 +408,7 @@ impl Order {
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, mut frame: Bytes) {
-        // The log is stuck on a full disk. The member acts as if it were cut off, so that entries do not pile up in
-        // memory.
+        // The disk or the memory is full. The member acts as if it were cut off, so that entries do not pile up.
         if self.space.ignores_replicas() {
             return;
         }
@@ -431,18 +435,15 @@ impl Order {
     fn on_link(&mut self, turn: &mut Turn<'_>, peer: NodeId, session: LinkSession, up: bool) {
         if up {
             self.links.insert(peer, session);
-            self.send_time(turn, peer);
+            self.send_status(turn, peer);
         } else {
             self.links.remove(&peer);
-            self.clocks.on_link_down(peer);
-            self.health.on_link_down(turn.now, peer);
+            self.on_peer_down(turn, peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
         for group in groups {
             self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up });
         }
-        // A peer's notice of its shutdown ends with the link on which it came.
-        self.placement.set_stopping(peer, false);
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
         }

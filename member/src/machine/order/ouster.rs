@@ -117,7 +117,7 @@ impl Order {
             self.input_about(turn, group, accused, |peer| Input::Wake(Wake::Silent(peer)));
             // The random timers can take another election timeout, and can split the vote. So all accusers pick the
             // same candidate, which differs from group to group.
-            accusers.retain(|disk| self.space.may_lead(*disk));
+            accusers.retain(|disk| self.may_lead(*disk));
             let candidate = accusers.get(group.0 as usize % accusers.len().max(1));
             if candidate == Some(&self.node) && !defers && !self.has_just_voted(now, group) {
                 self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });

@@ -3,7 +3,7 @@
 //! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a group's
 //! voters follows the level of its quorum, by which the edge refuses writes.
 //!
-//! A member that is short of space keeps telling its peers, so the condition ends by itself.
+//! The levels of the peers come from their statuses, so a shortage ends by itself, and a dead member stops nothing.
 //!
 //! 1. Writes are refused only if the connected voters that have room are not a quorum. A data group is judged by its
 //!    own voters, and the global groups by those of group 0.
@@ -11,10 +11,11 @@
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
 //! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
-//! 5. Writes that add data are refused while *any* replica of their group is [short of memory](crate::memory). A quorum
-//!    is not enough here: each replica must apply what is committed, and would be killed for it.
-//! 6. A member that was short of memory when it fell silent counts as short for some minutes. It may be restarting, and
-//!    would then have to apply all that the others have accepted meanwhile.
+//! 5. A member that is [short of memory](crate::memory) stops the writes that add data only while it leads or a quorum
+//!    needs it. Otherwise it keeps applying entries, because only a deletion among them can end its shortage. Once its
+//!    reserve is exhausted, it drops behind as in rule 3.
+//! 6. Such a member hands over only to one whose budget fits what it uses. A leader's buffers and its data outside the
+//!    log move with the leadership, which would keep rotating among equal members.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
 //! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
@@ -26,28 +27,27 @@ use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Order, ReplicaSlot};
-use crate::api::{DiskLevel, FIRST_GROUP, Output, Room, Status};
+use crate::api::{DiskLevel, FIRST_GROUP, MemoryLevel, Output, Room, Status};
 use crate::ids::FIRST_DATA_GROUP;
-use crate::machine::forward::Forward;
+use crate::machine::peer_status::Availability;
 use crate::machine::queues::{Shortage, ToEdge, Turn};
-use crate::memory::MemoryUse;
+use crate::memory::{MemoryBudget, MemoryUse};
 
-/// What the order machine knows about the disks and the memory of all members.
+/// This member's disk and memory, and what it has concluded from those of all members.
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    node: NodeId,
     /// The free space below which the disk is `Low`, up to a quarter of its size.
     free_bytes_min: u64,
     /// The level according to the last measurement of the free space.
     measured: DiskLevel,
+    /// The free space above `Low` in that measurement.
+    measured_spare_bytes: Option<u64>,
     /// The log or a store file has found the disk full.
     is_full: bool,
     /// The disk lacks the room for a snapshot that this member needs.
     snapshot_refused: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
-    /// The peers that are short of space, each with the time at which its report expires.
-    peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
     /// The levels of this member and of group 0's quorum, as last sent to the edge.
     pub(super) room: Room,
     /// The data groups that are short of disk space or memory, as last sent to the edge.
@@ -58,19 +58,13 @@ pub(super) struct Space {
     /// The earliest time for the next leadership transfer. A transfer delays proposals, so a failed one waits.
     transfer_at: Nanos,
     /// The last measurement of this member's memory.
-    memory: Option<MemoryUse>,
+    pub(super) memory: Option<MemoryUse>,
     is_short_of_memory: bool,
-    /// Whether the peers hear of this member's memory. They do once it has caught up after its start, or is short.
-    reports_memory: bool,
-    /// When the peers hear of this member's memory again, even if nothing changes.
-    memory_report_at: Nanos,
-    /// The peers that are short of memory, each with the time at which its report expires.
-    peers_short_of_memory: BTreeMap<NodeId, Nanos>,
 }
 
 impl Space {
-    pub(super) fn new(node: NodeId, free_bytes_min: u64) -> Self {
-        Self { node, free_bytes_min, ..Self::default() }
+    pub(super) fn new(free_bytes_min: u64) -> Self {
+        Self { free_bytes_min, ..Self::default() }
     }
 
     /// Takes a measurement of the disk. Returns the bytes that can be written before it is low.
@@ -93,7 +87,14 @@ impl Space {
             self.measured = level;
             self.review_at = Some(now);
         }
-        free.saturating_sub(low)
+        let spare_bytes = free.saturating_sub(low);
+        self.measured_spare_bytes = Some(spare_bytes);
+        spare_bytes
+    }
+
+    /// The space that groups may take. There is none while the disk is full, or after it has refused a snapshot.
+    pub(super) fn spare_bytes(&self) -> Option<u64> {
+        if self.room.own >= DiskLevel::Full { Some(0) } else { self.measured_spare_bytes }
     }
 
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
@@ -109,29 +110,8 @@ impl Space {
     /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
     /// only lacks the room for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
-        self.room.drops_behind() && (self.waiting_since.is_some() || !self.snapshot_refused)
-    }
-
-    pub(super) fn on_report(&mut self, now: Nanos, peer: NodeId, level: DiskLevel) {
-        if self.level_of(peer) != level {
-            self.review_at = Some(now);
-        }
-        if level == DiskLevel::Ample {
-            self.peers.remove(&peer);
-        } else {
-            self.peers.insert(peer, (level, now.after(REPORT_LIFE)));
-        }
-    }
-
-    pub(super) fn on_memory_report(&mut self, now: Nanos, peer: NodeId, is_short: bool) {
-        let was_short = if is_short {
-            self.peers_short_of_memory.insert(peer, now.after(MEMORY_REPORT_LIFE)).is_some()
-        } else {
-            self.peers_short_of_memory.remove(&peer).is_some()
-        };
-        if was_short != is_short {
-            self.review_at = Some(now);
-        }
+        let awaits_snapshot = self.snapshot_refused && self.waiting_since.is_none();
+        self.room.own_memory == MemoryLevel::Stuck || (self.room.drops_behind() && !awaits_snapshot)
     }
 
     pub(super) fn report(&self, status: &mut Status) {
@@ -140,16 +120,6 @@ impl Space {
         if let Some(memory) = self.memory {
             memory.record(&mut status.usage);
         }
-    }
-
-    /// Whether `member`, which may be this one, has the room to lead.
-    pub(super) fn may_lead(&self, member: NodeId) -> bool {
-        let level = if member == self.node { self.room.own } else { self.level_of(member) };
-        level < DiskLevel::Full
-    }
-
-    fn level_of(&self, peer: NodeId) -> DiskLevel {
-        self.peers.get(&peer).map_or(DiskLevel::Ample, |(level, _)| *level)
     }
 }
 
@@ -162,22 +132,10 @@ impl Order {
         space.is_short_of_memory = is_short;
         if has_changed {
             log_memory_change(is_short, used);
-            space.review_at = Some(turn.now);
             turn.output(Output::ShortOfMemory(is_short));
         }
-        // After a restart, the memory grows while the log is applied again. An earlier shortage is not over meanwhile.
-        let is_applied = |slot: &ReplicaSlot| {
-            let view = slot.replica.view();
-            view.leader.is_some() && view.applied >= view.commit
-        };
-        space.reports_memory =
-            space.reports_memory || is_short || self.slots.range(..FIRST_DATA_GROUP).all(|(_, slot)| is_applied(slot));
-        // The report of a shortage counts for minutes (rule 6), so its end must be repeated too.
-        if space.reports_memory && (has_changed || turn.now >= space.memory_report_at) {
-            space.memory_report_at = turn.now.after(MEMORY_REPORT_EVERY);
-            for peer in self.links.keys() {
-                turn.send(*peer, FIRST_GROUP, &Forward::Memory { is_short });
-            }
+        if has_changed || is_short {
+            space.review_at = Some(turn.now);
         }
     }
 
@@ -187,45 +145,37 @@ impl Order {
             return;
         }
         self.space.review_at = None;
-        self.space.peers.retain(|_, (_, until)| *until > turn.now);
-        self.space.peers_short_of_memory.retain(|_, until| *until > turn.now);
-        let own = self.own_level(turn.now);
-        let first = self.slots.get(&FIRST_GROUP);
-        let own_memory_is_short = self.space.is_short_of_memory;
-        let room = Room {
-            own,
-            quorum: first.map_or(own, |slot| self.quorum_level(slot, own)),
-            own_memory_is_short,
-            any_memory_is_short: own_memory_is_short || first.is_some_and(|slot| self.lacks_memory(slot)),
-        };
-        self.publish_short_groups(turn, own);
-        let before = std::mem::replace(&mut self.space.room, room);
+        let before = self.space.room;
+        // What the groups lack depends on this member's own levels, so those come first.
+        self.space.room.own = self.own_level(turn.now);
+        self.space.room.own_memory = self.own_memory_level();
+        let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(slot)).unwrap_or_default();
+        self.space.room.quorum = first.disk;
+        self.space.room.lacks_memory = first.lacks_memory;
+        let room = self.space.room;
+        self.publish_short_groups(turn);
         if before != room {
             log_change(before, room);
             turn.queues.edge.push_back(ToEdge::Room(room));
         }
         self.publish_stuck(turn);
-        // The peers also get one report when the shortage has ended.
-        if own.max(before.own) > DiskLevel::Ample {
-            for peer in self.links.keys() {
-                turn.send(*peer, FIRST_GROUP, &Forward::Disk(own));
-            }
-        }
 
-        // If the quorum is full too, another leader would be no better.
-        let is_full = own == DiskLevel::Full || self.space.snapshot_refused;
-        if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
-            self.give_up_leaderships(turn);
+        if turn.now >= self.space.transfer_at {
+            self.hand_over_if_full(turn);
         }
-        let is_memory_short = own_memory_is_short || !self.space.peers_short_of_memory.is_empty();
-        if own > DiskLevel::Ample || !self.space.peers.is_empty() || is_memory_short {
+        let is_short = |it: Availability| it.disk() != DiskLevel::Ample || it.memory() != MemoryLevel::Ample;
+        if self.availabilities().any(|(_, availability)| is_short(availability)) {
             self.space.review_at = Some(turn.now.after(REVIEW_EVERY));
         }
     }
 
-    fn publish_short_groups(&mut self, turn: &mut Turn<'_>, own: DiskLevel) {
-        let shortage = |slot| Shortage { disk: self.quorum_level(slot, own), lacks_memory: self.lacks_memory(slot) };
-        let groups = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, shortage(slot)));
+    /// Lists this member, and the peers that are not silent.
+    fn availabilities(&self) -> impl Iterator<Item = (NodeId, Availability)> {
+        self.peers.iter().chain([(self.node, self.availability_of(self.node))])
+    }
+
+    fn publish_short_groups(&mut self, turn: &mut Turn<'_>) {
+        let groups = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.shortage_of(slot)));
         let short_groups: BTreeMap<_, _> = groups.filter(|(_, shortage)| *shortage != Shortage::default()).collect();
         if short_groups != self.space.short_groups {
             self.space.short_groups.clone_from(&short_groups);
@@ -233,11 +183,9 @@ impl Order {
         }
     }
 
-    /// Tells the host which members cannot write their logs, because their disks are full or hang.
+    /// Tells the host which members drop behind, for lack of disk space or memory, or because their disks hang.
     pub(super) fn publish_stuck(&mut self, turn: &mut Turn<'_>) {
-        let own = self.space.room.own;
-        let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
-        let full = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node);
+        let full = self.availabilities().filter(|(_, availability)| availability.is_stuck()).map(|(node, _)| node);
         let stuck = Vec::from_iter(full.chain(self.health.stalled()).collect::<BTreeSet<_>>());
         if stuck != self.space.stuck {
             self.space.stuck.clone_from(&stuck);
@@ -262,15 +210,44 @@ impl Order {
         }
     }
 
+    /// Applies rule 5 to this member.
+    fn own_memory_level(&self) -> MemoryLevel {
+        let was_stuck = self.space.room.own_memory == MemoryLevel::Stuck;
+        if !self.space.is_short_of_memory {
+            MemoryLevel::Ample
+        } else if self.slots.values().any(|slot| self.is_needed_in(slot)) {
+            MemoryLevel::Blocking
+        } else if self.space.memory.is_some_and(|used| used.is_exhausted(was_stuck)) {
+            MemoryLevel::Stuck
+        } else {
+            MemoryLevel::Short
+        }
+    }
+
+    /// Whether this member leads the group, or the peers that have enough memory are no quorum of it.
+    fn is_needed_in(&self, slot: &ReplicaSlot) -> bool {
+        let config = slot.replica.view().config;
+        let has_memory = |replica| {
+            let peer = slot.aliases.disk_of(replica).and_then(|disk| self.peers.get(disk));
+            peer.is_some_and(|peer| peer.memory() == MemoryLevel::Ample && !peer.is_stuck())
+        };
+        // A new replica does not know the voters yet.
+        slot.role.leads() || (!config.voters.is_empty() && !config.is_commit_quorum(has_memory))
+    }
+
+    fn shortage_of(&self, slot: &ReplicaSlot) -> Shortage {
+        Shortage { disk: self.quorum_level(slot), lacks_memory: self.lacks_memory(slot) }
+    }
+
     /// Returns the level by which a group refuses writes: `Ample`, `Low` or `Full`.
     ///
     /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
     /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
-    fn quorum_level(&self, slot: &ReplicaSlot, own: DiskLevel) -> DiskLevel {
+    fn quorum_level(&self, slot: &ReplicaSlot) -> DiskLevel {
         let config = slot.replica.view().config;
         let disk = |replica| slot.aliases.disk_of(replica).unwrap_or(replica);
-        let level_of = |replica| if disk(replica) == self.node { own } else { self.space.level_of(disk(replica)) };
-        let is_up = |replica| disk(replica) == self.node || self.links.contains_key(&disk(replica));
+        let level_of = |replica| self.availability_of(disk(replica)).disk();
+        let is_up = |replica| self.is_connected(disk(replica));
         let has_quorum_below = |level| config.is_commit_quorum(|node| is_up(node) && level_of(node) < level);
         let worst = config.voters.iter().copied().map(level_of).max().unwrap_or_default();
         if worst >= DiskLevel::Full && !has_quorum_below(DiskLevel::Tight) {
@@ -282,29 +259,39 @@ impl Order {
         }
     }
 
-    /// Whether a voter or a learner of the group is short of memory (rule 5).
+    /// Whether a voter or a learner of the group stops its writes for lack of memory (rule 5).
     fn lacks_memory(&self, slot: &ReplicaSlot) -> bool {
         let replicas = slot.replica.view().config.members();
-        replicas.into_iter().map(|replica| slot.aliases.disk_of(replica).unwrap_or(replica)).any(|disk| {
-            if disk == self.node {
-                self.space.is_short_of_memory
-            } else {
-                self.space.peers_short_of_memory.contains_key(&disk)
-            }
-        })
+        let mut disks = replicas.into_iter().filter_map(|replica| slot.aliases.disk_of(replica));
+        disks.any(|disk| self.availability_of(disk).memory() == MemoryLevel::Blocking)
     }
 
-    /// Transfers each leadership of this member to a voter that has room (rule 2).
-    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>) {
+    /// Applies rules 2 and 6.
+    fn hand_over_if_full(&mut self, turn: &mut Turn<'_>) {
+        let Space { room, snapshot_refused, memory, .. } = self.space;
+        // If the quorum is full too, another leader would be no better.
+        if (room.own == DiskLevel::Full || snapshot_refused) && room.quorum < DiskLevel::Full {
+            self.give_up_leaderships(turn, |peer| peer.disk() < DiskLevel::Tight);
+        } else if let Some(used) = memory.filter(|_| room.is_short_of_memory()) {
+            self.give_up_leaderships(turn, |peer| {
+                peer.memory() == MemoryLevel::Ample && used.fits(MemoryBudget(peer.memory_budget_bytes))
+            });
+        }
+    }
+
+    /// Transfers each leadership of this member to a voter that `has_room`.
+    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>, has_room: impl Fn(Availability) -> bool) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
             let Some(slot) = self.slots.get(&group) else { continue };
-            let is_fit = |disk| self.links.contains_key(&disk) && self.space.level_of(disk) < DiskLevel::Tight;
+            let is_fit = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_room);
             let peers = slot.replica.view().config.voters.into_iter();
-            let peers = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit));
+            let peers: Vec<_> = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit)).collect();
             let fitness = |replica| slot.aliases.disk_of(replica).map(|disk| self.health.fitness(disk));
             // At random among equals, so that a peer that lags is not chosen every time.
-            let Some(to) = peers.min_by_key(|replica| (fitness(*replica), self.rng.draw())) else { continue };
+            let Some(to) = peers.into_iter().min_by_key(|replica| (fitness(*replica), self.rng.draw())) else {
+                continue;
+            };
             self.space.transfer_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
             self.transfer(turn, group, to);
         }
@@ -326,9 +313,12 @@ fn log_change(before: Room, now: Room) {
         DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing writes that need spare space"),
         _ => tracing::error!("too many disks are full: refusing writes that add data"),
     }
-    match (before.any_memory_is_short, now.any_memory_is_short) {
+    if now.own_memory == MemoryLevel::Stuck && before.own_memory != MemoryLevel::Stuck {
+        tracing::error!("this member has used up its memory budget, and drops behind; restart it with more memory");
+    }
+    match (before.lacks_memory, now.lacks_memory) {
         (false, true) => tracing::error!("a member is near its memory budget: refusing writes that add data"),
-        (true, false) => tracing::info!("all members have enough memory again: accepting writes that add data"),
+        (true, false) => tracing::info!("the leaders and a quorum have enough memory: accepting writes that add data"),
         _ => {}
     }
 }
@@ -348,12 +338,6 @@ fn log_memory_change(is_short: bool, MemoryUse { budget, allocated_bytes, reside
 }
 
 const REVIEW_EVERY: Nanos = Nanos::from_millis(250);
-/// How long a peer's report counts. This matters only if the report that ends a shortage is lost, or the peer stops.
-const REPORT_LIFE: Nanos = Nanos::from_secs(3);
-/// Less than the second between two measurements, so that no regular one is skipped.
-const MEMORY_REPORT_EVERY: Nanos = Nanos::from_millis(900);
-/// How long a peer's report of a shortage of memory counts, if no other follows (rule 6).
-const MEMORY_REPORT_LIFE: Nanos = Nanos::from_secs(300);
 /// How long a full log may wait before it is stuck. That is enough for a flush to free a segment, and for a transfer.
 const STUCK_AFTER: Nanos = Nanos::from_secs(1);
 /// The most free space that counts as tight. It is more than the changes that can wait for a flush.

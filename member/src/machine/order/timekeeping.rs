@@ -7,13 +7,12 @@
 //! *stamps* each command with both. The *order machine* is the part of a member that runs the consensus replicas. Its
 //! clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
 
-use triune_transport::{GroupId, Nanos, NodeId};
+use triune_transport::{GroupId, Nanos};
 
 use super::Order;
 use super::clock::SKEW_MS_MAX;
 use crate::api::{FIRST_GROUP, Output};
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
-use crate::machine::forward::Forward;
 use crate::machine::queues::{ToClock, Turn};
 
 impl Order {
@@ -30,18 +29,16 @@ impl Order {
         // The host sends the system clock once a second.
         let is_tick = matches!(message, ToClock::Wall { .. });
         let has_started = before.is_some() != after.is_some();
-        // A new leader accepts no command while its clocks are unset, so it must not wait for next second's reports. It
+        // A new leader accepts no command while its clocks are unset, so it must not wait for the periodic reports. It
         // sends a report without a time, and peers that know the time answer that at once (the `else` branch).
         let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
-        if is_tick || has_started || needs_time {
-            for peer in self.links.keys() {
-                self.send_time(turn, *peer);
-            }
+        if has_started || needs_time {
+            self.broadcast_status(turn);
         } else if let ToClock::Report(from, report) = message
             && report.time.is_none()
             && after.is_some()
         {
-            self.send_time(turn, from);
+            self.send_status(turn, from);
         }
         if is_tick {
             self.log_skew();
@@ -74,12 +71,8 @@ impl Order {
                 }
             }
         }
-        let voters = self.views().next().map(|(_, view)| view.config.voters.clone());
+        let voters = self.views().next().map(|(_, view)| view.config.voters);
         self.clocks.review(now, voters.unwrap_or_default());
-    }
-
-    pub(super) fn send_time(&self, turn: &mut Turn<'_>, peer: NodeId) {
-        turn.send(peer, FIRST_GROUP, &Forward::Time(self.clocks.report(turn.now)));
     }
 
     /// Logs an empty command, for its stamp. Reads and the next start take the time of day from the log, so even an idle

@@ -171,8 +171,8 @@ fn export_space(page: &mut Page, status: &Status) {
     let quorum = status.room.quorum as u64;
     page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
     page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
-    let is_short = u64::from(status.room.own_memory_is_short);
-    page.gauge("triune_memory_short", "Whether this member is near its budget, so that new data is refused", is_short);
+    let is_short = u64::from(status.room.is_short_of_memory());
+    page.gauge("triune_memory_short", "Whether this member is near its memory budget", is_short);
     if let Some(memory) = status.memory {
         page.gauge("triune_memory_budget_bytes", "Memory that the process may use", memory.budget.0);
         page.gauge("triune_memory_allocated_bytes", "Memory that is allocated and not freed", memory.allocated_bytes);

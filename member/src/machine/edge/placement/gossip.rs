@@ -3,10 +3,7 @@
 //! A *data group* has replicas on only some members. The others need this *gossip* to find its leader and to plan
 //! moves. `placement/mod.rs` sends the frames, and passes the received ones to the table in this file.
 //!
-//! | frame | from | says | sent |
-//! |---|---|---|---|
-//! | [`LeaderGossip`] | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, after its election, and when the store publishes |
-//! | `MemberGossip` | every member | its spare disk space, and whether it is shutting down | each second |
+//! A leader sends its [`LeaderGossip`] each second, after its election, and when its store publishes something.
 //!
 //! The highest term wins, and gossip that is not repeated expires. An outdated leader costs a client one hop.
 
@@ -24,8 +21,6 @@ pub(crate) struct GossipTable {
     own: BTreeMap<GroupId, Own>,
     /// What the leaders on other members have said.
     heard: BTreeMap<GroupId, Heard>,
-    /// The spare space of each disk, including this member's. A disk that was never measured has no limit.
-    spare_bytes: BTreeMap<NodeId, u64>,
     /// The groups that are short of space, as the host knows them.
     short: BTreeSet<GroupId>,
     /// When all gossip is sent next. `None` means at once.
@@ -142,14 +137,6 @@ impl GossipTable {
             Some(heard) if !leads => Some(&heard.gossip),
             _ => self.own.get(&group).map(|own| &own.gossip),
         }
-    }
-
-    pub(crate) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
-        self.spare_bytes.insert(disk, bytes);
-    }
-
-    pub(crate) fn spare_bytes(&self, disk: NodeId) -> u64 {
-        self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX)
     }
 
     /// Returns the groups that are short of space, if they have changed.

@@ -2,7 +2,7 @@
 //!
 //! In every cluster, the leader of group 0 chooses that group's voters whenever it has measured its followers.
 //!
-//! In a cluster with data groups, every member sends and receives `gossip` about the data groups and its own disk. From that and the replicated tables
+//! In a cluster with data groups, every member sends and receives `gossip` about the data groups. From that and the replicated tables
 //! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
 //! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
 //!
@@ -25,7 +25,7 @@ use super::Edge;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
-use crate::machine::forward::{Forward, LeaderGossip, MemberGossip};
+use crate::machine::forward::LeaderGossip;
 use crate::machine::queues::{Follower, Turn};
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
@@ -214,7 +214,7 @@ impl Edge {
     /// The space that groups may take on a disk. This member has none while it is full, or has refused a copy.
     fn spare_bytes(&self, disk: NodeId) -> u64 {
         let is_full = disk == self.config.node && self.room.own >= DiskLevel::Full;
-        if is_full { 0 } else { self.gossip.spare_bytes(disk) }
+        if is_full { 0 } else { self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX) }
     }
 
     fn leads(&self, group: GroupId) -> bool {
@@ -227,12 +227,7 @@ impl Edge {
         let led = led
             .map(|(&group, lane)| LedGroup { group, epoch: lane.role.epoch.0, is_short: self.lacks_spare(group) })
             .collect();
-        let mut frames = self.gossip.take_frames(led, all);
-        if all {
-            let spare_bytes = self.spare_bytes(self.config.node);
-            let gossip = MemberGossip { spare_bytes, is_stopping: self.duties.is_stopping() };
-            frames.push((FIRST_GROUP, Forward::MemberGossip(gossip)));
-        }
+        let frames = self.gossip.take_frames(led, all);
         for (group, frame) in &frames {
             for peer in self.links.keys() {
                 turn.send(*peer, *group, frame);

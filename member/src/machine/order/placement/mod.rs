@@ -80,8 +80,6 @@ pub(crate) struct Reconciler {
     last_admin: u64,
     /// Whether this member is shutting down.
     pub(crate) draining: bool,
-    /// The peers that are shutting down, and so take no leadership.
-    stopping: BTreeSet<NodeId>,
 }
 
 impl Reconciler {
@@ -114,18 +112,6 @@ impl Reconciler {
             goal.learners = &self.default_goal.members() - &goal.voters;
         }
         Arc::new(goal)
-    }
-
-    pub(crate) fn set_stopping(&mut self, peer: NodeId, is_stopping: bool) {
-        if is_stopping {
-            self.stopping.insert(peer);
-        } else {
-            self.stopping.remove(&peer);
-        }
-    }
-
-    pub(crate) fn is_stopping(&self, peer: NodeId) -> bool {
-        self.stopping.contains(&peer)
     }
 
     pub(crate) const fn begin_drain(&mut self, now: Nanos) {
@@ -229,9 +215,9 @@ impl Order {
     /// With data groups, hands a group to the first member of its target that is fit to lead. `is_changing` tells whether
     /// its configuration has yet to change. Returns whether the row prefers another member than this one.
     fn transfer_to_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
-        let Reconciler { table, draining, stopping, in_flight, .. } = &self.placement;
+        let Reconciler { table, draining, in_flight, .. } = &self.placement;
         let Some(row) = table.rows.get(&group).filter(|_| table.has_data_groups()) else { return false };
-        let Some(slot) = self.slots.get_mut(&group) else { return false };
+        let Some(slot) = self.slots.get(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
         let prefers_another = row.target().next() != Some(self.node);
 
@@ -239,8 +225,7 @@ impl Order {
         let must_go = *draining || row.target().all(|disk| disk != self.node);
         let preferred = row.target().take_while(|disk| must_go || *disk != self.node);
         let fallback = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
-        let is_available =
-            |disk: &NodeId| self.links.contains_key(disk) && !stopping.contains(disk) && self.space.may_lead(*disk);
+        let is_available = |disk: &NodeId| self.may_lead(*disk) && !self.availability_of(*disk).is_stopping;
         let is_healthy_enough = |disk: &NodeId| match self.health.fitness(*disk) {
             Fitness::Fit => true,
             Fitness::OnProbation => must_go,
@@ -250,6 +235,7 @@ impl Order {
         disks.sort_by_key(|disk| self.health.fitness(*disk));
         let candidates: Vec<_> = disks.into_iter().filter_map(|disk| row.replica_id(disk)).collect();
 
+        let Some(slot) = self.slots.get_mut(&group) else { return false };
         // A transfer stops the group until its target has caught up. Under load no follower has the latest commit, so
         // it is enough to have that of the previous review.
         let needed = slot.reviewed_commit.unwrap_or(commit);
@@ -307,9 +293,7 @@ impl Order {
         }
         // A member's *load* is the number of groups that it leads.
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
-        let peers =
-            default_goal.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
-        let peers = peers.filter(|node| self.space.may_lead(*node));
+        let peers = default_goal.voters.iter().copied().filter(|node| *node != self.node && self.may_lead(*node));
         // At a shutdown, the best that there is will do.
         let best = peers.clone().map(|node| self.health.fitness(node)).min().filter(|_| *draining);
         let peers = peers.filter(|node| self.health.fitness(*node) == best.unwrap_or(Fitness::Fit));

@@ -1,0 +1,188 @@
+//! Exchanges a [`PeerStatus`] with each peer, and decides from it which members may lead.
+//!
+//! | part | used by |
+//! |---|---|
+//! | health | `health.rs` and `ouster.rs` |
+//! | availability | `space.rs`, and every choice of a leader |
+//! | spare disk space | the planner |
+//! | clocks | `clock.rs` |
+//! | the progress of the replicas | the APIs, as [`Output::Replicas`] |
+//!
+//! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability changes.
+//! 2. It needs no disk, and travels with the heartbeats, so neither a slow disk nor bulk data delays it.
+//! 3. It counts until its link closes or [`STATUS_TIMEOUT`] passes. So a silent peer blocks no writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::{Order, ReplicaSlot};
+use crate::api::{DiskLevel, FIRST_GROUP, Output, ReplicaProgress};
+use crate::machine::forward::Forward;
+use crate::machine::peer_status::{Availability, PeerStatus};
+use crate::machine::queues::{ToClock, ToEdge, Turn};
+
+/// What the peers have last reported, and what this member has.
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    received: BTreeMap<NodeId, Received>,
+    sent_availability: Availability,
+    sent_replicas: Vec<ReplicaProgress>,
+    /// When `sent_replicas` is sent again, even if it has not changed.
+    repeat_replicas_at: Nanos,
+    /// The groups in which this member has not caught up since its start. `None` stands for all.
+    pub(super) catching_up: Option<BTreeSet<GroupId>>,
+}
+
+#[derive(Debug)]
+struct Received {
+    availability: Availability,
+    spare_bytes: Option<u64>,
+    at: Nanos,
+}
+
+impl Peers {
+    /// Returns `None` if the peer is silent.
+    pub(super) fn get(&self, peer: NodeId) -> Option<Availability> {
+        self.received.get(&peer).map(|received| received.availability)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, Availability)> {
+        self.received.iter().map(|(peer, received)| (*peer, received.availability))
+    }
+
+    pub(super) fn on_caught_up(&mut self, group: GroupId) {
+        if let Some(groups) = &mut self.catching_up {
+            groups.remove(&group);
+        }
+    }
+}
+
+impl Order {
+    /// Whether `member`, which may be this one, can be given a leadership. Its fitness ranks those that can.
+    pub(super) fn may_lead(&self, member: NodeId) -> bool {
+        let availability = self.availability_of(member);
+        let has_room = availability.disk() < DiskLevel::Full && !availability.is_stuck();
+        // If all members shut down together, the handover must still be tried. Its failure is what makes a leader keep
+        // and save its data outside the log.
+        self.is_connected(member) && has_room && (!availability.is_stopping || self.placement.draining)
+    }
+
+    /// Whether `member` is this one, or has a link to it.
+    pub(super) fn is_connected(&self, member: NodeId) -> bool {
+        member == self.node || self.links.contains_key(&member)
+    }
+
+    /// The availability of `member`, which may be this one. A silent peer lacks nothing (rule 3).
+    pub(super) fn availability_of(&self, member: NodeId) -> Availability {
+        if member != self.node {
+            return self.peers.get(member).unwrap_or_default();
+        }
+        Availability {
+            disk: self.space.room.own.into(),
+            memory: self.space.room.own_memory.into(),
+            memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
+            is_stopping: self.placement.draining,
+        }
+    }
+
+    pub(super) fn on_peer_status(&mut self, turn: &mut Turn<'_>, from: NodeId, status: PeerStatus) {
+        let clocks = status.clocks();
+        let PeerStatus { health, availability, spare_bytes, replicas, .. } = status;
+        let previous = self.peers.received.insert(from, Received { availability, spare_bytes, at: turn.now });
+        if previous.as_ref().is_none_or(|previous| previous.availability != availability) {
+            self.space.review_at = Some(turn.now);
+        }
+        if let Some(bytes) = spare_bytes
+            && previous.is_none_or(|previous| previous.spare_bytes != spare_bytes)
+        {
+            turn.queues.edge.push_back(ToEdge::SpareBytes(from, bytes));
+        }
+        if !replicas.is_empty() {
+            turn.output(Output::Replicas { member: from, replicas });
+        }
+        self.on_health_report(turn, from, health);
+        self.step_clocks(turn, ToClock::Report(from, clocks));
+    }
+
+    pub(super) fn on_peer_down(&mut self, turn: &mut Turn<'_>, peer: NodeId) {
+        self.peers.received.remove(&peer);
+        self.space.review_at = Some(turn.now);
+        self.clocks.on_link_down(peer);
+        self.health.on_link_down(turn.now, peer);
+        turn.output(Output::Disconnected(peer));
+    }
+
+    /// Forgets the peers that are connected but silent (rule 3).
+    pub(super) fn expire_statuses(&mut self, now: Nanos) {
+        let count = self.peers.received.len();
+        self.peers.received.retain(|_, received| now.since(received.at) < STATUS_TIMEOUT);
+        if self.peers.received.len() < count {
+            self.space.review_at = Some(now);
+        }
+    }
+
+    pub(super) fn broadcast_status_if_changed(&mut self, turn: &mut Turn<'_>) {
+        if self.availability_of(self.node) != self.peers.sent_availability {
+            self.broadcast_status(turn);
+        }
+    }
+
+    /// Sends this member's status to all connected peers.
+    pub(super) fn broadcast_status(&mut self, turn: &mut Turn<'_>) {
+        self.peers.sent_availability = self.availability_of(self.node);
+        let replicas = self.take_due_replicas(turn.now);
+        for peer in self.links.keys() {
+            let status = PeerStatus { replicas: replicas.clone(), ..self.status_for(turn.now, *peer) };
+            turn.send(*peer, FIRST_GROUP, &Forward::Status(status));
+        }
+        if !replicas.is_empty() {
+            turn.output(Output::Replicas { member: self.node, replicas });
+        }
+    }
+
+    /// Sends this member's status to a peer that cannot wait for the next tick.
+    pub(super) fn send_status(&self, turn: &mut Turn<'_>, peer: NodeId) {
+        turn.send(peer, FIRST_GROUP, &Forward::Status(self.status_for(turn.now, peer)));
+    }
+
+    /// This member's status, without its replicas.
+    fn status_for(&self, now: Nanos, peer: NodeId) -> PeerStatus {
+        let clocks = self.clocks.report(now);
+        PeerStatus {
+            health: self.health.report_for(now, peer),
+            availability: self.availability_of(self.node),
+            spare_bytes: self.space.spare_bytes(),
+            wall_ms: clocks.wall_ms,
+            log_ms: clocks.time.map(|time| time.log_ms),
+            day_offset_ms: clocks.time.map_or(0, |time| time.day_offset_ms),
+            replicas: Vec::new(),
+        }
+    }
+
+    /// Returns the progress of all replicas if it has changed or must be repeated, and otherwise nothing.
+    fn take_due_replicas(&mut self, now: Nanos) -> Vec<ReplicaProgress> {
+        let replicas: Vec<_> = self.slots.iter().map(|(group, slot)| self.progress_of(*group, slot)).collect();
+        if replicas == self.peers.sent_replicas && now < self.peers.repeat_replicas_at {
+            return Vec::new();
+        }
+        self.peers.sent_replicas.clone_from(&replicas);
+        self.peers.repeat_replicas_at = now.after(REPEAT_REPLICAS_EVERY);
+        replicas
+    }
+
+    fn progress_of(&self, group: GroupId, slot: &ReplicaSlot) -> ReplicaProgress {
+        let view = slot.replica.view();
+        ReplicaProgress {
+            group: group.0,
+            commit: view.commit.0,
+            applied: view.applied.0,
+            is_starting: self.peers.catching_up.as_ref().is_none_or(|groups| groups.contains(&group)),
+            has_leader: slot.role.leader.is_some(),
+        }
+    }
+}
+
+/// How long a status counts if no other follows.
+const STATUS_TIMEOUT: Nanos = Nanos::from_secs(3);
+const REPEAT_REPLICAS_EVERY: Nanos = Nanos::from_secs(1);

@@ -1,0 +1,98 @@
+//! The one message in which a member reports on itself. `order/peers.rs` sends and receives it.
+
+use triune_transport::{Nanos, NodeId};
+
+use crate::api::{Condition, DiskLevel, MemoryLevel, ReplicaProgress};
+use crate::time::{Report, Time};
+
+/// A member's report to one peer. Each replaces the previous one, so a lost one needs no retransmission.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct PeerStatus {
+    #[prost(message, required, tag = "1")]
+    pub(crate) health: HealthReport,
+    #[prost(message, required, tag = "2")]
+    pub(crate) availability: Availability,
+    /// The free disk space above [`DiskLevel::Low`]. `None` until it is measured.
+    #[prost(uint64, optional, tag = "3")]
+    pub(crate) spare_bytes: Option<u64>,
+    /// The sender's system clock, in ms since 1970.
+    #[prost(uint64, tag = "4")]
+    pub(crate) wall_ms: u64,
+    /// The cluster's log time at the sender, or `None` while its clocks are unset.
+    #[prost(uint64, optional, tag = "5")]
+    pub(crate) log_ms: Option<u64>,
+    /// See [`Time::day_offset_ms`].
+    #[prost(sint64, tag = "6")]
+    pub(crate) day_offset_ms: i64,
+    /// All of the sender's replicas, or none: there can be hundreds, so an unchanged list is sent only once a second.
+    #[prost(message, repeated, tag = "7")]
+    pub(crate) replicas: Vec<ReplicaProgress>,
+}
+
+/// Whether a member can take writes and leaderships. A change is sent immediately.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Availability {
+    #[prost(enumeration = "DiskLevel", tag = "1")]
+    pub(crate) disk: i32,
+    #[prost(enumeration = "MemoryLevel", tag = "2")]
+    pub(crate) memory: i32,
+    /// The member's memory budget, or 0 until its memory is measured.
+    #[prost(uint64, tag = "3")]
+    pub(crate) memory_budget_bytes: u64,
+    /// Whether the member is shutting down.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_stopping: bool,
+}
+
+/// What the members compare their speed by. See `order/health.rs`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct HealthReport {
+    /// The sender's monotonic clock.
+    #[prost(uint64, tag = "1")]
+    pub(crate) sent_at_ns: u64,
+    /// `sent_at_ns` of the last report that the sender has got from the receiver, or 0.
+    #[prost(uint64, tag = "2")]
+    pub(crate) echo_ns: u64,
+    /// The time since the sender started.
+    #[prost(uint64, tag = "3")]
+    pub(crate) uptime_ns: u64,
+    /// The sender's average wait for its log, its entries or a majority.
+    #[prost(uint64, tag = "4")]
+    pub(crate) delay_ns: u64,
+    #[prost(enumeration = "Condition", tag = "5")]
+    pub(crate) condition: i32,
+    /// The member whose links the sender finds unreliable. See `order/ouster.rs`.
+    #[prost(fixed64, optional, tag = "6")]
+    pub(crate) accused_disk: Option<u64>,
+    /// How often the receiver's link to the sender has ended.
+    #[prost(uint32, tag = "7")]
+    pub(crate) breaks: u32,
+}
+
+impl PeerStatus {
+    pub(crate) fn clocks(&self) -> Report {
+        let time = self.log_ms.map(|log_ms| Time { log_ms, day_offset_ms: self.day_offset_ms });
+        Report { wall_ms: self.wall_ms, time }
+    }
+}
+
+impl Availability {
+    /// Whether the member drops behind for lack of disk space or memory.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.disk() == DiskLevel::Stuck || self.memory() == MemoryLevel::Stuck
+    }
+}
+
+impl HealthReport {
+    pub(crate) const fn echo(&self) -> Nanos {
+        Nanos(self.echo_ns)
+    }
+
+    pub(crate) const fn uptime(&self) -> Nanos {
+        Nanos(self.uptime_ns)
+    }
+
+    pub(crate) fn accused(&self) -> Option<NodeId> {
+        self.accused_disk.map(NodeId)
+    }
+}

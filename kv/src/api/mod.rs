@@ -66,8 +66,8 @@ pub use port::listen;
 use router::Router;
 pub use streams::{Responder, Responses, spawn as spawn_stream};
 
-/// The version reported in `Status`. Clients enable features according to it.
-const ETCD_VERSION: &str = "3.5.21";
+/// The version reported in `Status`: the release that the tests compare with. Clients enable features according to it.
+const ETCD_VERSION: &str = "3.7.4";
 
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";

@@ -137,7 +137,9 @@ def start_secure(cluster):
     for member in MEMBERS:
         cluster.start(member, cwd=cluster.directory)
     login = {"ETCDCTL_ENDPOINTS": cluster.addresses("etcd")[0], "ETCDCTL_CACERT": "ca.pem", "ETCDCTL_USER": "root:secret"}
-    options = {"cwd": cluster.directory, "env": os.environ | login}
+    login |= {name.replace("ETCDCTL", "TRIUNE"): value for name, value in login.items()}
+    path = {"PATH": f"{Path(cluster.binary).resolve().parent}:{os.environ['PATH']}"}
+    options = {"cwd": cluster.directory, "env": os.environ | login | path}
     health = ["etcdctl", "endpoint", "health"]
     cluster.until("root can log in", lambda: subprocess.run(health, capture_output=True, **options).returncode == 0)
     run("bash", "-ec", printed("sh"), **options)

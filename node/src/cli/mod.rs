@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `start`, `dev` | the module `run`; they run members |
 //! | `status`, `slow`, `top`, `audit`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
-//! | `member`, `user`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
+//! | `member`, `user`, `role`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
 //! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
 //! | `import`, `export` | the Redis port |
 //! | `archive`, `promote` | the bucket of the archive |
@@ -122,6 +122,8 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "all-stores")]
         Action::User(action) => client::run(user::run(action)),
         #[cfg(feature = "all-stores")]
+        Action::Role(action) => client::run(user::role::run(action)),
+        #[cfg(feature = "all-stores")]
         Action::ClusterName(options) => client::run(cluster_name::run(options)),
         #[cfg(feature = "all-stores")]
         Action::LogLevel(options) => client::run(log_level::run(options)),
@@ -214,6 +216,10 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     User(user::Action),
+    /// Add, change, list or remove roles, which give rights to several users or to tokens
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Role(user::role::Action),
     /// Show which members run which release, or finish a rolling upgrade
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

@@ -3,6 +3,7 @@
 //! Only roles have permissions, so each user gets a role of its own, which is removed with the user.
 
 mod rights;
+pub(super) mod role;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -242,7 +243,7 @@ impl<'a> Auth<'a> {
     }
 
     async fn grant_role(&self, user: &str, role: &str) -> anyhow::Result<()> {
-        if role == MONITOR {
+        if BUILT_IN_ROLES.contains(&role) {
             self.ensure_role(role).await?;
         }
         let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
@@ -327,5 +328,5 @@ fn own_role(user: &str) -> String {
     format!("rights:{user}")
 }
 
-/// The role that may read the metrics. The member knows it by its name alone, but it must exist to be granted.
-const MONITOR: &str = "monitor";
+/// The roles for the metrics and the audit log. The member knows them by name, but they must exist to be granted.
+const BUILT_IN_ROLES: [&str; 2] = ["monitor", "auditor"];

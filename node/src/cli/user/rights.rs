@@ -50,7 +50,7 @@ pub(super) struct Rights {
     /// Run Redis scripts and functions on its cache keys. A long script keeps all Redis clients waiting, so --all and --prefix leave this out
     #[arg(long)]
     scripts: bool,
-    /// An existing role, "monitor" for the metrics, or "root" for everything
+    /// An existing role, "monitor" for the metrics, "auditor" for the audit log, or "root" for everything
     #[arg(long = "role", value_name = "ROLE")]
     pub(super) roles: Vec<String>,
 }

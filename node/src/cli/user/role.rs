@@ -1,0 +1,104 @@
+//! `triune role`: adds, changes, lists and removes roles. A role takes the same rights as a user.
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use triune_kv::pb::etcdserverpb::{AuthNameRequest, AuthRequest, AuthRoleRequest, Permission};
+use triune_member::users::ROOT;
+
+use super::Auth;
+use super::rights::Rights;
+use crate::cli::client::Target;
+use crate::cli::listing::{Format, Listing};
+use crate::cli::output::print_line;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum Action {
+    /// Add a role with rights in all three stores
+    #[command(after_help = "Example: triune role add shop --prefix order --cache jobs")]
+    Add(Box<Role>),
+    /// Add a role, or give an existing one exactly these rights
+    Set(Box<Role>),
+    /// List the roles with their rights
+    List {
+        #[command(flatten)]
+        format: Format,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a role from all users and tokens
+    Remove {
+        /// Name of the role
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(mut_group("Rights", |rights| rights.required(false)), mut_arg("roles", |roles| roles.hide(true)))]
+pub(in crate::cli) struct Role {
+    /// Name of the role. "monitor" and "auditor" need no rights
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    name: String,
+    /// Allow only reading. Consumer groups must be named with --consumer-group
+    #[arg(long)]
+    read_only: bool,
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    rights: Rights,
+}
+
+pub(in crate::cli) async fn run(action: Action) -> anyhow::Result<ExitCode> {
+    match action {
+        Action::Add(role) => {
+            role.add().await.with_context(|| format!("cannot add role {}", role.name))?;
+            print_line(&format!("added role {}", role.name));
+        }
+        Action::Set(role) => {
+            role.set().await.with_context(|| format!("cannot change role {}", role.name))?;
+            print_line(&format!("role {} is up to date", role.name));
+        }
+        Action::List { format, target } => print_line(&list(&Auth::connect(&target).await?).await?.render(format)),
+        Action::Remove { name, target } => {
+            let auth = Auth::connect(&target).await?;
+            let deleted = auth.client().role_delete(AuthRoleRequest { role: name.clone() }).await;
+            auth.check(deleted).with_context(|| format!("cannot remove role {name}"))?;
+            print_line(&format!("removed role {name}"));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Role {
+    async fn add(&self) -> anyhow::Result<()> {
+        let permissions = self.permissions()?;
+        let auth = Auth::connect(&self.target).await?;
+        auth.check(auth.client().role_add(AuthNameRequest { name: self.name.clone() }).await)?;
+        auth.set_permissions(&self.name, &permissions).await.context("it is incomplete; run `triune role set`")
+    }
+
+    async fn set(&self) -> anyhow::Result<()> {
+        let permissions = self.permissions()?;
+        Auth::connect(&self.target).await?.set_permissions(&self.name, &permissions).await
+    }
+
+    fn permissions(&self) -> anyhow::Result<Vec<Permission>> {
+        ensure!(self.name != ROOT, "it always has all rights");
+        ensure!(self.rights.roles.is_empty(), "a role cannot include another role");
+        Ok(self.rights.permissions(self.read_only))
+    }
+}
+
+async fn list(auth: &Auth<'_>) -> anyhow::Result<Listing<4>> {
+    let mut listing = Listing::new(["ROLE", "ACCESS", "KIND", "NAME"]);
+    for role in auth.check(auth.client().role_list(AuthRequest {}).await)?.roles {
+        for [access, kind, name] in auth.rights_of(&role).await? {
+            listing.push([role.clone().into(), access, kind, name]);
+        }
+    }
+    Ok(listing)
+}

@@ -241,7 +241,7 @@ pub enum Refusal {
 }
 
 /// Why a login, an access or a change of the user table failed. The messages are etcd's, and its clients compare them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum AuthError {
@@ -291,7 +291,9 @@ pub enum AuthError {
 
 /// Why a token of an OpenID Connect issuer was refused. No text has any part of the token. Unless a variant says
 /// otherwise, the client needs another token, or the member other settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+///
+/// A text says what was found and what is expected. It quotes a token only if its signature is valid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum TokenError {
@@ -310,20 +312,22 @@ pub enum TokenError {
     KeysUnavailable,
     #[error("the token's signature is wrong")]
     Signature,
-    #[error("the token is from another issuer")]
-    Issuer,
-    #[error("the token is for another audience")]
-    Audience,
+    #[error("the token is from another issuer: {0}")]
+    Issuer(Box<str>),
+    #[error("the token is for another audience: {0}")]
+    Audience(Box<str>),
+    #[error("the token is not a bearer token: {0}")]
+    NotBearer(Box<str>),
     #[error("the token has no time of expiry")]
     NoExpiry,
     #[error("the token has expired")]
     Expired,
     #[error("the token is not valid yet; check the clocks")]
     NotYetValid,
-    #[error("the token has no usable subject; check oidc.subject_claim")]
-    Subject,
-    #[error("the token's subject has no role, or is disabled")]
-    NoRights,
+    #[error("the token has no usable subject: {0}; check oidc.subject_claim")]
+    Subject(Box<str>),
+    #[error("the token's subject has no role, or is disabled: {0}")]
+    NoRights(Box<str>),
 }
 
 impl Refusal {

@@ -12,7 +12,7 @@ use crate::store::KvError;
 /// The status a client of etcd expects for this refusal.
 pub fn status_of(refusal: &Refusal) -> Status {
     if let Refusal::Auth(error) = refusal {
-        return auth_status(*error);
+        return auth_status(error.clone());
     }
     if let Refusal::Denied(_) = refusal {
         return auth_status(AuthError::PermissionDenied);

@@ -49,7 +49,7 @@ impl pb::watch_server::Watch for EtcdApi {
             let (_, extensions, requests) = request.into_parts();
             // The router has left the reason for a failed login in the extensions. A member that may have missed a
             // change of the users answers `NotReady`, so that the client tries another.
-            return match logins.if_ready(extensions.get().copied().unwrap_or(error)) {
+            return match logins.if_ready(extensions.get().cloned().unwrap_or(error)) {
                 AuthError::NotReady => Err(status(AuthError::NotReady)),
                 error => {
                     audit_refusal(self, &extensions);
@@ -85,7 +85,7 @@ async fn refuse(
 ) -> Result<(), Status> {
     while let Some(request) = requests.message().await.map_err(decoding::translate)? {
         let Some(WatchRequest::Create(_)) = decode(request) else { return Err(status(error)) };
-        out.send(refusal(error)).await?;
+        out.send(refusal(error.clone())).await?;
     }
     Ok(())
 }
@@ -157,8 +157,9 @@ async fn admit(etcd: &EtcdApi, watched: &mut Watched, create: &mvcc::WatchCreate
     if verdict.is_err() {
         verdict = watched.check(&*etcd.logins.catch_up().await, create);
     }
+    let is_allowed = verdict.is_ok();
     watched.on_request(create, verdict);
-    verdict.is_ok()
+    is_allowed
 }
 
 async fn send_refusals(watched: &mut Watched, out: &Responder<pb::WatchResponse>) -> Result<(), Status> {

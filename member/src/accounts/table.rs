@@ -389,7 +389,7 @@ fn is_same_range(a: &Permission, b: &Permission) -> bool {
     a.key == b.key && a.range_end == b.range_end
 }
 
-const fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
+fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
     if condition { Ok(()) } else { Err(error) }
 }
 

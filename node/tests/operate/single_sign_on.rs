@@ -69,13 +69,42 @@ fn a_token_gives_its_roles_on_every_port_and_nothing_else() {
 
     // A subject's own entry adds rights, and its removal reaches open connections.
     let pod = site.issuer.token(json!({ "sub": "system:serviceaccount:shop:web", "groups": [] }));
-    assert!(site.put(&pod, "pod").unwrap_err().message().ends_with("has no role, or is disabled"));
+    assert!(site.put(&pod, "pod").unwrap_err().message().contains("has no role, or is disabled"));
     site.as_root("user add oidc:system:serviceaccount:shop:web --prefix pod");
     site.put(&pod, "pod").unwrap();
     let mut redis = site.redis(&pod);
     site.as_root("user remove oidc:system:serviceaccount:shop:web");
     assert_eq!(redis.call("GET pod"), "CLOSED");
     assert!(site.put(&pod, "pod").is_err());
+}
+
+#[test]
+fn a_refusal_shows_the_claim_and_a_role_covers_all_stores() {
+    let site = Site::start(&["--oidc-role-prefix=triune-"]);
+    let refusal = |claims| site.put(&site.issuer.token(claims), "order").unwrap_err().message().to_owned();
+    let audience = refusal(json!({ "aud": "account" }));
+    assert!(audience.ends_with(r#"aud is "account", expected "triune""#), "{audience}");
+    let path = refusal(json!({ "groups": ["/triune-shop"] }));
+    assert!(path.ends_with(r#""triune-ROLE" with an existing role in groups, which is ["/triune-shop"]"#), "{path}");
+
+    site.as_root("role add shop --prefix order");
+    let token = site.issuer.sign(1, "Ed25519", json!({ "groups": ["triune-shop"] }));
+    site.put(&token, "order").unwrap();
+    assert_eq!(site.redis(&token).call("SET order 1"), "+OK");
+    site.kafka(&token).create("orders");
+    assert!(site.run("role add shop --all", ROOT).unwrap_err().contains("already exists"));
+    assert!(site.run("role set shop --role root", ROOT).unwrap_err().contains("another role"));
+
+    site.as_root("role set shop --kv invoice");
+    assert_eq!(site.put(&token, "order").unwrap_err().code(), Code::PermissionDenied);
+    site.put(&token, "invoice").unwrap();
+    assert!(site.run("role list", ROOT).unwrap().contains("invoice"));
+    site.as_root("role remove shop");
+    site.put(&token, "invoice").unwrap_err();
+
+    site.as_root("role add monitor");
+    let monitor = site.issuer.token(json!({ "groups": ["triune-monitor"] }));
+    assert!(site.page("/metrics", &monitor).starts_with("HTTP/1.0 200"));
 }
 
 #[test]
@@ -86,6 +115,7 @@ fn a_bad_token_is_refused_with_the_reason_and_is_never_logged() {
         (issuer.token(json!({ "exp": 1 })), "the token has expired"),
         (issuer.token(json!({ "aud": "other" })), "the token is for another audience"),
         (issuer.token(json!({ "iss": "other" })), "the token is from another issuer"),
+        (issuer.token(json!({ "events": {} })), "the token is not a bearer token"),
         (issuer.sign(1, "none", json!({})), "the token names no supported algorithm"),
         (issuer.sign(1, "HS256", json!({})), "the token names no supported algorithm"),
         (issuer.token(json!({ "filler": "x".repeat(37 << 10) })), "the token is larger than 48 KiB"),
@@ -246,7 +276,7 @@ fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() 
     let _has_ended_already = runtime.block_on(requests.send(create("app"))).is_err();
     assert_eq!(writer.call("RPUSH app job"), ":1");
     assert_eq!(blocked.reply(), "*2 $3 app $3 job");
-    assert_eq!(blocked.call("LLEN app"), EXPIRED);
+    until("the login ends at a pause", || (blocked.call("LLEN app") == EXPIRED).then_some(()));
     producer.produce(&produce("app", batch("record"))).unwrap();
     assert_eq!(values(fetching.receive::<FetchRequest>().1).unwrap(), ["record"]);
     careless.send(&produce("app", batch("late")));

@@ -150,7 +150,7 @@ impl Issuer {
             return Err(TokenError::UnknownKey);
         }
         // Anyone may be able to get tokens without rights, so these must not displace the others.
-        accounts.resolve(&principal).or(Err(TokenError::NoRights))?;
+        accounts.resolve(&principal).map_err(|_| verified.no_rights(&self.settings))?;
         known.insert(digest, Session { verified, principal: principal.clone(), revision: accounts.revision() });
         Ok(principal)
     }
@@ -254,7 +254,7 @@ impl Known {
 impl Session {
     fn bytes(&self) -> usize {
         let roles: usize = self.verified.roles.iter().map(|role| size_of::<String>() + role.len()).sum();
-        2 * size_of::<Self>() + self.verified.name.len() + roles
+        2 * size_of::<Self>() + self.verified.name.len() + self.verified.roles_excerpt.len() + roles
     }
 }
 

@@ -68,14 +68,20 @@ fn each_wrong_claim_has_its_reason() {
         (json!({ "exp": null }), Err(TokenError::NoExpiry)),
         (json!({ "exp": "2000" }), Err(TokenError::Malformed)),
         (json!({ "nbf": 1_061 }), Err(TokenError::NotYetValid)),
-        (json!({ "aud": "other" }), Err(TokenError::Audience)),
-        (json!({ "aud": [] }), Err(TokenError::Audience)),
-        (json!({ "aud": null }), Err(TokenError::Audience)),
-        (json!({ "iss": "https://issuer.example/" }), Err(TokenError::Issuer)),
-        (json!({ "iss": null }), Err(TokenError::Issuer)),
-        (json!({ "sub": null }), Err(TokenError::Subject)),
-        (json!({ "sub": "" }), Err(TokenError::Subject)),
-        (json!({ "sub": "two\nlines" }), Err(TokenError::Subject)),
+        (json!({ "aud": "other" }), Err(TokenError::Audience(r#"aud is "other", expected "triune""#.into()))),
+        (json!({ "aud": [] }), Err(TokenError::Audience(r#"aud is [], expected "triune""#.into()))),
+        (json!({ "aud": null }), Err(TokenError::Audience(r#"aud is missing, expected "triune""#.into()))),
+        (
+            json!({ "iss": "https://issuer.example/" }),
+            Err(TokenError::Issuer(r#"iss is "https://issuer.example/", expected "https://issuer.example""#.into())),
+        ),
+        (
+            json!({ "iss": null }),
+            Err(TokenError::Issuer(r#"iss is missing, expected "https://issuer.example""#.into())),
+        ),
+        (json!({ "sub": null }), Err(TokenError::Subject("sub is missing, expected one word".into()))),
+        (json!({ "sub": "" }), Err(TokenError::Subject(r#"sub is "", expected one word"#.into()))),
+        (json!({ "sub": "two\nlines" }), Err(TokenError::Subject(r#"sub is "two\nlines", expected one word"#.into()))),
         (json!({ "filler": "x".repeat(48 << 10) }), Err(TokenError::TooLarge)),
     ] {
         assert_eq!(verify(&settings(), claims.clone()).map(|it| it.expires_ms), expected, "{claims}");
@@ -108,6 +114,37 @@ fn a_header_only_selects_a_public_key_of_the_set() {
 }
 
 #[test]
+fn only_a_bearer_token_logs_in() {
+    let refusal = |header, claims| keys(&[jwk(1)]).verify(&token(header, claims), &settings(), NOW_MS).err();
+    for kind in ["JWT", "JOSE", "at+jwt", "application/at+JWT"] {
+        assert_eq!(refusal(json!({ "typ": kind }), json!({ "typ": "Bearer" })), None, "{kind}");
+    }
+    for kind in ["logout+jwt", "secevent+jwt", "dpop+jwt", "token-introspection+jwt"] {
+        assert!(matches!(refusal(json!({ "typ": kind }), json!({})), Some(TokenError::NotBearer(_))), "{kind}");
+    }
+    for claims in [json!({ "events": {} }), json!({ "cnf": { "jkt": "a" } }), json!({ "typ": "Refresh" })] {
+        assert!(matches!(refusal(json!({ "typ": "JWT" }), claims.clone()), Some(TokenError::NotBearer(_))), "{claims}");
+    }
+}
+
+#[test]
+fn a_forged_token_learns_no_setting() {
+    let forged = keys(&[with(jwk(2), json!({ "kid": "1" }))]);
+    let refusal = |claims| forged.verify(&token(json!({}), claims), &settings(), NOW_MS).err();
+    assert_eq!(refusal(json!({ "aud": "other" })), Some(TokenError::Signature));
+    assert_eq!(refusal(json!({ "iss": "other" })), Some(TokenError::Issuer("check oidc.issuer".into())));
+}
+
+#[test]
+fn ed25519_is_another_name_for_eddsa() {
+    for [of_key, of_token] in [["Ed25519", "Ed25519"], ["EdDSA", "Ed25519"], ["Ed25519", "EdDSA"]] {
+        let keys = keys(&[with(jwk(1), json!({ "alg": of_key }))]);
+        let verdict = keys.verify(&token(json!({ "alg": of_token }), json!({})), &settings(), NOW_MS);
+        assert_eq!(verdict.err(), None, "key {of_key}, token {of_token}");
+    }
+}
+
+#[test]
 fn rsa_signatures_of_openssl_are_accepted() {
     let document: Value = serde_json::from_str(include_str!("signed_by_openssl.json")).unwrap();
     let keys = KeySet::parse(&document).unwrap();
@@ -136,7 +173,8 @@ fn an_unconfirmed_address_is_no_subject() {
     let name = |is_verified| {
         verify(&settings, json!({ "email": "anna@a.example", "email_verified": is_verified })).map(|it| it.name)
     };
-    assert_eq!([name(true), name(false)], [Ok("oidc:anna@a.example".into()), Err(TokenError::Subject)]);
+    assert_eq!(name(true), Ok("oidc:anna@a.example".into()));
+    assert_eq!(name(false), Err(TokenError::Subject("its email address is not verified".into())));
 }
 
 #[test]
@@ -151,7 +189,7 @@ fn a_remembered_token_follows_the_roles_and_ends_with_its_key() {
     let log_in = |accounts| issuer.remember(&token, issuer.verify(&token)?, &accounts);
     let roles = |accounts| issuer.find(&token, &accounts).map(|principal| principal.claims.unwrap().roles.join(","));
 
-    assert_eq!(log_in(table(1, &[])), Err(TokenError::NoRights));
+    assert!(matches!(log_in(table(1, &[])), Err(TokenError::NoRights(_))));
     assert_eq!(roles(table(1, &[])), None);
     log_in(table(2, &["a"])).unwrap();
     assert_eq!(roles(table(2, &["a"])).as_deref(), Some("a"));

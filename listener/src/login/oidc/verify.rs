@@ -9,9 +9,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use jsonwebtoken::dangerous::insecure_decode_claims;
-use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Header, Validation};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde_json::Value;
 use triune_member::api::TokenError;
 use triune_member::users::SUBJECT_PREFIX;
@@ -33,9 +32,36 @@ pub(in crate::login) struct Verified {
     pub(super) name: Bytes,
     /// The roles that it names, whether they exist or not.
     pub(super) roles: Vec<String>,
+    /// The beginning of the claim that `roles` come from, for an error message.
+    pub(super) roles_excerpt: String,
     pub(super) expires_ms: u64,
     /// The key that has signed it.
     pub(super) key: Arc<Key>,
+}
+
+/// A token in its parts (RFC 7515, section 7.1). `jsonwebtoken::decode` cannot read a header that names `Ed25519`.
+struct Token<'a> {
+    header: Value,
+    claims: Value,
+    algorithm: Algorithm,
+    /// The encoded header and claims.
+    signed: &'a str,
+    signature: &'a str,
+}
+
+impl Verified {
+    /// Explains how a subject without rights could have got some.
+    pub(super) fn no_rights(&self, settings: &OidcSettings) -> TokenError {
+        let name = String::from_utf8_lossy(&self.name);
+        let by_claim = match &settings.roles_claim {
+            Some(claim) => {
+                let prefix = &settings.role_prefix;
+                format!("\"{prefix}ROLE\" with an existing role in {claim}, which is {}", self.roles_excerpt)
+            }
+            None => "the setting oidc.roles_claim".to_owned(),
+        };
+        TokenError::NoRights(format!("expected an enabled user {name} with rights, or {by_claim}").into())
+    }
 }
 
 impl KeySet {
@@ -61,47 +87,59 @@ impl KeySet {
 
     /// Checks a token at the time `now_ms`, in ms since 1970.
     pub(super) fn verify(&self, token: &[u8], settings: &OidcSettings, now_ms: u64) -> Result<Verified, TokenError> {
-        if token.len() > TOKEN_BYTES_MAX {
-            return Err(TokenError::TooLarge);
-        }
-        let header = header_of(token)?;
-        // This early look only improves the reason. Otherwise another issuer's token would have an unknown key.
-        let unverified: Value = insecure_decode_claims(token).or(Err(TokenError::Malformed))?;
-        if unverified.get("iss").and_then(Value::as_str) != Some(&settings.issuer) {
-            return Err(TokenError::Issuer);
-        }
+        let token = Token::parse(token)?;
+        let claims = &token.claims;
+        let is_from_issuer = claims.get("iss").is_some_and(|issuer| *issuer == settings.issuer);
+        let key = match self.check_signature(&token) {
+            Ok(key) if is_from_issuer => Arc::clone(key),
+            Ok(_) => return Err(TokenError::Issuer(mismatch(claims, "iss", &settings.issuer))),
+            Err(error) if is_from_issuer => return Err(error),
+            // "Unknown key" would mislead, and would make the member load the keys again.
+            Err(_) => return Err(TokenError::Issuer("check oidc.issuer".into())),
+        };
 
-        let key = self.select(&header)?;
-        // The library would compare the times with the system clock, and rounds them.
-        let mut validation = Validation { validate_exp: false, ..Validation::new(header.alg) };
-        validation.set_required_spec_claims(&["iss", "aud"]);
-        validation.set_issuer(&[&settings.issuer]);
-        validation.set_audience(&[&settings.audience]);
-        let decoded = jsonwebtoken::decode::<Value>(token, &key.decoding, &validation);
-        let claims = decoded.map_err(|error| reason(error.kind(), &header))?.claims;
+        token.check_bearer()?;
+        check_audience(claims, &settings.audience)?;
+        let expires_ms = check_times(claims, now_ms)?;
+        let name = subject(claims, &settings.subject_claim)?;
+        let roles_excerpt = settings.roles_claim.as_ref().map(|name| excerpt(claims, name)).unwrap_or_default();
+        Ok(Verified { name, roles: roles(claims, settings), roles_excerpt, expires_ms, key })
+    }
 
-        let expires_ms = check_times(&claims, now_ms)?;
-        let name = subject(&claims, &settings.subject_claim).ok_or(TokenError::Subject)?;
-        Ok(Verified { name, roles: roles(&claims, settings), expires_ms, key: Arc::clone(key) })
+    /// Returns the key that has signed the token.
+    fn check_signature(&self, token: &Token<'_>) -> Result<&Arc<Key>, TokenError> {
+        let key_id = token.header.get("kid").and_then(Value::as_str);
+        let key = self.select(key_id, token.algorithm)?;
+        match jsonwebtoken::crypto::verify(token.signature, token.signed.as_bytes(), &key.decoding, token.algorithm) {
+            Ok(true) => Ok(key),
+            // Without a name, a new key looks like a wrong signature.
+            Ok(false) if key_id.is_none() => Err(TokenError::UnknownKey),
+            Ok(false) => Err(TokenError::Signature),
+            Err(_) => Err(TokenError::Malformed),
+        }
     }
 
     /// Finds the one key that the header means, so that a token costs at most one check of a signature.
-    fn select(&self, header: &Header) -> Result<&Arc<Key>, TokenError> {
+    fn select(&self, key_id: Option<&str>, algorithm: Algorithm) -> Result<&Arc<Key>, TokenError> {
         let mut named =
-            self.0.iter().filter(|key| header.kid.is_none() || key.jwk.common.key_id == header.kid).peekable();
+            self.0.iter().filter(|key| key_id.is_none() || key.jwk.common.key_id.as_deref() == key_id).peekable();
         if named.peek().is_none() {
             return Err(TokenError::UnknownKey);
         }
-        let mut suitable = named.filter(|key| key.suits(header.alg));
+        let mut suitable = named.filter(|key| key.suits(algorithm));
         let key = suitable.next().ok_or(TokenError::Algorithm)?;
         // An issuer with several keys must name one (OpenID Connect Core, section 10.1).
-        if header.kid.is_none() && suitable.next().is_some() { Err(TokenError::UnknownKey) } else { Ok(key) }
+        if key_id.is_none() && suitable.next().is_some() { Err(TokenError::UnknownKey) } else { Ok(key) }
     }
 }
 
 impl Key {
     fn parse(listed: &Value) -> Option<Self> {
-        let jwk: Jwk = serde_json::from_value(listed.clone()).ok()?;
+        let mut listed = listed.clone();
+        if let Some(Value::String(algorithm)) = listed.get_mut("alg") {
+            *algorithm = library_name(algorithm).to_owned();
+        }
+        let jwk: Jwk = serde_json::from_value(listed).ok()?;
         let decoding = DecodingKey::from_jwk(&jwk).ok()?;
         let is_for_signatures = jwk.common.public_key_use.as_ref().is_none_or(|it| *it == PublicKeyUse::Signature)
             && jwk.common.key_operations.as_ref().is_none_or(|it| it.contains(&KeyOperations::Verify));
@@ -122,43 +160,88 @@ impl PartialEq for Key {
     }
 }
 
+impl<'a> Token<'a> {
+    /// Splits a token, which must name an algorithm with a public key. It verifies nothing.
+    fn parse(token: &'a [u8]) -> Result<Self, TokenError> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(TokenError::TooLarge);
+        }
+        let token = str::from_utf8(token).or(Err(TokenError::Malformed))?;
+        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
+        let header = decode_object(header)?;
+        // No extension is supported, so none may be critical (RFC 7515, section 4.1.11).
+        if header.get("crit").is_some() {
+            return Err(TokenError::Malformed);
+        }
+        let name = header.get("alg").and_then(Value::as_str).unwrap_or_default();
+        let algorithm: Algorithm = library_name(name).parse().or(Err(TokenError::Algorithm))?;
+        if algorithm.family() == AlgorithmFamily::Hmac {
+            return Err(TokenError::Algorithm);
+        }
+        Ok(Self { header, claims: decode_object(claims)?, algorithm, signed, signature })
+    }
+
+    /// Rejects the other tokens that an issuer signs with the same key (RFC 8725, sections 3.11 and 3.12).
+    fn check_bearer(&self) -> Result<(), TokenError> {
+        let reason = if !self.header.get("typ").is_none_or(is_bearer_type) {
+            format!("typ is {}, expected \"JWT\" or \"at+jwt\"", excerpt(&self.header, "typ"))
+        } else if self.claims.get("events").is_some() {
+            "it has the claim events, so it reports a logout or another event".to_owned()
+        } else if self.claims.get("cnf").is_some() {
+            "it has the claim cnf, so it is valid only with a proof of possession".to_owned()
+        } else if let Some(kind @ ("Refresh" | "Offline")) = self.claims.get("typ").and_then(Value::as_str) {
+            // Keycloak marks its refresh tokens only in this way.
+            format!("its claim typ is \"{kind}\"")
+        } else {
+            return Ok(());
+        };
+        Err(TokenError::NotBearer(reason.into()))
+    }
+}
+
 /// Whether a token claims to have an issuer, which those of the etcd port do not. It verifies nothing. A token that is
 /// too large to look at counts, so that its client learns that reason.
 pub(in crate::login) fn names_issuer(token: &[u8]) -> bool {
     token.len() > TOKEN_BYTES_MAX || insecure_decode_claims::<Value>(token).is_ok_and(|it| it.get("iss").is_some())
 }
 
-/// Reads the header, which must name an algorithm with a public key.
-fn header_of(token: &[u8]) -> Result<Header, TokenError> {
-    match jsonwebtoken::decode_header(token) {
-        Ok(header) if header.alg.family() == AlgorithmFamily::Hmac => Err(TokenError::Algorithm),
-        Ok(header) => Ok(header),
-        // The library takes `none`, like any algorithm that it lacks, for bad JSON.
-        Err(_) if lacks_algorithm(token) => Err(TokenError::Algorithm),
-        Err(_) => Err(TokenError::Malformed),
+fn decode_object(encoded: &str) -> Result<Value, TokenError> {
+    let json = BASE64_URL_SAFE_NO_PAD.decode(encoded).or(Err(TokenError::Malformed))?;
+    serde_json::from_slice(&json).map(Value::Object).or(Err(TokenError::Malformed))
+}
+
+/// RFC 9864 calls EdDSA on this curve `Ed25519`. The library has only the older name, and only this curve.
+fn library_name(algorithm: &str) -> &str {
+    if algorithm == "Ed25519" { "EdDSA" } else { algorithm }
+}
+
+/// Whether a header's `typ` is generic, or that of an access token (RFC 9068).
+fn is_bearer_type(media_type: &Value) -> bool {
+    let media_type = media_type.as_str().unwrap_or_default().to_ascii_lowercase();
+    matches!(media_type.trim_start_matches("application/"), "jwt" | "jose" | "at+jwt")
+}
+
+fn check_audience(claims: &Value, expected: &str) -> Result<(), TokenError> {
+    match claims.get("aud") {
+        Some(Value::String(audience)) if audience == expected => Ok(()),
+        Some(Value::Array(audiences)) if audiences.iter().any(|audience| audience == expected) => Ok(()),
+        _ => Err(TokenError::Audience(mismatch(claims, "aud", expected))),
     }
 }
 
-/// Whether the token begins with a JSON object that names no known algorithm.
-fn lacks_algorithm(token: &[u8]) -> bool {
-    let encoded = token.split(|byte| *byte == b'.').next().unwrap_or_default();
-    let json = BASE64_URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
-    let Ok(Value::Object(header)) = serde_json::from_slice(&json) else { return false };
-    header.get("alg").and_then(Value::as_str).is_none_or(|name| name.parse::<Algorithm>().is_err())
+fn mismatch(claims: &Value, name: &str, expected: &str) -> Box<str> {
+    format!("{name} is {}, expected {expected:?}", excerpt(claims, name)).into()
 }
 
-/// Translates an error of the library, whose own text may quote the token.
-fn reason(error: &ErrorKind, header: &Header) -> TokenError {
-    match error {
-        // Without a name, a new key looks like a wrong signature.
-        ErrorKind::InvalidSignature if header.kid.is_none() => TokenError::UnknownKey,
-        ErrorKind::InvalidSignature => TokenError::Signature,
-        ErrorKind::InvalidAlgorithm => TokenError::Algorithm,
-        ErrorKind::InvalidIssuer => TokenError::Issuer,
-        ErrorKind::InvalidAudience => TokenError::Audience,
-        ErrorKind::MissingRequiredClaim(claim) if claim == "aud" => TokenError::Audience,
-        _ => TokenError::Malformed,
+/// Quotes a claim for an error message. As JSON, it has no line break.
+fn excerpt(claims: &Value, name: &str) -> String {
+    let mut text = claim(claims, name).map_or_else(|| "missing".to_owned(), Value::to_string);
+    if let Some((end, _)) = text.char_indices().nth(EXCERPT_CHARS_MAX) {
+        text.replace_range(end.., "...");
+        text.shrink_to_fit();
     }
+    text
 }
 
 /// Returns the end of a token that holds now. The end gets no allowance for skew, because clients plan by it.
@@ -177,14 +260,20 @@ fn check_times(claims: &Value, now_ms: u64) -> Result<u64, TokenError> {
 }
 
 /// Returns the user's name. It appears in logs and in `CLIENT LIST`, so it must be one word.
-fn subject(claims: &Value, name: &str) -> Option<Bytes> {
-    let subject = claim(claims, name)?.as_str()?;
+fn subject(claims: &Value, name: &str) -> Result<Bytes, TokenError> {
+    let subject = claim(claims, name).and_then(Value::as_str).unwrap_or_default();
     let is_word = !subject.contains(|it: char| it.is_control() || it.is_whitespace());
     // Some issuers let their users enter any address.
     let is_confirmed = name.trim_start_matches('/') != "email"
         || claims.get("email_verified").is_none_or(|verified| verified == true || verified == "true");
     let fits = (1..=SUBJECT_BYTES_MAX).contains(&subject.len());
-    (is_word && is_confirmed && fits).then(|| format!("{SUBJECT_PREFIX}{subject}").into())
+    if !is_word || !fits {
+        return Err(TokenError::Subject(format!("{name} is {}, expected one word", excerpt(claims, name)).into()));
+    }
+    if !is_confirmed {
+        return Err(TokenError::Subject("its email address is not verified".into()));
+    }
+    Ok(format!("{SUBJECT_PREFIX}{subject}").into())
 }
 
 fn roles(claims: &Value, settings: &OidcSettings) -> Vec<String> {
@@ -209,6 +298,7 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
 const TOKEN_BYTES_MAX: usize = 48 << 10;
 /// With its prefix, the name must fit into an entry among the users.
 const SUBJECT_BYTES_MAX: usize = 1_000;
+const EXCERPT_CHARS_MAX: usize = 200;
 /// How far the issuer's clock may be ahead.
 const SKEW_MS: u64 = 60_000;
 /// A year. Clients and timers convert a lifetime to nanoseconds, which a larger one could overflow.

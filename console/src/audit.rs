@@ -1,5 +1,6 @@
 //! Reads and filters the audit log, for the console and the admin API.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
@@ -9,12 +10,23 @@ use triune_member::Bridge;
 use triune_member::api::Refusal;
 
 use crate::blocking::blocking;
+use crate::text::utc;
 
 /// Entries of the audit log.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct AuditEntries {
     /// Latest first.
     pub entries: Vec<AuditEntry>,
+    /// The time from which no entry was evicted, in ms since 1970. `None` if the searched kinds have lost none.
+    pub complete_since_ms: Option<u64>,
+}
+
+impl AuditEntries {
+    /// Says how far back the log is complete, if it has lost entries.
+    pub fn eviction_notice(&self) -> Option<String> {
+        let since = utc(self.complete_since_ms?);
+        Some(format!("Before {since} UTC, entries of the busiest users have been evicted."))
+    }
 }
 
 /// An entry as it is stored. `docs/operating/audit.md` describes the fields.
@@ -63,25 +75,35 @@ impl AuditFilter {
         // This waits only briefly for a quorum.
         logins.catch_up().await;
         let mut entries = Vec::new();
+        let mut complete_since_ms = None;
         for kind in AuditKind::ALL.into_iter().filter(|kind| self.kind.is_none_or(|wanted| wanted == *kind)) {
-            entries.extend(self.read_kind(logins.bridge(), kind).await?);
+            let found = self.read_kind(logins.bridge(), kind).await?;
+            entries.extend(found.entries);
+            complete_since_ms = complete_since_ms.max(found.complete_since_ms);
         }
-        entries.sort_by_key(|entry| entry.time_ms);
-        entries.reverse();
+        entries.sort_by_key(|entry| Reverse(entry.time_ms));
         entries.truncate(self.limit);
-        Ok(AuditEntries { entries })
+        Ok(AuditEntries { entries, complete_since_ms })
     }
 
-    /// Reads in pages, so that the member is never held up for long. Returns the latest matches, oldest first.
-    async fn read_kind(&self, bridge: &Bridge, kind: AuditKind) -> Result<VecDeque<AuditEntry>, Refusal> {
+    /// Reads in pages, so that the member is never held up for long.
+    async fn read_kind(&self, bridge: &Bridge, kind: AuditKind) -> Result<AuditEntries, Refusal> {
         let mut matches = VecDeque::new();
         let mut offset = 0;
+        let mut complete_since_ms = None;
         loop {
             let query = AuditQuery { kind, from: AuditFrom::Offset(offset), bytes_max: PAGE_BYTES };
             let linearizable = false;
             let page = AuditLog::read(bridge, query, linearizable).await?;
-            let Some((last, _)) = page.entries.last() else { return Ok(matches) };
-            offset = last + 1;
+            if page.entries.is_empty() {
+                return Ok(AuditEntries { entries: matches.into_iter().rev().collect(), complete_since_ms });
+            }
+            for (found_at, entry) in &page.entries {
+                if *found_at > offset {
+                    complete_since_ms = Some(entry.time_ms);
+                }
+                offset = found_at + 1;
+            }
             let text = self.text.to_lowercase();
             matches.extend(blocking(move || entries_with(&page, &text)).await);
             matches.drain(..matches.len().saturating_sub(self.limit));

@@ -35,15 +35,16 @@ async fn content(visit: &Visit, kind: Option<AuditKind>) -> Result<Markup, Failu
     }
     let filter = AuditFilter { kind, text: visit.text("find"), limit: ENTRIES_MAX };
     let audit = filter.read(&visit.site.logins).await;
-    let entries =
-        audit.map_err(|refusal| Failure::unavailable(format!("Cannot read the audit log: {refusal}.")))?.entries;
-    let (shown, pager) = visit.paginate(&entries);
+    let audit = audit.map_err(|refusal| Failure::unavailable(format!("Cannot read the audit log: {refusal}.")))?;
+    let entries = &audit.entries;
+    let (shown, pager) = visit.paginate(entries);
     let columns =
         [Name("Time (UTC)"), Name("User"), Name("Operation"), Text("Target"), Name("Outcome"), Name("Client")];
     Ok(html! {
         (table("audit", columns, shown.iter().map(row)))
         @if entries.is_empty() { p.dim { "The audit log has no such entry." } }
         (pager)
+        @if let Some(notice) = audit.eviction_notice() { p.dim { (notice) } }
         @if entries.len() == ENTRIES_MAX { p.dim { "These are only the latest matches. Search for a text to find earlier ones." } }
     })
 }

@@ -97,6 +97,11 @@ impl Rows {
         from_prefix.take_while(move |(key, _)| key.starts_with(prefix.as_ref()))
     }
 
+    /// Lists the rows from the key `first` on, in the order of their keys.
+    pub fn scan_from(&self, first: impl AsRef<[u8]>) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.map.range::<[u8], _>((Included(first.as_ref()), Unbounded))
+    }
+
     fn set(&mut self, key: Bytes, value: Bytes) -> Option<Bytes> {
         self.digest ^= hash(&key, &value);
         let previous = self.map.insert(key.clone(), value)?;

@@ -3,6 +3,7 @@
 //! The audit log is a store of its own, so its entries take nothing from the queue's limits. Each kind of entry is one
 //! partition. A record has no key, and its value is the entry's JSON.
 
+use bytes::Bytes;
 use tokio::time::sleep;
 use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
 use triune_member::api::Refusal;
@@ -70,17 +71,14 @@ impl KafkaApi {
             return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
         }
 
-        let records = Vec::from_iter(page.entries.into_iter().map(|(_, entry)| to_record(entry)));
-        let mut batch = Vec::new();
-        if !records.is_empty() {
-            Batch::build(&records, None).view().stamp(wanted.fetch_offset, &mut batch);
-        }
+        // Evicted entries leave gaps, as in a compacted topic.
+        let runs = page.entries.chunk_by(|(offset, _), (next, _)| offset + 1 == *next);
         Ok(Fetched {
             high_watermark: page.end.cast_signed(),
             last_stable_offset: page.end.cast_signed(),
             aborted: Vec::new(),
             log_start_offset: page.start.cast_signed(),
-            records: if batch.is_empty() { Vec::new() } else { vec![batch.into()] },
+            records: runs.map(to_batch).collect(),
         })
     }
 
@@ -98,6 +96,15 @@ impl KafkaApi {
     }
 }
 
-fn to_record(entry: AuditEntry) -> Record {
-    Record { timestamp_ms: entry.time_ms.cast_signed(), ..Record::new(entry.json) }
+/// Encodes entries that have consecutive offsets.
+fn to_batch(entries: &[(u64, AuditEntry)]) -> Bytes {
+    let first = entries.first().map_or(0, |(offset, _)| offset.cast_signed());
+    let records = Vec::from_iter(entries.iter().map(|(_, entry)| to_record(entry)));
+    let mut batch = Vec::new();
+    Batch::build(&records, None).view().stamp(first, &mut batch);
+    batch.into()
+}
+
+fn to_record(entry: &AuditEntry) -> Record {
+    Record { timestamp_ms: entry.time_ms.cast_signed(), ..Record::new(entry.json.clone()) }
 }

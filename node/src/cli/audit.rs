@@ -40,7 +40,15 @@ pub(super) async fn run(options: Options) -> anyhow::Result<ExitCode> {
         path += &format!("&kind={kind}");
     }
     let audit: AuditEntries = AdminClient::new(&options.target).get(&path).await?;
-    print_line(&if options.format.json { serde_json::to_string(&audit)? } else { describe(audit.entries) });
+    if options.format.json {
+        print_line(&serde_json::to_string(&audit)?);
+    } else {
+        let notice = audit.eviction_notice();
+        print_line(&describe(audit.entries));
+        if let Some(notice) = notice {
+            print_line(&notice);
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,11 +1,11 @@
 //! The events of one kind that a member has not written to the audit log yet. Repetitions share one event.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 
 use triune_transport::Nanos;
 
-use crate::requests::record::{AuditKind, Caller, Outcome, Record, Subject};
+use crate::requests::record::{AuditKind, Caller, Name, Outcome, Record, Subject};
 
 /// What the audit log keeps of a record, or of several that differ only in their time and their TCP port.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +23,8 @@ pub(super) struct Event {
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     events: VecDeque<Event>,
+    /// How many of them each user has.
+    by_user: HashMap<Name, usize>,
     /// The requests that have found no room since the last [`Self::take`].
     dropped: u64,
     pub(super) dropped_total: u64,
@@ -65,6 +67,7 @@ impl Backlog {
         if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
             earlier.count += event.count;
         } else if self.has_room_for(kind, &event) {
+            *self.by_user.entry(event.caller.user).or_default() += 1;
             self.events.push_back(event);
         } else {
             self.dropped += event.count;
@@ -76,6 +79,10 @@ impl Backlog {
     pub(super) fn take(&mut self, now: Nanos) -> Vec<Event> {
         let count = self.events.len().min(BATCH_EVENTS_MAX);
         let mut events: Vec<_> = self.events.drain(..count).collect();
+        for event in &events {
+            self.by_user.entry(event.caller.user).and_modify(|count| *count -= 1);
+        }
+        self.by_user.retain(|_, count| *count > 0);
         if self.events.is_empty() {
             self.events.shrink_to(REFUSALS_MAX);
         }
@@ -89,25 +96,29 @@ impl Backlog {
 
     fn has_room_for(&self, kind: AuditKind, event: &Event) -> bool {
         if kind != AuditKind::Refusal {
-            return self.events.len() < CHANGES_MAX;
+            // A user may hold only as much as is still free, so its flood leaves room for the others.
+            let own = self.by_user.get(&event.caller.user).copied().unwrap_or(0);
+            return own < CHANGES_MAX - self.events.len();
         }
-        // One host's flood must not hide the refusals of another, and cheap requests must not hide guessed passwords.
+        // One client's flood must not hide the refusals of another, and cheap requests must not hide guessed passwords.
         let alike = || self.events.iter().filter(|it| it.is_login() == event.is_login());
-        alike().count() < REFUSALS_MAX && alike().filter(|it| it.host() == event.host()).count() < HOST_REFUSALS_MAX
+        let user = event.caller.user;
+        let own = alike().filter(|it| it.caller.user == user && (!user.is_empty() || it.host() == event.host()));
+        alike().count() < REFUSALS_MAX && own.count() < CLIENT_REFUSALS_MAX
     }
 }
 
 /// An event takes about 500 bytes.
-const CHANGES_MAX: usize = 10_000;
+const CHANGES_MAX: usize = 20_000;
 /// The most failed logins, and the most other refusals.
 const REFUSALS_MAX: usize = 64;
-const HOST_REFUSALS_MAX: usize = 16;
+/// The same for one user, or without a login for one host.
+const CLIENT_REFUSALS_MAX: usize = 16;
 const BATCH_EVENTS_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::record::Name;
 
     fn event(host: u8, target: u32) -> Event {
         let caller = Caller { addr: ([192, 0, 2, host], 5000).into(), ..Caller::default() };
@@ -125,7 +136,7 @@ mod tests {
 
         let events = backlog.take(Nanos::ZERO);
         let [flood @ .., other_host, dropped] = &events[..] else { panic!("{events:?}") };
-        assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; HOST_REFUSALS_MAX]);
+        assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; CLIENT_REFUSALS_MAX]);
         assert!(other_host.is_repeated_by(&event(2, 0)));
         assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
         assert!(backlog.take(Nanos::ZERO).is_empty());
@@ -145,7 +156,7 @@ mod tests {
         add("login", from(1, 0));
         add("set", from(2, 0));
         let operations = Vec::from_iter(backlog.take(Nanos::ZERO).iter().map(|event| event.operation));
-        assert_eq!(operations[HOST_REFUSALS_MAX..], ["login", "set", "dropped"]);
+        assert_eq!(operations[CLIENT_REFUSALS_MAX..], ["login", "set", "dropped"]);
     }
 
     #[test]
@@ -155,5 +166,18 @@ mod tests {
             backlog.add(AuditKind::Administration, event(1, target));
         }
         assert_eq!(Vec::from_iter(backlog.take(Nanos::ZERO).iter().map(|event| event.count)), [2, 1, 1]);
+    }
+
+    #[test]
+    fn a_flood_of_one_user_leaves_room_for_another_on_the_same_host() {
+        for kind in AuditKind::ALL {
+            let mut backlog = Backlog::default();
+            for (target, user) in (0..).zip(std::iter::repeat_n("shop", CHANGES_MAX).chain(["root"])) {
+                let mut event = event(1, target);
+                event.caller.user = Name::new(user.as_bytes());
+                backlog.add(kind, event);
+            }
+            assert_eq!(backlog.events.back().unwrap().caller.user, Name::new(b"root"), "{kind:?}");
+        }
     }
 }

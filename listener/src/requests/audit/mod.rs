@@ -8,6 +8,7 @@
 //! 1. No request waits for its entry, or fails because of it. While the cluster takes no writes, entries wait in the
 //!    backlog. So the audit log never blocks a repair, and a member that crashes loses its backlog.
 //! 2. Each [`AuditKind`] has its own bounds in the backlog and in the store, so a flood of one displaces no other.
+//!    Within a kind, the same holds for each user.
 //! 3. An entry that does not fit into the backlog is counted, and that count becomes an entry.
 //! 4. An entry is stored once, however often its batch is sent.
 //! 5. Without an entry, the writer sleeps.
@@ -191,7 +192,7 @@ impl Writer {
             "tcp_port": (addr.port() != 0).then(|| addr.port()),
             "client_name": text(event.caller.name),
         });
-        AuditEntry { time_ms, json: Bytes::from(json.to_string()) }
+        AuditEntry { time_ms, json: Bytes::from(json.to_string()), user: Some(event.caller.user.to_string()) }
     }
 }
 

@@ -1,10 +1,17 @@
-//! The replicated entries of the audit log. Each kind has consecutive offsets, and loses its oldest entries when it is full.
+//! The replicated entries of the audit log. Each kind has its own offsets.
+//!
+//! Each user has a quota in each kind, above which it loses its own oldest entries. So the offsets can have gaps. If many
+//! users fill a kind together, the one with the most bytes loses entries first.
 //!
 //! | key | value |
 //! |---|---|
 //! | `e`, the kind, the offset in 8 bytes | an [`AuditEntry`] |
+//! | `i`, the kind, a user's name after its length, an offset | nothing; it is the index of that user's entries |
+//! | `u`, the kind, a user's name | the size of that user's entries |
 //! | `r`, the kind | the [`Range`] of its entries |
 //! | `w`, the kind, a member's name | the ID of that member's last batch |
+
+use std::collections::BinaryHeap;
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +32,9 @@ pub struct AuditEntry {
     /// An object with the fields that the book lists.
     #[prost(bytes = "bytes", tag = "2")]
     pub json: Bytes,
+    /// The user whose quota it counts against, which is empty without a login. `None` in the entries of release 0.3.
+    #[prost(string, optional, tag = "3")]
+    pub user: Option<String>,
 }
 
 /// The store's only write: entries of one kind from one member. It has no effect if it repeats that member's last one.
@@ -40,7 +50,7 @@ pub struct AuditBatch {
     pub(super) entries: Vec<AuditEntry>,
 }
 
-/// A read of consecutive entries.
+/// A read of entries in the order of their offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuditQuery {
     /// The kind of the entries.
@@ -54,7 +64,7 @@ pub struct AuditQuery {
 /// The first entry of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditFrom {
-    /// The one with this offset, or the oldest if that is gone.
+    /// The one with this offset, or the next if that is gone.
     Offset(u64),
     /// The first whose time is at least this many ms since 1970. The search is O(entries).
     Time(u64),
@@ -78,9 +88,19 @@ struct Range {
     start: u64,
     #[prost(uint64, tag = "2")]
     end: u64,
-    /// The size of their rows' values.
+    /// The size of the entries of release 0.3, which precede all others and share one quota.
     #[prost(uint64, tag = "3")]
+    legacy_bytes: u64,
+    /// The size of the other entries.
+    #[prost(uint64, tag = "4")]
     bytes: u64,
+}
+
+/// Changes the entries of one kind.
+struct Partition<'a> {
+    rows: &'a mut Rows,
+    kind: u8,
+    range: Range,
 }
 
 impl PlainStore for AuditStore {
@@ -99,46 +119,111 @@ impl PlainStore for AuditStore {
         }
         put(rows, last_id_key, id.to_vec());
 
-        let mut range = range_of(rows, kind);
-        for entry in batch.entries {
-            let value = entry.encode_to_vec();
-            range.bytes += value.len() as u64;
-            put(rows, entry_key(kind, range.end), value);
-            range.end += 1;
+        let mut partition = Partition { range: range_of(rows, kind), rows, kind };
+        // This comes first, so that the newest entry always exists. A consumer needs it to reach the end.
+        partition.evict_from_largest_users();
+        for entry in &batch.entries {
+            partition.append(entry);
         }
-        while range.bytes > KIND_BYTES_MAX
-            && let Some(oldest) = rows.remove(entry_key(kind, range.start))
-        {
-            range.bytes -= oldest.len() as u64;
-            range.start += 1;
-        }
-        put(rows, vec![b'r', kind], range.encode_to_vec());
+        partition.save();
         AuditPage::default()
     }
 
     fn read(rows: &Rows, query: AuditQuery) -> AuditPage {
         let kind = query.kind as u8;
         let Range { start, end, .. } = range_of(rows, kind);
-        let decode = |value: Bytes| AuditEntry::decode(value).unwrap_or_default();
-        let first = match query.from {
-            AuditFrom::Offset(offset) => offset.max(start),
-            AuditFrom::Time(ms) => {
-                let earlier = rows.scan([b'e', kind]).take_while(|(_, value)| decode((*value).clone()).time_ms < ms);
-                start + earlier.count() as u64
-            }
+        let (first, from_ms) = match query.from {
+            AuditFrom::Offset(offset) => (offset, 0),
+            AuditFrom::Time(ms) => (start, ms),
         };
+        let stored = rows.scan_from(entry_key(kind, first)).take_while(|(key, _)| key.starts_with(&[b'e', kind]));
+        let decoded = stored.map(|(key, value)| (last_u64(key), AuditEntry::decode(value.clone()).unwrap_or_default()));
 
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for offset in first..end {
-            let Some(value) = rows.get(entry_key(kind, offset)) else { break };
-            bytes += value.len();
-            entries.push((offset, decode(value)));
+        for (offset, entry) in decoded.skip_while(|(_, entry)| entry.time_ms < from_ms) {
+            bytes += entry.encoded_len();
+            entries.push((offset, entry));
             if bytes >= query.bytes_max {
                 break;
             }
         }
         AuditPage { start, end, entries }
+    }
+}
+
+impl Partition<'_> {
+    fn append(&mut self, entry: &AuditEntry) {
+        let offset = self.range.end;
+        self.range.end += 1;
+        put(self.rows, entry_key(self.kind, offset), entry.encode_to_vec());
+        let bytes = entry.encoded_len() as u64;
+        match &entry.user {
+            Some(user) => self.charge(user.as_bytes(), offset, bytes),
+            None => self.charge_legacy(bytes),
+        }
+    }
+
+    fn charge(&mut self, user: &[u8], offset: u64, bytes: u64) {
+        put(self.rows, [&index_prefix(self.kind, user)[..], &offset.to_be_bytes()].concat(), Vec::new());
+        self.range.bytes += bytes;
+        self.set_usage(user, self.usage(user) + bytes);
+        while self.usage(user) > USER_BYTES_MAX {
+            self.evict_oldest(user);
+        }
+    }
+
+    /// Applies the rule of release 0.3, whose log must replay to the same rows.
+    fn charge_legacy(&mut self, bytes: u64) {
+        self.range.legacy_bytes += bytes;
+        while self.range.legacy_bytes > USER_BYTES_MAX
+            && let Some(oldest) = self.rows.remove(entry_key(self.kind, self.range.start))
+        {
+            self.range.legacy_bytes -= oldest.len() as u64;
+            self.range.start += 1;
+        }
+    }
+
+    /// Brings a full kind back to its limit. That takes O(users).
+    fn evict_from_largest_users(&mut self) {
+        if self.range.bytes <= KIND_BYTES_MAX {
+            return;
+        }
+        let prefix = usage_key(self.kind, b"");
+        let users = self.rows.scan(&prefix).map(|(key, bytes)| (last_u64(bytes), key.slice(prefix.len()..)));
+        let mut users = BinaryHeap::from_iter(users);
+        while self.range.bytes > KIND_BYTES_MAX
+            && let Some((_, user)) = users.pop()
+        {
+            self.evict_oldest(&user);
+            users.push((self.usage(&user), user));
+        }
+    }
+
+    fn evict_oldest(&mut self, user: &[u8]) {
+        let oldest = self.rows.scan(index_prefix(self.kind, user)).next().map(|(key, _)| key.clone());
+        let index_key = oldest.expect("a user with bytes has an entry");
+        self.rows.remove(&index_key);
+        let entry = self.rows.remove(entry_key(self.kind, last_u64(&index_key))).expect("the index names an entry");
+        self.range.bytes -= entry.len() as u64;
+        self.set_usage(user, self.usage(user) - entry.len() as u64);
+    }
+
+    fn usage(&self, user: &[u8]) -> u64 {
+        self.rows.get(usage_key(self.kind, user)).map_or(0, |bytes| last_u64(&bytes))
+    }
+
+    fn set_usage(&mut self, user: &[u8], bytes: u64) {
+        if bytes == 0 {
+            self.rows.remove(usage_key(self.kind, user));
+        } else {
+            put(self.rows, usage_key(self.kind, user), bytes.to_be_bytes().to_vec());
+        }
+    }
+
+    fn save(self) {
+        let start = self.rows.scan([b'e', self.kind]).next().map_or(self.range.end, |(key, _)| last_u64(key));
+        put(self.rows, vec![b'r', self.kind], Range { start, ..self.range }.encode_to_vec());
     }
 }
 
@@ -150,19 +235,37 @@ fn entry_key(kind: u8, offset: u64) -> Vec<u8> {
     [&[b'e', kind][..], &offset.to_be_bytes()].concat()
 }
 
+fn index_prefix(kind: u8, user: &[u8]) -> Vec<u8> {
+    [&[b'i', kind][..], &(user.len() as u32).to_be_bytes(), user].concat()
+}
+
+fn usage_key(kind: u8, user: &[u8]) -> Vec<u8> {
+    [&[b'u', kind], user].concat()
+}
+
+fn last_u64(bytes: &[u8]) -> u64 {
+    bytes.last_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
 fn put(rows: &mut Rows, key: Vec<u8>, value: Vec<u8>) {
     rows.insert(key, value).expect("a row is smaller than the log entry that it came from");
 }
 
-/// The size that each kind keeps. It decides the result of a write, so it is a part of the log's format.
-const KIND_BYTES_MAX: u64 = 4 << 20;
+/// The size that a user keeps in each kind. It decides the result of a write, so it is a part of the log's format.
+const USER_BYTES_MAX: u64 = 4 << 20;
+/// The same for all users together. The last batch may exceed it.
+const KIND_BYTES_MAX: u64 = 16 << 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn write(rows: &mut Rows, kind: AuditKind, id: u64, bytes: usize) {
-        let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into() }];
+        write_as(rows, Some(""), kind, id, bytes);
+    }
+
+    fn write_as(rows: &mut Rows, user: Option<&str>, kind: AuditKind, id: u64, bytes: usize) {
+        let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into(), user: user.map(Into::into) }];
         AuditStore::apply(rows, AuditBatch { kind: kind as u32, member: "m0".into(), id, entries });
     }
 
@@ -191,5 +294,38 @@ mod tests {
             write(&mut rows, AuditKind::Deletion, id, 100);
         }
         assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), [0, 1]);
+    }
+
+    #[test]
+    fn a_user_evicts_only_its_own_entries() {
+        let mut rows = Rows::default();
+        for id in 0..100 {
+            let user = if id < 4 { "root" } else { "roo" };
+            write_as(&mut rows, Some(user), AuditKind::Deletion, id, 1_000_000);
+        }
+        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), [0, 1, 2, 3, 96, 97, 98, 99]);
+        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(50)), [96, 97, 98, 99]);
+    }
+
+    #[test]
+    fn many_users_are_bounded_together_and_spare_a_smaller_one() {
+        let mut rows = Rows::default();
+        write_as(&mut rows, Some("root"), AuditKind::Deletion, 0, 500_000);
+        for id in 1..50 {
+            write_as(&mut rows, Some(&id.to_string()), AuditKind::Deletion, id, 1_000_000);
+        }
+        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0))[0], 0);
+        for table in ["e", "i", "u"] {
+            assert_eq!(rows.scan(table).count(), 18, "{table}");
+        }
+    }
+
+    #[test]
+    fn entries_of_release_0_3_keep_their_rule_and_outlive_a_flood() {
+        let mut rows = Rows::default();
+        for id in 0..20 {
+            write_as(&mut rows, (id >= 10).then_some(""), AuditKind::Deletion, id, 1_000_000);
+        }
+        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), [6, 7, 8, 9, 16, 17, 18, 19]);
     }
 }

@@ -1,10 +1,14 @@
 //! Finds what a request changes, for the [audit log](triune_listener::requests::AuditLog).
 //!
 //! One request can name many topics, of which the user may change only some. So most changes are taken from the
-//! operations that go to the log, which have passed the check of the rights. The handlers for users and ACLs
+//! operations that go to the log, which have passed the check of the rights. The handlers for users, ACLs and offsets
 //! report their changes themselves.
 
-use triune_listener::requests::{AuditKind, Outcome};
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use triune_listener::requests::{AuditKind, Name, Outcome};
 use triune_member::api::{Call, Refusal};
 use triune_member::store::Ops;
 
@@ -12,16 +16,86 @@ use crate::consumer_group::ConsumerGroupReply;
 use crate::share::ShareReply;
 use crate::store::rights::{Need, Target};
 use crate::store::{Op, QueueReply};
-use crate::wire::ErrorCode;
-use crate::{TopicChange, consumer_group, share};
+use crate::wire::{ErrorCode, OffsetCommitRequest, OffsetCommitResponseTopic};
+use crate::{DeleteRecords, NewTopic, QuotaChange, Setting, SettingEdit, TopicChange, consumer_group, share};
 
-/// One entry for the audit log.
+/// What a request has changed of one topic, consumer group or user.
 pub(super) struct Change {
     pub(super) kind: AuditKind,
     /// The topic, the consumer group or whatever else it changes.
-    pub(super) target: String,
+    target: String,
+    /// The new values, as in `retention.ms=1`.
+    values: Vec<String>,
     /// `None` if it is that of the whole request.
     pub(super) outcome: Option<Outcome>,
+}
+
+/// Finds the offset resets among one connection's commits.
+///
+/// A reset is a commit from outside the consumer group. A consumer that assigns its own partitions sends the same
+/// request every few seconds, so only the first of such a series counts.
+#[derive(Default)]
+pub(super) struct OffsetResets {
+    /// The last such commit for each consumer group and topic.
+    last_at: HashMap<(Name, Name), Instant>,
+}
+
+impl Change {
+    const fn new(target: String, values: Vec<String>) -> Self {
+        Self { kind: AuditKind::Administration, target, values, outcome: None }
+    }
+
+    /// Returns the targets of the change's entries. Values that do not fit into one entry continue in the next.
+    pub(super) fn entries(&self) -> Vec<String> {
+        if self.values.is_empty() {
+            return vec![self.target.clone()];
+        }
+        let mut entries = Vec::<String>::new();
+        for value in &self.values {
+            match entries.last_mut() {
+                Some(last) if last.len() + ", ".len() + value.len() <= Name::BYTES_MAX => last.extend([", ", value]),
+                _ => entries.push(format!("{}: {value}", shorten(&self.target))),
+            }
+        }
+        entries
+    }
+}
+
+impl OffsetResets {
+    /// Lists the resets in a commit. `results` are in the order of its topics.
+    pub(super) fn find(&mut self, request: &OffsetCommitRequest, results: &[OffsetCommitResponseTopic]) -> Vec<Change> {
+        let mut changes = Vec::new();
+        if request.generation_id >= 0 {
+            return changes;
+        }
+        for (topic, result) in request.topics.iter().zip(results) {
+            let has_code = |code| result.partitions.iter().any(|partition| partition.error_code == code);
+            let outcome = if has_code(ErrorCode::NONE) {
+                Outcome::Ok
+            } else if has_code(ErrorCode::NOT_COORDINATOR) {
+                // A commit that has timed out gets this code too.
+                Outcome::Unanswered
+            } else {
+                continue;
+            };
+            if self.begins_series(&request.group_id, &topic.name) {
+                let target = format!("group {}, topic {}", request.group_id, topic.name);
+                let offsets =
+                    topic.partitions.iter().map(|it| format!("{}={}", it.partition_index, it.committed_offset));
+                changes.push(Change { outcome: Some(outcome), ..Change::new(target, offsets.collect()) });
+            }
+        }
+        changes
+    }
+
+    fn begins_series(&mut self, group: &str, topic: &str) -> bool {
+        // Forgetting a series only causes another entry.
+        if self.last_at.len() > SERIES_MAX {
+            self.last_at.clear();
+        }
+        let last_at = self.last_at.insert((Name::new(group.as_bytes()), Name::new(topic.as_bytes())), Instant::now());
+        last_at.is_none_or(|at| at.elapsed() > SERIES_GAP_MAX)
+    }
 }
 
 /// Describes a change of a user or an ACL that was answered with `code`. A denied one only makes its request a refusal.
@@ -32,7 +106,7 @@ pub(super) fn change_of_rights(target: String, code: ErrorCode) -> Option<Change
         ErrorCode::REQUEST_TIMED_OUT => Outcome::Unanswered,
         _ => Outcome::Failed,
     };
-    Some(Change { kind: AuditKind::Administration, target, outcome: Some(outcome) })
+    Some(Change { outcome: Some(outcome), ..Change::new(target, Vec::new()) })
 }
 
 /// Describes an ACL. The name of a prefix ends with `*`.
@@ -46,31 +120,30 @@ pub(super) fn describe_acl(principal: &str, operation: i8, resource_type: i8, na
 pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
     let Call::Write { ops: Ops::One(op), .. } = call else { return Vec::new() };
     match op.get::<Op>() {
-        Some(Op::CreateTopics(topics)) => administration(topics.iter().map(|topic| topic.name.clone())),
+        Some(Op::CreateTopics(topics)) => topics.iter().map(describe_new_topic).collect(),
         Some(Op::DeleteTopics(names)) => administration(names.iter().cloned()),
-        Some(Op::AlterTopics(changes)) => administration(changes.iter().map(describe_topic_change)),
-        Some(Op::AlterQuotas(changes)) => administration(changes.iter().map(|change| {
-            let entity = &change.key.entity;
-            let parts = [("user", &entity.user), ("client", &entity.client_id)];
-            let parts = parts.into_iter().filter_map(|(word, name)| Some(format!("{word} {}", name.as_ref()?)));
-            Vec::from_iter(parts).join(", ")
-        })),
+        Some(Op::AlterTopics(changes)) => changes.iter().map(describe_topic_change).collect(),
+        Some(Op::AlterQuotas(changes)) => changes.iter().map(describe_quota).collect(),
         Some(Op::AlterBrokers(change)) => {
-            let defaults = change.topic_defaults.iter().filter_map(|edit| edit.setting_name());
-            administration([Vec::from_iter(defaults.chain(change.stored.keys().map(String::as_str))).join(", ")])
+            let defaults = describe_edits(&change.topic_defaults).into_iter();
+            let stored = change.stored.iter().map(|(name, value)| format!("{name}={value}"));
+            vec![Change::new("brokers".into(), defaults.chain(stored).collect())]
         }
-        Some(Op::DeleteRecords(deletions)) => {
-            let change = |target| Change { kind: AuditKind::Deletion, target, outcome: None };
-            deletions.iter().map(|it| change(it.topic.clone())).collect()
-        }
+        Some(Op::DeleteRecords(deletions)) => deletions.iter().map(describe_deletion).collect(),
         Some(Op::ConsumerGroup(op)) => match &**op {
             consumer_group::Op::Delete(id) => administration([id.clone()]),
-            consumer_group::Op::DeleteOffsets(request) => administration([request.group_id.clone()]),
+            consumer_group::Op::DeleteOffsets(request) => {
+                vec![Change::new(request.group_id.clone(), request.topics.iter().map(|it| it.name.clone()).collect())]
+            }
             _ => Vec::new(),
         },
         Some(Op::Share(op)) => match &**op {
             share::Op::Delete(id) => administration([id.clone()]),
-            share::Op::Configure(configure) => administration([configure.group_id.clone()]),
+            share::Op::Configure(configure) => {
+                let edits = configure.edits.iter();
+                let values = edits.map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
+                vec![Change::new(configure.group_id.clone(), values.collect())]
+            }
             share::Op::Reset(reset) => administration([reset.group_id.clone()]),
             _ => Vec::new(),
         },
@@ -103,12 +176,53 @@ pub(super) fn with_outcomes(
 }
 
 fn administration(targets: impl IntoIterator<Item = String>) -> Vec<Change> {
-    targets.into_iter().map(|target| Change { kind: AuditKind::Administration, target, outcome: None }).collect()
+    targets.into_iter().map(|target| Change::new(target, Vec::new())).collect()
 }
 
-fn describe_topic_change(change: &TopicChange) -> String {
-    let mut parts = Vec::from_iter(change.edits.iter().filter_map(|edit| edit.setting_name()));
-    parts.extend(change.partitions.map(|_| "partitions"));
-    parts.extend(change.assignments.first().map(|_| "replicas"));
-    format!("{}: {}", change.name, parts.join(", "))
+fn describe_new_topic(NewTopic { name, settings, .. }: &NewTopic) -> Change {
+    let chosen = Setting::ALL.iter().filter(|setting| settings.overrides(**setting));
+    Change::new(name.clone(), chosen.map(|setting| format!("{}={}", setting.name(), settings.text(*setting))).collect())
 }
+
+fn describe_topic_change(change: &TopicChange) -> Change {
+    let mut values = describe_edits(&change.edits);
+    values.extend(change.partitions.map(|count| format!("partitions={count}")));
+    values.extend(change.assignments.first().map(|_| "replicas".to_owned()));
+    Change::new(change.name.clone(), values)
+}
+
+fn describe_edits(edits: &[SettingEdit]) -> Vec<String> {
+    // The older AlterConfigs first resets every setting.
+    let resets = Vec::from_iter(Setting::ALL.iter().map(|setting| setting.reset()));
+    let (mut values, rest) = match edits.strip_prefix(resets.as_slice()) {
+        Some(rest) => (vec!["*=(default)".to_owned()], rest),
+        None => (Vec::new(), edits),
+    };
+    values.extend(rest.iter().filter_map(SettingEdit::describe));
+    values
+}
+
+fn describe_quota(QuotaChange { key, bytes_per_second }: &QuotaChange) -> Change {
+    let parts = [("user", &key.entity.user), ("client", &key.entity.client_id)];
+    let parts = parts.into_iter().filter_map(|(word, name)| Some(format!("{word} {}", name.as_ref()?)));
+    let name = if key.consumes { "consumer_byte_rate" } else { "producer_byte_rate" };
+    let rate = if *bytes_per_second == 0 { "(default)".to_owned() } else { bytes_per_second.to_string() };
+    Change::new(Vec::from_iter(parts).join(", "), vec![format!("{name}={rate}")])
+}
+
+fn describe_deletion(DeleteRecords { topic, partition, below }: &DeleteRecords) -> Change {
+    let extent = below.map_or_else(|| "all".to_owned(), |offset| format!("below {offset}"));
+    Change { kind: AuditKind::Deletion, ..Change::new(topic.clone(), vec![format!("partition {partition}, {extent}")]) }
+}
+
+/// Cuts a long name, which would otherwise push the value out of its entry.
+fn shorten(name: &str) -> String {
+    let (kept, rest) = name.split_at(name.floor_char_boundary(NAME_BYTES_MAX));
+    if rest.is_empty() { kept.to_owned() } else { format!("{kept}...") }
+}
+
+const NAME_BYTES_MAX: usize = 80;
+/// The most series of commits that a connection remembers.
+const SERIES_MAX: usize = 400;
+/// The longest time between two commits of a series.
+const SERIES_GAP_MAX: Duration = Duration::from_secs(600);

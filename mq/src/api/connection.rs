@@ -218,6 +218,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.output.writer.response(&header, &api_versions(ErrorCode::UNSUPPORTED_VERSION));
                 Ok(())
             }
+            Err(DecodeError::Unsupported { key, version, .. })
+                if let Some(api) = ApiKey::ALL.iter().find(|api| **api as i16 == key) =>
+            {
+                Err(Closed::UnsupportedVersion(*api, version))
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -639,7 +644,9 @@ async fn dispatch<'a>(
         Request::SyncGroup(request) => out.response(header, &kafka.sync_group(rights, request).await),
         Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(rights, request).await),
         Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(rights, request, version).await),
-        Request::OffsetCommit(request) => out.response(header, &kafka.offset_commit(rights, request).await),
+        Request::OffsetCommit(request) => {
+            out.response(header, &kafka.offset_commit(rights, request, &mut session.offset_resets).await)
+        }
         Request::OffsetFetch(request) => {
             let mut response = kafka.offset_fetch(rights, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,

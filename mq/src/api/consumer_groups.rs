@@ -15,7 +15,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use triune_member::api::{Call, Refusal};
 
+use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
+use super::recording::note_changes;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
@@ -177,6 +179,7 @@ impl KafkaApi {
         &self,
         rights: &Rights,
         mut request: OffsetCommitRequest,
+        resets: &mut OffsetResets,
     ) -> OffsetCommitResponse {
         let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
@@ -184,6 +187,7 @@ impl KafkaApi {
             ConsumerGroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.count_reply_code(&other)),
         };
+        note_changes(resets.find(&request, &topics));
         topics.extend(denied);
         ids.restore_committed(&mut topics);
         OffsetCommitResponse { throttle_time_ms: 0, topics }

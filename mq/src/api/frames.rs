@@ -51,6 +51,8 @@ pub(super) enum Closed {
     TimedOut(#[from] Elapsed),
     #[error("a request announces {0} bytes; the limit is {1}")]
     Oversized(usize, usize),
+    #[error("{0:?} version {1} is not supported, only {versions:?}", versions = .0.versions())]
+    UnsupportedVersion(ApiKey, i16),
     #[error(transparent)]
     Undecodable(#[from] DecodeError),
     #[error(transparent)]
@@ -59,7 +61,7 @@ pub(super) enum Closed {
 
 impl Closed {
     pub(super) const fn is_bad_request(&self) -> bool {
-        matches!(self, Self::Oversized(..) | Self::Undecodable(_))
+        matches!(self, Self::Oversized(..) | Self::UnsupportedVersion(..) | Self::Undecodable(_))
     }
 }
 

@@ -171,6 +171,7 @@ struct KafkaApi {
     disk: Option<Weak<dyn Disk>>,
     metrics: Arc<KafkaMetrics>,
     recorder: Recorder,
+    bad_request_warned_at: Mutex<Option<Instant>>,
     /// The memory that all connections share for large requests. A permit is a byte.
     large_frames: Semaphore,
     /// The shared memory for large Fetch requests while they wait.
@@ -211,6 +212,7 @@ impl KafkaApi {
             disk: None,
             metrics: Arc::default(),
             recorder: Recorder::default(),
+            bad_request_warned_at: Mutex::default(),
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
@@ -235,8 +237,18 @@ impl KafkaApi {
         self.metrics.connections.dec();
         if reason.is_bad_request() {
             self.metrics.bad_requests.inc();
+            self.warn_of_bad_request(&client, &reason);
         }
         tracing::debug!(%reason, "Kafka connection closed");
+    }
+
+    /// Logs the reason, because the client sees only a closed connection. Clients retry, so most repeats are left out.
+    fn warn_of_bad_request(&self, client: &Client, reason: &frames::Closed) {
+        let mut warned_at = self.bad_request_warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(client = %client.remote, %reason, "closed a Kafka connection after a bad request");
+        }
     }
 
     /// Follows the leaders and the quotas. Run it as long as connections are served.
@@ -365,3 +377,5 @@ fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause before a busy member is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
+/// The least time between two warnings about bad requests.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);

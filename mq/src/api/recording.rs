@@ -78,13 +78,15 @@ pub(super) async fn serve(
 
 /// Makes an entry in the audit log for each change of a request that has ended.
 fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
-    for Change { kind, target, outcome } in changes {
+    for change in changes {
         // These changes were allowed, even if another part of the request was not.
         let of_request =
             if request.record.outcome == Outcome::Denied { Outcome::Failed } else { request.record.outcome };
-        let subject = Some(Subject::Text(Name::new(target.as_bytes())));
-        let record = Record { subject, outcome: outcome.unwrap_or(of_request), outcome_count: 1, ..request.record };
-        request.recorder.audit(kind, &record);
+        let outcome = change.outcome.unwrap_or(of_request);
+        for target in change.entries() {
+            let subject = Some(Subject::Text(Name::new(target.as_bytes())));
+            request.recorder.audit(change.kind, &Record { subject, outcome, outcome_count: 1, ..request.record });
+        }
     }
 }
 

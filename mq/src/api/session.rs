@@ -22,6 +22,7 @@ use triune_listener::{Client, User};
 use triune_member::api::AuthError;
 use triune_member::users::{Accounts, Principal, SUBJECT_PREFIX};
 
+use super::auditing::OffsetResets;
 use super::errors::Rejection;
 use super::rights::Rights;
 use super::sasl::{self, ClientFirst, Exchange};
@@ -45,6 +46,7 @@ pub(super) struct Session<'a> {
     pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
     /// Whether the client has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
+    pub(super) offset_resets: OffsetResets,
     logins: &'a Logins,
     accounts: watch::Receiver<Arc<Accounts>>,
     rights: Option<Rights>,
@@ -84,6 +86,7 @@ impl<'a> Session<'a> {
             merges_brokers: false,
             failed_to_add: None,
             has_sent_offsets: false,
+            offset_resets: OffsetResets::default(),
             logins,
             accounts,
             rights: None,

@@ -121,10 +121,18 @@ impl Setting {
 }
 
 impl SettingEdit {
-    /// Returns the name of the setting that it changes, unless this release does not know that.
+    /// Describes the edit as in `retention.ms=1`, unless this release does not know its setting.
     #[cfg(feature = "server")]
-    pub(crate) fn setting_name(&self) -> Option<&'static str> {
-        Setting::ALL.iter().find(|setting| **setting as u32 == self.setting).map(|setting| setting.name())
+    pub(crate) fn describe(&self) -> Option<String> {
+        let setting = Setting::ALL.iter().find(|setting| **setting as u32 == self.setting)?;
+        let name = setting.name();
+        let value = self.value.map(|value| setting.format(value).unwrap_or_else(|| self.text.clone()));
+        Some(match value {
+            None => format!("{name}=(default)"),
+            Some(_) if !self.removed.is_empty() => format!("{name}-={}", self.removed),
+            Some(value) if self.kept != 0 => format!("{name}+={value}"),
+            Some(value) => format!("{name}={value}"),
+        })
     }
 
     /// Returns whether the edit sets `remote.storage.enable=true`.

@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest};
 use triune_mq::AUDIT_TOPIC;
-use triune_mq::wire::ErrorCode;
+use triune_mq::wire::{ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 
 use crate::admin_api::{etcd_call_as, try_etcd_call_as};
 use crate::harness::{Cluster, Server, until};
@@ -195,4 +195,73 @@ fn a_user_without_rights_makes_only_refusals_which_an_orderly_stop_writes() {
     }
     assert_eq!(find(&entries, &[("operation", "Alarm")]), None);
     assert!(!entries.to_string().contains("hunter2"), "{entries}");
+}
+
+#[test]
+fn an_entry_has_the_new_value_and_an_offset_reset_has_an_entry() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    let mut kafka = Client::connect(&cluster.kafka_addrs()[0]);
+    kafka.create("orders");
+    kafka.produce(&produce("orders", batch("paid"))).unwrap();
+    // This is a consumer that assigns its own partitions.
+    for committed_offset in 0..3 {
+        let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "orders".into(), partitions }];
+        kafka.call(&OffsetCommitRequest { group_id: "flink".into(), topics, ..Default::default() });
+    }
+    let long_name = "t".repeat(200);
+    for line in [
+        "consumer-group reset billing orders --to latest",
+        "topic alter orders --set retention.ms=1 --reset cleanup.policy",
+        "topic alter orders --partitions 7",
+        &format!("topic create {long_name} --set retention.ms=2"),
+    ] {
+        command(&cluster, 0, line).unwrap();
+    }
+    redis.call(
+        "CONFIG SET maxmemory 400mb timeout 900;ACL LOG RESET;CLIENT NO-WORK-LIMIT ON;SCRIPT FLUSH;SLOWLOG RESET",
+    );
+
+    for [operation, target] in [
+        ["OffsetCommit", "group billing, topic orders: 0=1"],
+        ["IncrementalAlterConfigs", "orders: cleanup.policy=(default), retention.ms=1"],
+        ["CreatePartitions", "orders: partitions=7"],
+        ["CreateTopics", &format!("{}...: retention.ms=2", &long_name[..80])],
+        ["config|set", "maxmemory 400mb"],
+        ["config|set", "timeout 900"],
+        ["acl|log", "RESET"],
+        ["client|no-work-limit", "ON"],
+    ] {
+        entry(&cluster, 0, "audit", &[("operation", operation), ("target", target), ("outcome", "ok")]);
+    }
+    for operation in ["script|flush", "slowlog|reset"] {
+        entry(&cluster, 0, "audit", &[("operation", operation)]);
+    }
+    assert_eq!(json(&cluster, 0, "audit flink")["entries"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn a_flood_of_changes_evicts_no_entry_of_another_user() {
+    let cluster = secured_member(&[]);
+    let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+    redis.call("AUTH root hunter2;ACL SETUSER ben on >hunter2 +client;AUTH ben hunter2");
+    // Each of these characters takes six bytes in an entry, so 6,000 entries exceed 4 MiB.
+    let filler = r"\x01".repeat(120);
+    for hundred in 0..60 {
+        redis.call(&Vec::from_iter((0..100).map(|n| format!(r#"CLIENT PAUSE "{hundred}-{n}{filler}""#))).join(";"));
+    }
+    redis.call("CLIENT PAUSE last");
+    entry(&cluster, 0, &format!("audit --timeout=60 {ROOT}"), &[("target", "last")]);
+
+    let table = command(&cluster, 0, &format!("audit setuser --timeout=60 {ROOT}")).unwrap();
+    assert!(table.contains("ben on +client"), "{table}");
+    assert!(table.contains("have been evicted"), "{table}");
+
+    // A consumer reads across the gap.
+    let records = command(&cluster, 0, &format!("consume {AUDIT_TOPIC} --json {ROOT}")).unwrap();
+    let offset = |line: &str| serde_json::from_str::<Value>(line).unwrap()["offset"].as_u64().unwrap();
+    assert_eq!(records.lines().next().map(offset), Some(0));
+    assert_eq!(records.lines().last().map(offset), Some(6_001));
+    assert!(records.lines().count() < 6_000);
 }

@@ -12,7 +12,13 @@ impl Clients {
     /// Reports a command that has its reply, if it is such a change. `error` is that reply without the leading `-`.
     pub(super) fn audit(&mut self, conn: &Connection, command: &'static Command, args: &[&[u8]], error: Option<&[u8]>) {
         let args = if error.is_some() { without_secrets(command, args) } else { args };
-        if let Some((kind, target)) = change_of(command, args, conn.db) {
+        let Some((kind, target)) = change_of(command, args, conn.db) else { return };
+        // A target is short, so each parameter gets an entry of its own.
+        let targets = match command.name {
+            "config|set" => args.chunks(2).skip(1).map(|pair| join(pair.iter())).collect(),
+            _ => vec![target],
+        };
+        for target in targets {
             let has_failed = Some(error.is_some());
             self.activity.batches.change(conn, self.router.time.now, (kind, command, &target), has_failed);
         }
@@ -80,11 +86,19 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
         "flushdb" => (ChangeKind::Deletion, format!("database {db}")),
         "swapdb" => (ChangeKind::Deletion, join(operands)),
         "acl|setuser" => (ChangeKind::Administration, join(operands.filter(|rule| !is_password_rule(rule)))),
-        "config|set" => (ChangeKind::Administration, join(operands.step_by(2))),
-        "acl|deluser" | "client|kill" | "client|pause" | "function|delete" => {
+        "acl|log" if args.get(2).is_some_and(|operand| operand.eq_ignore_ascii_case(b"reset")) => {
             (ChangeKind::Administration, join(operands))
         }
-        "function|load" | "function|restore" | "function|flush" | "monitor" => {
+        // No parameter that `CONFIG SET` accepts is a secret.
+        "config|set"
+        | "acl|deluser"
+        | "client|kill"
+        | "client|pause"
+        | "client|unblock"
+        | "client|no-work-limit"
+        | "function|delete" => (ChangeKind::Administration, join(operands)),
+        "function|load" | "function|restore" | "function|flush" | "function|kill" | "script|flush" | "script|kill"
+        | "client|unpause" | "config|resetstat" | "latency|reset" | "slowlog|reset" | "monitor" => {
             (ChangeKind::Administration, String::new())
         }
         _ => return None,

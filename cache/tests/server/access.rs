@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use triune_cache::acl::{Grant, Rules};
-use triune_cache::testing::acl::{User, Users};
+use triune_cache::testing::acl::{Subject, Subjects, User, Users};
 use triune_cache::testing::server::{Client, DurableResult, Effect, Input, UserRequest, UserResult};
 use triune_cache::{Command, End, Flags, Mode, Replies};
+use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, Conn};
 
 const NO_AUTH: &str = "-NOAUTH Authentication required.";
+const EXPIRED: &str = "-NOAUTH Authentication required: the token has expired.";
 const NO_KEY: &str = "-NOPERM No permissions to access a key";
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 const EVERYTHING: &str = "~* &* +@all";
@@ -249,4 +251,57 @@ fn a_stored_rule_from_a_later_version_is_kept_and_changes_no_decision() {
     let rules: Rules = text.parse().unwrap();
     assert!(rules.allows(&[b"get", b"k"]) && !rules.allows(&[b"del", b"k"]));
     assert_eq!(rules.to_string(), text);
+}
+
+/// Gives every subject all rights.
+#[derive(Debug)]
+struct AnySubject;
+
+impl Subjects for AnySubject {
+    fn user(&self, subject: &Arc<Subject>) -> Option<User> {
+        Some(User { subject: Some(Arc::clone(subject)), ..user(&subject.name, EVERYTHING) })
+    }
+}
+
+/// Logs in with a token that lasts one second.
+fn log_in_with_token() -> (Cluster, Conn) {
+    let mut cluster = Cluster::new();
+    let users = Users { login_required: true, subjects: Some(Arc::new(AnySubject)), ..Users::default() };
+    cluster.step(0, Input::Users(users));
+    let conn = cluster.connect(0);
+    cluster.send(conn, "AUTH anna token");
+    let Some((_, Effect::User(call, _))) = cluster.effects.pop() else { panic!("the token is not checked") };
+    let subject = Arc::new(Subject { name: "oidc:anna".into(), roles: Vec::new(), may_be_root: false });
+    cluster
+        .step(0, Input::User(call, UserResult::Token { subject, lifetime: Nanos::from_secs(1), grace: Nanos::ZERO }));
+    cluster.expect(conn, "+OK");
+    (cluster, conn)
+}
+
+#[test]
+fn a_token_ends_between_two_pipelines_however_short_the_pauses_are() {
+    for pause_ms in [5, 50, 990] {
+        let (mut cluster, conn) = log_in_with_token();
+        // Each pipeline arrives in 20 parts, and each part is answered before the next one.
+        let mut pipelines = (0..500).map(|_| {
+            cluster.now = cluster.now.after(Nanos::from_millis(pause_ms));
+            Vec::from_iter((0..20).map(|_| {
+                cluster.now = cluster.now.after(Nanos::from_millis(1));
+                cluster.call(conn, "PING")
+            }))
+        });
+        let refused = pipelines.find(|replies| *replies != ["+PONG"; 20]).expect("the login ends");
+        assert_eq!(refused, [EXPIRED; 20], "pauses of {pause_ms} ms");
+    }
+}
+
+#[test]
+fn a_connection_that_never_pauses_outlives_its_token_by_ten_seconds() {
+    let (mut cluster, conn) = log_in_with_token();
+    cluster.send_bytes(conn, b"PI");
+    for (wait_ms, reply) in [(10_900, "+PONG"), (100, EXPIRED)] {
+        cluster.advance(wait_ms);
+        cluster.send_bytes(conn, b"NG\r\nPI");
+        cluster.expect(conn, reply);
+    }
 }

@@ -8,8 +8,8 @@
 //!    and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps a copy of its user, and looks the user up again only when the user table changes.
-//! 4. A command that begins after the end of the client's token needs a new login. One that has begun is answered. The
-//!    connection stays open, unless it still gets messages after the grace time.
+//! 4. After the client's token has expired, its login ends [at the next pause](Expiry::is_due). A command that has begun
+//!    is answered. The connection stays open, unless it still gets messages after the grace time.
 
 use std::sync::Arc;
 
@@ -37,11 +37,12 @@ impl Connection {
         self.login.as_ref().is_some_and(|login| !login.has_expired)
     }
 
-    /// Ends a login whose token has ended, unless the current command has begun before (invariant 4).
+    /// Ends a login whose token has ended, unless the current command has begun before (invariant 4). `pause` is
+    /// how long the connection has been without a command.
     #[inline]
-    pub(super) fn notice_expiry(&mut self, now: Nanos) {
+    pub(super) fn notice_expiry(&mut self, now: Nanos, pause: Nanos) {
         if let Some(login) = &mut self.login
-            && login.expiry.is_some_and(|expiry| now >= expiry.ends_at)
+            && login.expiry.is_some_and(|expiry| expiry.is_due(now, pause))
             && self.pending.started_at.is_none()
         {
             login.has_expired = true;

@@ -62,7 +62,7 @@ impl Clients {
             // even if its user has lost the login meanwhile.
             parser.before_login = conn.login.is_none() && !conn.pending.has_run();
             parser.accepts_tokens = self.users.subjects.is_some();
-            conn.notice_expiry(self.router.time.now);
+            conn.notice_expiry(self.router.time.now, Nanos::ZERO);
 
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.is_ready() {

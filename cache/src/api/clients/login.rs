@@ -19,17 +19,31 @@ pub(crate) struct Login {
     may_manage_users: bool,
     /// Set if the client has logged in with a token.
     pub(super) expiry: Option<Expiry>,
-    /// Whether a command has begun after the token's end. It is not set while an earlier one waits.
+    /// Whether the login has ended with its token. It is not set while a command waits.
     pub(super) has_expired: bool,
 }
 
 /// The end of a login with a token.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
-    /// From then on, a command needs a new login.
+    /// From then on, the login ends at the next pause.
     pub(super) ends_at: Nanos,
     /// From then on, the client gets no more messages.
     pub(super) grace_ends_at: Nanos,
+}
+
+impl Expiry {
+    /// Whether the login ends before the next command, which follows a `pause` of the connection.
+    ///
+    /// A client that gets `NOAUTH` inside a pipeline repeats all of it, but the protocol does not mark a pipeline's end.
+    /// So the required pause starts long and shrinks, and even a busy connection ends at one of its longest pauses.
+    pub(super) fn is_due(self, now: Nanos, pause: Nanos) -> bool {
+        if now < self.ends_at {
+            return false;
+        }
+        let overdue = now.since(self.ends_at);
+        overdue >= OVERDUE_MAX || pause.0 >= FIRST_PAUSE.0 >> (overdue.0 / PAUSE_HALF_LIFE.0)
+    }
 }
 
 impl Login {
@@ -89,3 +103,9 @@ impl Login {
         (proven || !users.login_required).then(|| Self::new(users, user, proven))
     }
 }
+
+/// The pause that ends a login just after its token has expired.
+const FIRST_PAUSE: Nanos = Nanos::from_millis(250);
+const PAUSE_HALF_LIFE: Nanos = Nanos::from_millis(500);
+/// How long a connection that never pauses can outlive its token.
+const OVERDUE_MAX: Nanos = Nanos::from_secs(10);

@@ -160,7 +160,11 @@ impl Clients {
                 clients.counters.overflows += 1;
                 clients.close(conn, Flow::Abort);
             } else if conn.is_open() {
-                conn.active_at = clients.router.time.now;
+                let now = clients.router.time.now;
+                if conn.input.is_empty() {
+                    conn.notice_expiry(now, now.since(conn.active_at));
+                }
+                conn.active_at = now;
                 conn.input.extend_from_slice(bytes);
                 conn.input_capacity = conn.input_capacity.max(conn.input.capacity());
                 clients.dispatch(clock, conn);

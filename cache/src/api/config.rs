@@ -38,7 +38,7 @@ triune_member::settings! {
         /// key-value store; must be equal on all members
         bind: Bindings = str::parse, shared("cache.bind", "cache-bind", "").named("DB/CACHE=KEY,...");
     }
-    check = check_bindings;
+    check = check;
 }
 
 /// How much memory each class may use.
@@ -53,8 +53,11 @@ pub enum MemoryLimit {
 impl Settings {
     /// Returns the bytes that `maxmemory` allows the durable and the memory databases together, or 0 if it sets no limit.
     pub fn bytes_max(&self, budget: MemoryBudget) -> u64 {
-        let has_memory_class = self.memory_databases.is_some_and(|classes| classes.has(Class::Memory));
-        self.maxmemory.bytes(budget).saturating_mul(if has_memory_class { 2 } else { 1 })
+        self.maxmemory.bytes(budget).saturating_mul(if self.has_memory_class() { 2 } else { 1 })
+    }
+
+    fn has_memory_class(&self) -> bool {
+        self.memory_databases.is_some_and(|classes| classes.has(Class::Memory))
     }
 }
 
@@ -66,6 +69,16 @@ impl MemoryLimit {
             Self::Percent(percent) => budget.0.saturating_mul(percent.into()) / 100,
         }
     }
+}
+
+fn check(settings: &Settings) -> Result<(), Invalid> {
+    // Without a memory database the policy would have no effect, and a cache that was meant to evict would fill up.
+    if settings.maxmemory_policy.evicts() && !settings.has_memory_class() {
+        let expected = "noeviction, unless --cache-memory-databases names a database; for durable databases, use \
+                        --cache-durable-policy";
+        return Err(Invalid { path: "cache.maxmemory_policy", expected });
+    }
+    check_bindings(settings)
 }
 
 fn check_bindings(Settings { bind, memory_databases, .. }: &Settings) -> Result<(), Invalid> {

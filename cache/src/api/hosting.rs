@@ -13,6 +13,7 @@ use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
+use crate::Policy;
 use crate::api::server::{DurableRequest, DurableResult, Input, LeaseKind, Member};
 use crate::memory::messages::TxnId;
 use crate::model::error::LOADING;
@@ -50,6 +51,11 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
         group: id.group(),
         input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, Box::new(txn))),
     }
+}
+
+/// Returns the request for [`Effect::DurablePolicy`](crate::api::server::Effect::DurablePolicy).
+pub fn durable_policy(group: GroupId, policy: Policy) -> Request {
+    Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
 }
 
 /// Returns what the member must be told for [`Effect::Lease`](crate::api::server::Effect::Lease).

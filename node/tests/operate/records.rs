@@ -1,6 +1,7 @@
 //! The records of requests, as `triune slow`, `triune top` and the metrics show them.
 
 use std::ffi::OsStr;
+use std::io::Write as _;
 
 use serde_json::Value;
 
@@ -178,3 +179,27 @@ fn commits_and_durable_cache_hits_are_counted() {
 
 /// Twice the time from which a request is slow.
 const DELAY_MS: u64 = 200;
+
+#[test]
+fn a_slow_transaction_shows_its_first_key_in_any_store() {
+    let (cluster, addr) = one_member(&["--slow-request-ms=0"]);
+    let mut redis = Redis::connect(&addr);
+    for (commands, name) in [
+        ("KV.PUT order/1 paid;SET order:1 paid;MQ.PRODUCE orders 1 paid", "order/1"),
+        ("MQ.PRODUCE orders 2 paid;SET order:2 paid", "orders"),
+        ("TXN.ONCE third 60000;SET order:3 paid", "order:3"),
+    ] {
+        redis.call(&format!("SELECT 8;MULTI;{commands};EXEC"));
+        until(name, || find(&json(&cluster, 0, "slow")["requests"], &[("operation", "exec"), ("name", name)]));
+    }
+}
+
+#[test]
+fn an_unsupported_kafka_version_is_logged_with_its_api() {
+    let cluster = secured_member(&["--log-level=info"]);
+    let mut kafka = Client::connect(&cluster.kafka_addrs()[0]);
+    // The size, API 2 in version 0, a correlation ID and an empty client ID.
+    kafka.0.write_all(&[0, 0, 0, 10, 0, 2, 0, 0, 0, 0, 0, 1, 0, 0]).unwrap();
+    assert!(kafka.is_closed());
+    cluster.await_log(0, "ListOffsets version 0 is not supported");
+}

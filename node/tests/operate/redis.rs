@@ -410,11 +410,41 @@ fn a_long_write_is_refused_and_a_long_read_lets_writes_through() {
 }
 
 #[test]
+fn a_policy_that_is_set_at_a_follower_makes_the_leader_evict() {
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut redis = Redis::connect(&cluster.redis_addrs()[(owner(&cluster) + 1) % 3]);
+    assert_eq!(redis.call("SELECT 8;CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru"), "+OK +OK");
+    for key in 0..10 {
+        until("the write is accepted", || {
+            (redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").then_some(())
+        });
+    }
+    until("keys are evicted", || (redis.call("DBSIZE") == ":4").then_some(()));
+}
+
+#[test]
+fn info_and_config_describe_the_selected_database() {
+    let (_cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    assert_eq!(redis.call("DBSIZE;CONFIG SET maxmemory-policy allkeys-lru"), ":0 +OK");
+    assert!(redis.call("CONFIG GET cache-request-bytes-max").ends_with(" 67108864"));
+    for (db, policy, appendonly, aof) in [(0, "allkeys-lru", "no", 0), (8, "noeviction", "yes", 1)] {
+        let info = redis.call(&format!("SELECT {db};INFO"));
+        assert!(info.contains(&format!("maxmemory_policy:{policy}")), "{info}");
+        assert!(info.contains(&format!("aof_enabled:{aof}")), "{info}");
+        assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(policy), "database {db}");
+        assert!(redis.call("CONFIG GET appendonly").ends_with(appendonly), "database {db}");
+    }
+}
+
+#[test]
 fn the_durable_databases_evict_by_their_own_policy() {
     for (flag, evicts) in [("--cache-durable-policy=allkeys-lru", true), ("--maxmemory-policy=allkeys-lru", false)] {
         let (_cluster, addr) = one_member(&["--maxmemory=4MiB", flag]);
         let mut redis = Redis::connect(&addr);
         redis.call("SELECT 8");
+        let info = redis.call("INFO memory");
+        assert_eq!(info.contains("maxmemory_policy:allkeys-lru"), evicts, "{info}");
         let accepted = (0..10).filter(|key| redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").count();
         assert_eq!(accepted, if evicts { 10 } else { 5 });
         until("keys are evicted", || (redis.call("DBSIZE") == if evicts { ":4" } else { ":5" }).then_some(()));

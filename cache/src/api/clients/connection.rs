@@ -126,6 +126,7 @@ impl Connection {
     pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, db: u8, now: Nanos) -> Self {
         Self {
             id,
+            no_touch: client.no_touch,
             client,
             login,
             opened_at: now,
@@ -156,7 +157,6 @@ impl Connection {
             last_command: "NULL",
             readonly: false,
             is_evicted_last: false,
-            no_touch: false,
             no_work_limit: false,
             tracker: None,
             multi: None,

@@ -44,7 +44,7 @@ use std::mem;
 use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
-pub use self::activity::{ChangeKind, CommandSink, ServedBatch};
+pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
 use self::login::Login;
@@ -257,6 +257,10 @@ impl Clients {
     /// Sends all values of `CONFIG SET` over all links. Call it when a link has opened.
     pub(crate) fn spread_assignments(&mut self) {
         self.assignments.spread_all(&mut self.router);
+    }
+
+    pub(crate) fn configure_store(&mut self, group: GroupId) {
+        self.assignments.configure_store(&mut self.router, group);
     }
 
     /// Tells a new owner, or one behind a new link, what this member's clients need from it.

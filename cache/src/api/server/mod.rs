@@ -29,7 +29,7 @@ use triune_transport::Nanos;
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
-pub use crate::api::clients::{ChangeKind, CommandSink, ServedBatch};
+pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 pub(crate) use crate::memory::messages::Departure;
 use crate::memory::messages::TICK;
 pub use crate::memory::messages::{
@@ -132,6 +132,8 @@ impl Server {
             Input::Begin(group, epoch) => {
                 if epoch == router.by_group[group].epoch {
                     router.with_owner(group, Owner::begin);
+                    // The replica may not have existed when the settings arrived.
+                    self.clients.configure_store(group);
                 }
             }
             Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
@@ -228,6 +230,11 @@ impl Server {
     /// Returns the totals since the start.
     pub fn counters(&self) -> Counters {
         Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters() }
+    }
+
+    /// Returns the eviction policy of the durable class, which `CONFIG SET` can change.
+    pub const fn durable_policy(&self) -> crate::Policy {
+        self.clients.router.settings.durable_policy
     }
 
     /// Returns the figures of the memory class in the groups that this member leads, if any.

@@ -128,8 +128,8 @@ impl Redis {
     }
 }
 
-/// Serves the client until either side closes the connection.
-pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stream: S, client: &Client, mode: Mode) {
+/// Translates the listener's description of a client into the server's.
+pub(super) fn describe(client: &Client, mode: Mode) -> server::Client {
     let (user, subject) = match &client.user {
         User::Anonymous => (None, None),
         // Only a token logs in under such a name.
@@ -139,7 +139,17 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stre
     };
     let remote = client.remote.to_string();
     let local = client.local.to_string();
-    let id = redis.current_server().connect(server::Client { mode, user, subject, remote, local });
+    server::Client { mode, user, subject, remote, local, no_touch: false }
+}
+
+/// Serves the client until either side closes the connection.
+pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+    redis: &Redis,
+    stream: S,
+    client: &Client,
+    description: server::Client,
+) {
+    let id = redis.current_server().connect(description);
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     redis.wakers.borrow_mut().insert(id, (waker, Presence::current()));
 
@@ -295,7 +305,7 @@ mod tests {
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());
-        tokio::join!(serve(&redis, far, &client, Mode::Standalone), async {
+        tokio::join!(serve(&redis, far, &client, describe(&client, Mode::Standalone)), async {
             near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();
             near.shutdown().await.unwrap();
             near.read_to_string(&mut replies).await.unwrap();

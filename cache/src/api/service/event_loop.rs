@@ -33,7 +33,7 @@ use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved};
 use crate::api::hosting::{self, SERVICE};
-use crate::api::server::{Effect, Input, Settings};
+use crate::api::server::{self, Effect, Input, Settings};
 use crate::memory::messages::{Mode, SourceEvent};
 
 pub(super) struct EventLoop {
@@ -182,7 +182,9 @@ impl EventLoop {
             Message::Connect(stream, client) => {
                 let redis = Rc::clone(&self.redis);
                 self.tasks.spawn_local(async move {
-                    connection::serve(&redis, stream, &client, Mode::Standalone).await;
+                    let description =
+                        server::Client { no_touch: true, ..connection::describe(&client, Mode::Standalone) };
+                    connection::serve(&redis, stream, &client, description).await;
                     Ok(None)
                 });
             }
@@ -260,6 +262,11 @@ impl EventLoop {
             Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
             Effect::Lease(group, kind) => self.tell_member(move || hosting::lease(group, kind)),
             Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
+            Effect::DurablePolicy(group) => {
+                // Retries can overtake each other, so each one reads the newest value.
+                let redis = Rc::clone(&self.redis);
+                self.tell_member(move || hosting::durable_policy(group, redis.server.borrow().durable_policy()));
+            }
             Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {
                 tracing::warn!(%group, "the cache has no lease after a failed leadership transfer; starting another transfer");
@@ -301,7 +308,7 @@ async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing, .. }: Port
             accepted = acceptor.accept() => {
                 let redis = Rc::clone(&redis);
                 connections.spawn_local(accepted.serve(move |stream, client| async move {
-                    connection::serve(&redis, stream, &client, mode).await;
+                    connection::serve(&redis, stream, &client, connection::describe(&client, mode)).await;
                 }));
             }
         }

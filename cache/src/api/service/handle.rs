@@ -167,7 +167,7 @@ impl CacheService {
     }
 
     /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s
-    /// user.
+    /// user. It is meant for inspection, so its reads neither count as hits nor delay evictions.
     pub fn connect(&self, client: Client) -> DuplexStream {
         let (near, far) = duplex(16 << 10);
         self.send(Message::Connect(far, client));
@@ -179,6 +179,13 @@ impl CacheService {
     /// The service drops `commits` when it ends, so that may keep a clone of `self`.
     pub fn set_commits(&self, commits: Arc<dyn Commits>) {
         self.send(Message::Commits(commits));
+    }
+
+    /// Returns the hits and the misses of the reads that this member has run, in all databases. `status` is its own.
+    pub fn hits_and_misses(&self, status: &Status) -> (u64, u64) {
+        let durable: crate::store::Report = status.reports.get();
+        let (hits, misses) = self.figures().memory.map_or((0, 0), |stats| (stats.hits, stats.misses));
+        (durable.hits + hits, durable.misses + misses)
     }
 
     /// Returns the last figures.

@@ -161,6 +161,7 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         cluster_database: settings.cluster_database,
         maxmemory,
         policy: settings.maxmemory_policy,
+        durable_policy: settings.durable_policy,
         // How long a member may reuse a reply that the owner has lent to it. This is part of the protocol between
         // members: a new owner waits this long, until the copies of the last one have expired.
         copy_life: Nanos::from_millis(50),

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use triune_listener::requests::{AuditKind, Caller, Load, Name, Outcome, Record, Recorder, Subject, TraceContext};
 use triune_member::{Stages, Stopwatch};
 
-use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, LogTimes, ServedBatch};
+use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, KeyKind, LogTimes, ServedBatch};
 
 impl CommandSink for Recorder {
     fn served(&mut self, batch: &ServedBatch<'_>) {
@@ -50,7 +50,11 @@ fn record_of(batch: &ServedBatch<'_>) -> Record {
     Record {
         operation: batch.command,
         caller,
-        subject: batch.key.map(|(db, key)| Subject::Key(Some(db), Name::new(key))),
+        subject: batch.key.map(|(kind, key)| match kind {
+            KeyKind::Cache(db) => Subject::Key(Some(db), Name::new(key)),
+            KeyKind::KeyValue => Subject::Key(None, Name::new(key)),
+            KeyKind::Topic => Subject::Topic(Name::new(key)),
+        }),
         count: batch.count,
         outcome_count,
         outcome,

@@ -100,6 +100,8 @@ pub struct Client {
     pub remote: String,
     /// The `host:port` that the client connected to.
     pub local: String,
+    /// Whether the connection begins with `CLIENT NO-TOUCH` on.
+    pub no_touch: bool,
 }
 
 /// The time that a request has spent in each stage of the log, as the member has measured it.

@@ -11,7 +11,7 @@ use triune_transport::{Nanos, NodeId};
 use crate::model::keyspace::STREAM_NODE_ENTRIES;
 use crate::model::script::Sources;
 use crate::store::durable::RequestLimit;
-use crate::{Bindings, Classes, EventClasses, Fills, Policy};
+use crate::{Bindings, Class, Classes, EventClasses, Fills, Policy};
 
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +32,8 @@ pub struct Settings {
     pub maxmemory: u64,
     /// What the memory class does at the limit.
     pub policy: Policy,
+    /// What the durable class does at the limit. The store must start with the same policy.
+    pub durable_policy: Policy,
     /// The keyspace notifications to publish.
     pub keyspace_events: EventClasses,
     /// The settings that only `CONFIG SET` changes.
@@ -57,6 +59,15 @@ pub struct Settings {
     pub connections_max: usize,
     /// Reported by `INFO`.
     pub process_id: u32,
+}
+
+impl Settings {
+    pub(crate) const fn policy_of(&self, class: Class) -> Policy {
+        match class {
+            Class::Memory => self.policy,
+            Class::Durable => self.durable_policy,
+        }
+    }
 }
 
 /// The sizes of the tables that all clients share. A full table costs clients work, but gives no wrong result.

@@ -40,6 +40,8 @@ pub enum Effect {
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
+    /// Give [`Server::durable_policy`](crate::api::server::Server::durable_policy) to the store of this group.
+    DurablePolicy(GroupId),
     /// Write this warning to the log.
     Warn(String),
     /// The owner needs its lease. A leader gets one only on request, and an idle group sleeps and has none.

@@ -206,8 +206,10 @@ impl View<'_> {
     fn visit(&mut self, key: &[u8]) -> Option<Place> {
         let place = self.find(key);
         if self.access == Access::Read {
-            self.keyspace.counters.hits += u64::from(place.is_some());
-            self.keyspace.counters.misses += u64::from(place.is_none());
+            if !self.keyspace.no_touch {
+                self.keyspace.counters.hits += u64::from(place.is_some());
+                self.keyspace.counters.misses += u64::from(place.is_none());
+            }
             if place.is_none() {
                 self.notify(('m', "keymiss"), key);
             }

@@ -15,7 +15,7 @@ use crate::store::durable::Durable;
 #[derive(Debug)]
 pub(super) struct Evictor {
     /// The policy in this member's settings. The replicas follow that of the leader, which logs it.
-    policy: Policy,
+    pub(super) policy: Policy,
     /// The group's part of `maxmemory` as the latest write has stated it, or 0 for no limit.
     pub(super) bytes_max: u64,
     /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.

@@ -77,6 +77,8 @@ pub enum CacheReply {
 pub enum Input {
     /// Answers [`Event::Prepare`]: the keys are locked, and the transaction now carries their results.
     Prepared(TxnId, Box<Txn>),
+    /// Replaces [`Limits::policy`], after a `CONFIG SET`.
+    Policy(Policy),
     /// The result of work on another thread.
     Finished(Box<Finished>),
 }

@@ -345,6 +345,7 @@ impl Engine for CacheStore {
 
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
         match input {
+            Input::Policy(policy) => self.evictor.policy = policy,
             Input::Prepared(id, txn) => self.on_evaluated(cx, id, *txn),
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
             // other arms must not rely on `self.durable`, which is only a stand-in.

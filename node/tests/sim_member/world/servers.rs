@@ -216,6 +216,7 @@ impl World {
                 self.tell_member(n, Request::HandedOver { group, epoch, to });
             }
             Effect::Resign(group) => self.tell_member(n, Request::Resign(group)),
+            Effect::DurablePolicy(_) => unreachable!("no simulated client sets a policy"),
             Effect::Warn(_) => {}
             other => return Err(format!("no client asks for {other:?}")),
         }

@@ -34,13 +34,24 @@ pub enum ChangeKind {
     Deletion,
 }
 
+/// Where the key of a [`ServedBatch`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyKind {
+    /// In this database of the cache.
+    Cache(u8),
+    /// In the key-value store.
+    KeyValue,
+    /// It names a topic.
+    Topic,
+}
+
 /// Commands of one connection that have ended together. It has no argument of theirs but one key.
 #[derive(Clone, Copy, Debug)]
 pub struct ServedBatch<'a> {
     /// The name of the slowest command, or of the first if they were not timed one by one.
     pub command: &'static str,
-    /// The database and the beginning of that command's first key. If it has none, as `EXEC`, that of an earlier one.
-    pub key: Option<(u8, &'a [u8])>,
+    /// The beginning of that command's first key. If it has none, as `EXEC`, that of another command.
+    pub key: Option<(KeyKind, &'a [u8])>,
     /// The user, if the client has shown a password or a certificate.
     pub user: Option<&'a str>,
     /// The client's `host:port`.
@@ -78,8 +89,8 @@ pub(crate) struct Batches {
     is_denied: bool,
     /// The command that stands for the batch, and its duration.
     slowest: (&'static str, Nanos),
-    /// The database of `key`, or `None` if no command had a key.
-    key_db: Option<u8>,
+    /// The kind of `key`, or `None` if no command had a key.
+    key_kind: Option<KeyKind>,
     key: Vec<u8>,
     /// The commands to skip before the next sample.
     skip: u64,
@@ -97,8 +108,11 @@ impl Batches {
     #[inline]
     pub(crate) fn add(&mut self, db: u8, command: &'static Command, args: &[&[u8]], duration: Nanos) {
         self.count += 1;
-        if self.count == 1 || duration > self.slowest.1 {
+        let is_slowest = self.count == 1 || duration > self.slowest.1;
+        if is_slowest {
             self.slowest = (command.name, duration);
+        }
+        if is_slowest || self.key_kind.is_none() {
             self.keep_key(db, command, args);
         }
         match self.skip.checked_sub(1) {
@@ -133,7 +147,7 @@ impl Batches {
         if let Some(sink) = &mut self.sink {
             sink.served(&ServedBatch {
                 command: self.slowest.0,
-                key: self.key_db.map(|db| (db, self.key.as_slice())),
+                key: self.key_kind.map(|kind| (kind, self.key.as_slice())),
                 count: self.count,
                 errors: self.errors,
                 is_denied: self.is_denied,
@@ -144,7 +158,7 @@ impl Batches {
         self.count = 0;
         self.errors = 0;
         self.is_denied = false;
-        self.key_db = None;
+        self.key_kind = None;
     }
 
     /// Reports the waiting commands, if any, of a connection that is being closed.
@@ -174,8 +188,13 @@ impl Batches {
     }
 
     fn keep_key(&mut self, db: u8, command: &Command, args: &[&[u8]]) {
-        if let Some(key) = command.keys(args).next() {
-            self.key_db = Some(db);
+        let (kind, key) = match command.name {
+            "kv.get" | "kv.put" | "kv.del" | "kv.check" => (KeyKind::KeyValue, args.get(1).copied()),
+            "mq.produce" => (KeyKind::Topic, args.get(1).copied()),
+            _ => (KeyKind::Cache(db), command.keys(args).next()),
+        };
+        if let Some(key) = key {
+            self.key_kind = Some(kind);
             self.key.clear();
             self.key.extend_from_slice(key.get(..KEY_BYTES_MAX).unwrap_or(key));
         }

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use triune_transport::Nanos;
 
 use self::batches::Batches;
-pub use self::batches::{ChangeKind, CommandSink, ServedBatch};
+pub use self::batches::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::latency::Spikes;
 use self::refusals::RefusalLog;
 use self::slowlog::Slowlog;

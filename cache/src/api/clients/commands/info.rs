@@ -207,14 +207,14 @@ impl Clients {
                 ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.router.settings.maxmemory),
                 ("maxmemory_human", &megabytes(self.router.settings.maxmemory)),
-                ("maxmemory_policy", &self.router.settings.policy),
+                ("maxmemory_policy", &self.router.settings.policy_of(conn.class())),
             ]),
             "Persistence" => lines(&[
                 ("loading", &0),
                 // Every durable write is saved before its reply.
                 ("rdb_changes_since_last_save", &0),
                 ("rdb_last_save_time", &(self.router.time.day_ms() / 1000)),
-                ("aof_enabled", &0),
+                ("aof_enabled", &u8::from(conn.class() == Class::Durable)),
             ]),
             "CPU" => {
                 let [system, user] = [process.system, process.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));

@@ -9,13 +9,16 @@ mod parameters;
 
 use std::collections::BTreeMap;
 
-use self::parameters::{PARAMETERS, Parameter};
+use triune_transport::GroupId;
+
+use self::parameters::{DURABLE_POLICY, PARAMETERS, Parameter};
 use super::{SYNTAX, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
 use crate::memory::messages::{Assignment, Settings, ToClients, ToOwner};
+use crate::memory::owner::Effect;
 use crate::memory::router::Router;
 use crate::model::error::printable;
 
@@ -36,6 +39,16 @@ impl Assignments {
             router.configure_owners();
             spread(router, &assignment);
             self.0.insert(parameter.name(), assignment);
+            for group in router.groups() {
+                self.configure_store(router, group);
+            }
+        }
+    }
+
+    /// Passes an assigned eviction policy to this member's replica of the group, which evicts while it leads.
+    pub(crate) fn configure_store(&self, router: &mut Router, group: GroupId) {
+        if self.0.contains_key(DURABLE_POLICY.name()) {
+            router.effects.push(Effect::DurablePolicy(group));
         }
     }
 
@@ -116,7 +129,7 @@ fn validate(
         let failed =
             |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
-        let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?;
+        let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?.resolve(conn);
         // Setting a fixed parameter to the value that it has is no error.
         if value != parameter.get(&trial, conn) {
             parameter.set(&mut trial, &value).map_err(|reason| failed(&reason))?;

@@ -46,6 +46,12 @@ pub struct Cluster {
     /// The transactions across stores, since the members that have answered were started. The JSON form leaves them out.
     #[serde(skip)]
     pub commits: Vec<CommitCounts>,
+    /// The reads of the cache that have found their key, likewise.
+    #[serde(skip)]
+    pub cache_hits: u64,
+    /// The reads of the cache that have not.
+    #[serde(skip)]
+    pub cache_misses: u64,
 }
 
 /// One member of a [`Cluster`]. Its figures are `None` if it has not answered.
@@ -116,6 +122,8 @@ impl Cluster {
             problems: merge_problems(reported.chain(silent).chain(slow)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),
+            cache_hits: current().map(|report| report.cache_hits).sum(),
+            cache_misses: current().map(|report| report.cache_misses).sum(),
             members,
         }
     }

@@ -36,7 +36,7 @@ impl Console {
         sources: Sources,
         commits: Arc<dyn CommitFigures>,
     ) -> Self {
-        let recorder = Recorder::new(host, listeners, commits);
+        let recorder = Recorder::new(host, listeners, cache.clone(), commits);
         let queue = Arc::new(Inspector::add(host));
         Self(Site {
             status_poll: Arc::new(StatusPoll::add(host, recorder)),

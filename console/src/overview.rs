@@ -31,7 +31,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
         }
 
         h2 { "The last " (plotter.span_ms / 60_000) " minutes" }
-        p.dim { "Each member has its colour. A thick line is the 99th percentile, and a thin one the median." }
+        p.dim { "Each member has its colour, and grey is the sum of their rates. For latency, a thick line is the 99th percentile, and a thin one the median." }
         div.plots {
             @for (series, rate) in PLOTS {
                 div.panel {

@@ -9,12 +9,13 @@ use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
 
 use crate::cluster::{Cluster, Member};
-use crate::report::{HISTORY_MS, Point, SLOT_MS};
+use crate::report::{HISTORY_MS, Point, SAMPLE_INTERVAL, SLOT_MS};
 use crate::text::{decimal, utc};
 
 /// What a plot shows of the points.
 #[derive(Clone, Copy)]
 pub(crate) enum Quantity {
+    /// A line for each member, and a thick grey one for their sum.
     Rate,
     /// The 99th percentile as a thick line, and the median as a thin one.
     Latency,
@@ -27,7 +28,7 @@ pub(crate) struct Plotter<'a> {
     pub(crate) span_ms: u64,
 }
 
-/// One value of one member, over time.
+/// One value over time.
 struct Line {
     colour: RGBColor,
     width: u32,
@@ -48,6 +49,13 @@ impl<'a> Plotter<'a> {
         let mut lines = Vec::new();
         // The text for each member, by the slot.
         let mut texts = BTreeMap::<u64, Vec<String>>::new();
+        if matches!(quantity, Quantity::Rate) {
+            let values = self.total_rates(series);
+            for (at_ms, rate) in &values {
+                texts.insert(at_ms / SLOT_MS, vec![format!("total  {}/s", decimal(*rate))]);
+            }
+            lines.push(Line { colour: GREY, width: 4, values });
+        }
         for (index, member) in self.cluster.members.iter().enumerate() {
             let points = self.points(member, series);
             let line = |width, value: fn(&Point) -> Option<f32>| {
@@ -75,6 +83,19 @@ impl<'a> Plotter<'a> {
         }
     }
 
+    /// Adds up the members' rates in each slot. A sum has the time of its latest point.
+    fn total_rates(&self, series: &str) -> Vec<(u64, f32)> {
+        let mut slots = BTreeMap::<u64, (u64, f32)>::new();
+        for point in self.cluster.members.iter().flat_map(|member| self.points(member, series)) {
+            let (at_ms, rate) = slots.entry(point.at_ms / SLOT_MS).or_default();
+            *at_ms = point.at_ms.max(*at_ms);
+            *rate += point.rate;
+        }
+        // Members sample at different moments, so the sum of a slot that has just begun would be too low.
+        slots.retain(|slot, _| slot * SLOT_MS + SAMPLE_INTERVAL.as_millis() as u64 <= self.cluster.at_ms);
+        slots.into_values().collect()
+    }
+
     fn points<'m>(&self, member: &'m Member, series: &str) -> Vec<&'m Point> {
         let is_recent = |point: &&Point| self.cluster.at_ms.saturating_sub(point.at_ms) <= self.span_ms;
         member.series.get(series).into_iter().flatten().filter(is_recent).collect()
@@ -97,7 +118,7 @@ impl<'a> Plotter<'a> {
         let values = lines.iter().flat_map(|line| &line.values).map(|(_, value)| *value);
         let highest = values.filter(|value| value.is_finite()).fold(0.0, f32::max);
         let top = if highest > 0.0 { highest.max(0.01) * 1.1 } else { 1.0 };
-        let grid = RGBColor(128, 128, 128).mix(0.25);
+        let grid = GREY.mix(0.25);
         let age = |minutes: &f32| if *minutes > -0.5 { "now".into() } else { format!("{minutes:.0} min") };
 
         let mut svg = String::new();
@@ -173,3 +194,20 @@ fn colour(member: usize) -> RGBColor {
 
 /// The width of the drawing in its own pixels. The browser scales it.
 const WIDTH: u32 = 300;
+const GREY: RGBColor = RGBColor(128, 128, 128);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plot_of_rates_has_the_sum_of_the_members() {
+        let member = |at_ms| {
+            let point = Point { at_ms, rate: 3.0, mean_ms: None, p50_ms: None, p99_ms: None };
+            Member { series: [("commit".into(), [point].into())].into(), ..Member::default() }
+        };
+        let cluster = Cluster { at_ms: 30_000, members: vec![member(28_500), member(29_500)], ..Cluster::default() };
+        let plot = Plotter::new(&cluster).plot("", "commit", Quantity::Rate).into_string();
+        assert!(plot.contains(&format!("Latest: total  {}/s", decimal(6.0))), "{plot}");
+    }
+}

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join3};
 use parking_lot::Mutex;
+use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
 use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
@@ -29,7 +30,7 @@ use crate::commits::CommitFigures;
 use crate::groups::Groups;
 use crate::history::{History, Reading};
 use crate::problems;
-use crate::report::{COMMIT, Event, LOG, Problem, Report, Role};
+use crate::report::{COMMIT, Event, LOG, Problem, Report, Role, SAMPLE_INTERVAL};
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -38,6 +39,7 @@ pub(crate) struct Recorder {
     pub(crate) bridge: Arc<Bridge>,
     disk: Arc<Metrics>,
     requests: Requests,
+    cache: CacheService,
     commits: Arc<dyn CommitFigures>,
     history: Mutex<History>,
     events: Mutex<VecDeque<Event>>,
@@ -55,12 +57,18 @@ struct Facts {
 }
 
 impl Recorder {
-    pub(crate) fn new(host: &Host, listeners: &Listeners, commits: Arc<dyn CommitFigures>) -> Self {
+    pub(crate) fn new(
+        host: &Host,
+        listeners: &Listeners,
+        cache: CacheService,
+        commits: Arc<dyn CommitFigures>,
+    ) -> Self {
         Self {
             name: host.settings().name.clone(),
             bridge: Arc::clone(host.bridge()),
             disk: Arc::clone(host.metrics()),
             requests: listeners.requests().clone(),
+            cache,
             commits,
             history: Mutex::default(),
             events: Mutex::default(),
@@ -118,6 +126,7 @@ impl Recorder {
             api::Role::PreCandidate | api::Role::Candidate => Role::Candidate,
             api::Role::Learner => Role::Learner,
         });
+        let (cache_hits, cache_misses) = status.as_ref().map_or((0, 0), |status| self.cache.hits_and_misses(status));
         Report {
             cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
             role,
@@ -136,6 +145,8 @@ impl Recorder {
             events: self.events.lock().clone(),
             series: self.history.lock().series(),
             commits: self.commits.counts(),
+            cache_hits,
+            cache_misses,
         }
     }
 
@@ -257,7 +268,6 @@ impl Facts {
     }
 }
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two questions about the sources, each of which costs a query in every database.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(5);

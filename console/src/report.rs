@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,8 @@ pub(crate) struct Report {
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,
     pub(crate) commits: Vec<CommitCounts>,
+    pub(crate) cache_hits: u64,
+    pub(crate) cache_misses: u64,
 }
 
 impl Report {
@@ -120,3 +123,5 @@ pub(crate) const COMMIT: &str = "commit";
 pub(crate) const HISTORY_MS: u64 = 3_600_000;
 /// The time between two points.
 pub(crate) const SLOT_MS: u64 = 20_000;
+/// How often a member updates its latest point.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -45,11 +45,9 @@ impl Connection {
         let replies = Replies { stream: BufReader::new(replies), room_bytes: REPLY_BYTES_MAX };
         let mut connection = Self { requests, replies };
 
-        // The name tells the console's load from that of real clients. Without `NO-TOUCH`, looking at keys would keep
-        // them from eviction. Another user may lack the right to these commands.
+        // The name tells the console's load from that of real clients. Another user may lack the right to set it.
         if visit.is_root() {
             connection.call(&[b"CLIENT", b"SETNAME", b"triune-console"]).await?;
-            connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await?;
         }
         // A connection begins in database 0, and a user of only that database may lack the right to `SELECT`.
         if database != 0 {

@@ -16,6 +16,7 @@ use triune_cache::DATABASES;
 
 use self::connection::Connection;
 use super::visit::{Failure, Page, Visit, link, text_field};
+use crate::cluster::Cluster;
 use crate::markup::figures;
 use crate::text::{count, size};
 
@@ -41,7 +42,9 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
 
     // A user with only ACL rules may lack the right to `INFO`.
     let info = cache.call(&[b"INFO", b"memory", b"stats", b"keyspace"]).await;
-    let summary = info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes())));
+    let cluster = visit.site.status_poll.current().await;
+    let summary =
+        info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes()), &cluster));
     // A role does not allow `SCAN`. Merely opening the page must not put a refusal into the audit log.
     let keys = if visit.is_root() || visit.has("pattern") {
         listing::show(visit, &mut cache, database).await?
@@ -52,7 +55,7 @@ async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
 }
 
 /// Shows the main figures of a reply to `INFO`, and links to the databases that have keys.
-fn summary(info: &str) -> Markup {
+fn summary(info: &str, cluster: &Cluster) -> Markup {
     let fields = BTreeMap::from_iter(info.lines().filter_map(|line| line.split_once(':')));
     let number = |name| fields.get(name).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
     let keys_of = |database: u8| {
@@ -60,13 +63,14 @@ fn summary(info: &str) -> Markup {
         Some((database.to_string(), keys.parse::<u64>().ok()?))
     };
     let databases = Vec::from_iter((0..DATABASES).filter_map(keys_of));
-    let hits = number("keyspace_hits");
-    let reads = hits + number("keyspace_misses");
+    // `INFO` has only this member's reads of durable databases.
+    let hits = cluster.cache_hits;
+    let reads = hits + cluster.cache_misses;
     let hit_rate = if reads == 0 { "no reads".into() } else { format!("{:.1} %", 100.0 * hits as f64 / reads as f64) };
     html! {
         (figures([
             ("Keys", count(databases.iter().map(|(_, keys)| keys).sum::<u64>())),
-            ("Memory", size(number("used_memory"))),
+            ("Memory", size(number("used_memory_dataset"))),
             ("Limit", Some(number("maxmemory")).filter(|limit| *limit > 0).map_or("none".into(), size)),
             ("Hit rate", hit_rate),
             ("Evicted", count(number("evicted_keys"))),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{ESCAPED, add_user, column, figure, link, page, page_of, status};
-use crate::harness::until;
+use crate::harness::{Cluster, Server, until};
 use crate::records::secured_member;
 use crate::redis::{Redis, one_member};
 
@@ -12,8 +12,8 @@ fn each_type_shows_its_value_and_the_list_has_every_key() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     redis.call(r#"SET string '{"a":["<b>"]}' EX 36000;GET string;GET string;GET string;GET missing"#);
-    let summary = page(&cluster, "/cache");
-    assert_eq!([figure(&summary, "Keys"), figure(&summary, "Hit rate")], ["1", "75.0 %"]);
+    until("the reads are counted", || (figure(&page(&cluster, "/cache"), "Hit rate") == "75.0 %").then_some(()));
+    assert_eq!(figure(&page(&cluster, "/cache"), "Keys"), "1");
     let string = page(&cluster, "/cache?key=string");
     assert!(string.contains("<pre>{\n  &quot;a&quot;: [\n    &quot;&lt;b&gt;&quot;\n  ]\n}</pre>"), "{string}");
     assert!(figure(&string, "Expires").ends_with(" h"));
@@ -64,5 +64,16 @@ fn a_user_sees_only_the_keys_that_it_may_read() {
     for user in ["anna", "ben"] {
         assert!(page_of(&cluster, user, "/cache?key=cart:1").contains("socks"));
         assert_eq!(status(&page_of(&cluster, user, "/cache?key=secret")), "403");
+    }
+}
+
+#[test]
+fn the_hit_rate_is_that_of_the_cluster_and_looking_does_not_change_it() {
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut redis = Redis::connect(&cluster.redis_addrs()[1]);
+    assert_eq!(redis.call("SELECT 8;SET a 1"), "+OK +OK");
+    for (reads, rate) in [("GET a;GET b", "50.0 %"), ("GET b;GET b", "25.0 %")] {
+        redis.call(reads);
+        until(rate, || (figure(&page(&cluster, "/cache?database=8"), "Hit rate") == rate).then_some(()));
     }
 }

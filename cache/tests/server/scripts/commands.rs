@@ -236,6 +236,22 @@ fn the_flags_for_clusters_apply_on_the_cluster_port() {
 }
 
 #[test]
+fn a_long_array_reaches_a_script_in_its_order() {
+    let mut world = World::new();
+    let conn = world.connect(0, 9);
+    let script = "local sent, seen = {}, {} for i = 1, 1500 do sent[i] = ('x'):rep(i % 70) .. i end
+        redis.call('rpush', 'list', unpack(sent))
+        for _, element in pairs(redis.call('lrange', 'list', 0, -1)) do table.insert(seen, element) end
+        return table.concat(seen, ' ') == table.concat(sent, ' ')";
+    assert_eq!(world.eval(conn, script), ":1");
+
+    let with_nulls = "redis.call('set', 'x1', 'v')
+        local values = redis.call('mget', unpack(redis.call('lrange', 'list', 0, -1)))
+        return {#values, values[1], values[2]}";
+    assert_eq!(world.eval(conn, with_nulls), "*3 :1500 $1 v $-1");
+}
+
+#[test]
 fn what_a_script_writes_publishes_and_registers_is_bounded() {
     let mut world = World::new();
     let conn = world.connect(0, 9);

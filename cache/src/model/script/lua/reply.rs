@@ -34,6 +34,13 @@ pub(super) fn read(lua: &Lua, input: &mut &[u8]) -> Result<Value> {
             _ => Err(malformed()),
         },
         _ => {
+            if *kind == b'*'
+                && number >= LONG_ARRAY_LEN
+                && let Some((strings, rest)) = split_strings(input, number)
+            {
+                *input = rest;
+                return long_array(lua, strings).map(Value::Table);
+            }
             let table = lua.create_table()?;
             for index in 1..=number {
                 let key = if *kind == b'*' { Value::Integer(index) } else { read(lua, input)? };
@@ -46,6 +53,41 @@ pub(super) fn read(lua: &Lua, input: &mut &[u8]) -> Result<Value> {
             }
         }
     }
+}
+
+/// Returns `count` bulk strings and the input after them, or `None` if another type of reply is among them.
+fn split_strings(mut input: &[u8], count: i64) -> Option<(Vec<&[u8]>, &[u8])> {
+    let mut strings = Vec::new();
+    for _ in 0..count {
+        let end = input.iter().position(|byte| *byte == b'\n')?;
+        let [b'$', digits @ .., _, _] = input.split_off(..=end)? else { return None };
+        let len = usize::try_from(parse_int(digits)?).ok()?;
+        strings.push(input.get(..len)?);
+        input = input.get(len + 2..)?;
+    }
+    Some((strings, input))
+}
+
+/// Makes an array, and creates its strings in the order of their hashes.
+///
+/// Lua compares each new string with all that have the same hash, and the jobs of a queue often share a few dozen
+/// hashes. In this order, the compared strings stay in the processor's caches. For 50,000 jobs of Laravel, that is ten
+/// times as fast.
+fn long_array(lua: &Lua, strings: Vec<&[u8]>) -> Result<Table> {
+    let table = lua.create_table_with_capacity(strings.len(), 0)?;
+    let mut elements: Vec<_> = strings.into_iter().enumerate().collect();
+    elements.sort_by_cached_key(|(_, text)| lua_hash(text));
+    for (index, text) in elements {
+        table.raw_set(index + 1, string(lua, text)?)?;
+    }
+    Ok(table)
+}
+
+/// The hash of `luaS_newlstr` in Lua 5.1, which reads at most 32 bytes of a string.
+fn lua_hash(text: &[u8]) -> u32 {
+    let samples = text.rchunks_exact(text.len() / 32 + 1).filter_map(<[u8]>::last);
+    samples
+        .fold(text.len() as u32, |hash, byte| hash ^ (hash << 5).wrapping_add(hash >> 2).wrapping_add((*byte).into()))
 }
 
 /// Writes what a script has returned. No metamethod runs.
@@ -142,3 +184,6 @@ fn write_aggregate(lua: &Lua, table: &Table, out: &mut Writer<'_>, depth: usize)
 fn single_line(text: &[u8]) -> Vec<u8> {
     text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }).collect()
 }
+
+/// The strings of a shorter array stay in the caches in any order.
+const LONG_ARRAY_LEN: i64 = 1_000;

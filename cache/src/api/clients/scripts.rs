@@ -179,6 +179,8 @@ impl Clients {
             Status::NeedsSources => attempts.sends_sources = true,
             Status::Paused => attempts.may_write = true,
             Status::InDoubt => {
+                // The script has come to its commit, so it is not endless, and may be sent again for its receipt.
+                attempts.was_busy = false;
                 conn.pending.in_doubt = true;
                 conn.pending.overdue = false;
             }

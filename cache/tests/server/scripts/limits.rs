@@ -121,6 +121,18 @@ fn a_script_waits_for_the_long_commit_of_another() {
 }
 
 #[test]
+fn a_busy_script_is_answered_although_its_commit_times_out() {
+    let mut world = World::with_list(0);
+    let conn = world.connect(0, 9);
+    world.send(conn, &["EVAL", "redis.log(redis.LOG_WARNING, 'slow') return redis.call('incr', 'n')", "0"]);
+    world.while_running(|cluster| cluster.advance(6_000));
+    let Some((member, Effect::Durable(call, _, commit))) = world.cluster.effects.pop() else { panic!("no commit") };
+    world.log.serve(commit, world.cluster.now);
+    world.cluster.step(member, Input::Durable(call, DurableResult::Unknown));
+    assert_eq!(world.output(conn), ":1");
+}
+
+#[test]
 fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_list() {
     let mut world = World::new();
     let [conn, early, late, unserved] = [0; 4].map(|member| world.connect(member, 0));

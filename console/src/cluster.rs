@@ -16,7 +16,7 @@ use crate::archive::Archive;
 use crate::commits::{CommitCounts, sum_by_origin};
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
-use crate::survival::Survival;
+use crate::survival::{Survival, lost_zones};
 use crate::text::{count, size};
 
 /// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.
@@ -109,7 +109,9 @@ impl Cluster {
             let answers = !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown);
             answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
         });
-        let survival = Survival::new(topology, &Vec::from_iter(running.map(|(record, _)| record)));
+        let running = Vec::from_iter(running.map(|(record, _)| record));
+        let survival = Survival::new(topology, &running);
+        let lost_zones = lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
@@ -119,7 +121,7 @@ impl Cluster {
             leader: leader.map(|leader| leader.name.clone()),
             survival,
             archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
-            problems: merge_problems(reported.chain(silent).chain(slow)),
+            problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),
             cache_hits: current().map(|report| report.cache_hits).sum(),

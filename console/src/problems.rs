@@ -206,6 +206,11 @@ pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} is unreachable"), "Check its process and the network, or replace the member.")
 }
 
+pub(crate) fn lost_zone(name: &str, zone: &str) -> Problem {
+    let advice = "Its votes stay if moving them would give another zone the majority. Start or add a member there, or in a new zone.";
+    problem(name, &format!("No member of zone {zone} is running"), advice)
+}
+
 pub(crate) fn slow(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
 }

@@ -87,6 +87,12 @@ impl Survival {
     }
 }
 
+/// Lists the zones that have a vote in group 0, and none of whose members is `running`.
+pub(crate) fn lost_zones<'a>(topology: &'a Topology, running: &[&MemberRecord]) -> BTreeSet<&'a str> {
+    let voting = topology.members.iter().filter(|record| !record.learner).filter_map(MemberRecord::zone);
+    voting.filter(|zone| running.iter().all(|record| record.zone() != Some(zone))).collect()
+}
+
 /// Joins names as in "a, b or c".
 fn alternatives(names: &[String]) -> String {
     match names {

@@ -7,7 +7,8 @@
 //! 4. once nothing moves, evens out the preferred leaders.
 //!
 //! Each step changes one voter and improves on the last, so a new member causes only its own share of moves. A member
-//! that is down keeps its groups until it counts as dead.
+//! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
+//! zone the majority.
 //!
 //! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. A *host* is a member, named by its
 //! disk ID. A *zone* is a set of members that may fail together. A group's *target* is the list of disks that are to
@@ -77,6 +78,8 @@ pub(crate) struct Group {
     pub(crate) target: Vec<NodeId>,
     /// The disks in `target` that have no replica yet.
     pub(crate) incoming: Vec<NodeId>,
+    /// The voters before the move.
+    pub(crate) voters: Vec<NodeId>,
     /// Whether the group has yet to confirm `target`.
     pub(crate) is_moving: bool,
     /// The size of one replica.
@@ -88,6 +91,8 @@ pub(crate) struct Group {
 pub(crate) struct Plan<'a> {
     /// The members that are not leaving. A `host: usize` in this file is a position in this list.
     hosts: Vec<Load<'a>>,
+    /// All members, also those that are leaving.
+    all_hosts: &'a [Host],
     position_of: BTreeMap<NodeId, usize>,
     /// The groups as they are. A `group: usize` in this file is a position in this list.
     before: &'a [Group],
@@ -129,7 +134,8 @@ impl<'a> Plan<'a> {
         }
         let position_of = loads.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
         let targets = groups.iter().map(|group| group.target.clone()).collect();
-        let mut plan = Self { hosts: loads, position_of, before: groups, targets, changed: Vec::new() };
+        let mut plan =
+            Self { hosts: loads, all_hosts: hosts, position_of, before: groups, targets, changed: Vec::new() };
         for (group, Group { incoming, bytes, .. }) in groups.iter().enumerate() {
             for host in plan.members_of(group) {
                 let load = &mut plan.hosts[host];
@@ -233,10 +239,12 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Drops the voter that the group needs least: a dead one, or else one from the zone that has the most.
+    /// Drops the voter that the group needs least: a dead one, or else one from the zone that has the most. A dead one
+    /// stays if a zone would have the majority without it.
     fn drop_voter(&mut self, group: usize) {
         let members = self.members_of(group);
-        let old = members.iter().copied().max_by_key(|at| {
+        let can_go = |at: &usize| self.keeps_zones(group, Some(self.hosts[*at].host.disk), None);
+        let old = members.iter().copied().filter(can_go).max_by_key(|at| {
             let Load { host, groups, .. } = &self.hosts[*at];
             (host.state == HostState::Dead, self.voters_in_zone(group, *at, None), !self.is_up(*at), groups.len())
         });
@@ -360,7 +368,24 @@ impl<'a> Plan<'a> {
     /// Like [`Self::best_host`], but considers only these `hosts`.
     fn best_among(&self, hosts: impl Iterator<Item = usize>, group: usize, old: Option<NodeId>) -> Option<usize> {
         let able = hosts.filter(|host| self.may_take(group, *host));
-        able.min_by_key(|host| (self.voters_in_zone(group, *host, old), self.hosts[*host].groups.len()))
+        let mut ranked: Vec<_> = able.collect();
+        ranked.sort_by_cached_key(|host| (self.voters_in_zone(group, *host, old), self.hosts[*host].groups.len()));
+        ranked.into_iter().find(|host| self.keeps_zones(group, old, Some(*host)))
+    }
+
+    /// Whether the change of [`Self::set`] leaves a group that is spread over the zones without a majority in one.
+    fn keeps_zones(&self, group: usize, old: Option<NodeId>, new: Option<usize>) -> bool {
+        let target = &self.targets[group];
+        let new = new.map(|new| self.hosts[new].host.disk);
+        let after: Vec<_> = target.iter().copied().filter(|disk| Some(*disk) != old).chain(new).collect();
+        if !has_majority_zone(self.all_hosts, &after) {
+            return true;
+        }
+        let was_spread = count_zones(self.all_hosts, target) >= ZONES_MIN && !has_majority_zone(self.all_hosts, target);
+        // An operator's removal must end, and a move that is taken back leaves the group as it is.
+        let is_removal = old.is_some_and(|disk| !self.position_of.contains_key(&disk));
+        let is_taken_back = new.is_some_and(|disk| self.before[group].voters.contains(&disk));
+        !was_spread || is_removal || is_taken_back
     }
 
     fn may_take(&self, group: usize, host: usize) -> bool {
@@ -422,3 +447,12 @@ pub(crate) fn count_zones(hosts: &[Host], disks: &[NodeId]) -> usize {
     // A host without a zone counts as a zone of its own, named by its disk.
     hosts.map(|host| host.zone.as_ref().ok_or(host.disk)).collect::<BTreeSet<_>>().len()
 }
+
+/// Whether one zone has the majority of these disks.
+pub(super) fn has_majority_zone(hosts: &[Host], disks: &[NodeId]) -> bool {
+    let voters: Vec<_> = hosts.iter().filter(|host| disks.contains(&host.disk)).collect();
+    voters.iter().any(|host| 2 * voters.iter().filter(|other| other.shares_zone_with(host)).count() > disks.len())
+}
+
+/// With fewer zones, one of them always has at least half the voters.
+pub(super) const ZONES_MIN: usize = 3;

@@ -127,6 +127,24 @@ fn dead_voters_of_one_group_are_replaced_one_at_a_time() {
 }
 
 #[test]
+fn no_repair_gives_a_zone_the_majority() {
+    // The members 1 and 4 share a zone.
+    let mut hosts = hosts(4, 3);
+    hosts[2].state = HostState::Dead;
+    let repaired = |group: Group| Plan::new(&hosts, &[group], 3).changes().next().map(|(_, target)| target.to_vec());
+    let spread = Group { target: (1..=3).map(NodeId).collect(), ..Group::default() };
+    assert_eq!(repaired(spread.clone()), None);
+
+    let too_many = Group { target: (1..=4).map(NodeId).collect(), ..Group::default() };
+    assert_eq!(count_zones(&hosts, &repaired(too_many).unwrap()), 3);
+
+    let stuck = Group { incoming: vec![NodeId(3)], is_moving: true, ..spread };
+    assert_eq!(repaired(stuck.clone()), None);
+    let voters = Vec::from([1, 2, 4].map(NodeId));
+    assert_eq!(repaired(Group { voters: voters.clone(), ..stuck }), Some(voters), "the move is taken back");
+}
+
+#[test]
 fn a_group_with_too_many_voters_keeps_one_in_each_zone() {
     let hosts = hosts(4, 3);
     let groups = [Group { target: (1..=4).map(NodeId).collect(), ..Group::default() }];

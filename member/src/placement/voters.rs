@@ -7,6 +7,9 @@
 //! So [`choose`] builds the best set of each size from three to five, and compares what they survive ([`Strength`]).
 //! [`next_change`] then leads there, one voter at a time. Both are pure functions.
 //!
+//! With three zones or more, no set is chosen in which one zone has half the votes, even if a dead voter must stay for
+//! that. Such a zone could not be lost, and with a majority it would acknowledge writes that no other zone has.
+//!
 //! A *host* is a member that may vote, named by its disk ID. A *zone* is a set of members that may fail together, and
 //! a member without one counts as a zone of its own.
 
@@ -15,7 +18,7 @@ use std::cmp::Reverse;
 use triune_transport::NodeId;
 
 use super::VOTERS_MAX;
-use super::planner::{Host, HostState};
+use super::planner::{Host, HostState, ZONES_MIN, count_zones};
 
 /// One change of group 0's voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,39 +37,48 @@ pub(crate) fn choose(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) 
         HostState::Up => votes(host) || host.is_fit,
         HostState::Down | HostState::Lost | HostState::Dead => votes(host),
     };
-    let mut rest: Vec<_> = hosts.iter().filter(is_eligible).collect();
+    let eligible: Vec<_> = hosts.iter().filter(is_eligible).collect();
+    let disks = |set: &[&Host]| Vec::from_iter(set.iter().map(|host| host.disk));
+    let can_spread = count_zones(hosts, &disks(&eligible)) >= ZONES_MIN;
 
-    // Each host is the best addition to those before it, so the best set of each size is a prefix of this list.
-    let mut ranked: Vec<&Host> = Vec::new();
-    while ranked.len() < VOTERS_MAX {
-        let best = rest.iter().copied().min_by_key(|host| {
-            let is_dead = host.state == HostState::Dead;
-            let in_its_zone = ranked.iter().filter(|other| other.shares_zone_with(host)).count();
-            (is_dead, in_its_zone, !votes(host), host.state != HostState::Up, Some(host.disk) != leader)
-        });
-        let Some(best) = best else { break };
-        rest.retain(|host| host.disk != best.disk);
-        ranked.push(best);
-    }
+    let best_of_size = |size: usize| {
+        let zone_votes_max = if can_spread { (size - 1) / 2 } else { size };
+        let mut set: Vec<&Host> = Vec::new();
+        while set.len() < size {
+            let in_zone_of = |host: &Host| set.iter().filter(|other| other.shares_zone_with(host)).count();
+            let rest = eligible.iter().copied().filter(|host| !set.contains(host) && in_zone_of(host) < zone_votes_max);
+            let best = rest.min_by_key(|host| {
+                let is_dead = host.state == HostState::Dead;
+                (is_dead, in_zone_of(host), !votes(host), host.state != HostState::Up, Some(host.disk) != leader)
+            })?;
+            set.push(best);
+        }
+        Some(set)
+    };
 
     // Fewer voters keep fewer copies of each write, and a reboot must not cause that.
     let size_min = if hosts.iter().any(|host| host.is_awaited) { voters.len().max(VOTERS_MIN) } else { VOTERS_MIN };
-    let sets = (size_min.min(ranked.len())..=ranked.len()).filter_map(|size| ranked.get(..size));
-    let best = sets.max_by_key(|set| Strength::of(set)).unwrap_or_default();
-    best.iter().map(|host| host.disk).collect()
+    let size_max = eligible.len().min(VOTERS_MAX);
+    let sets = (size_min.min(size_max)..=size_max).filter_map(best_of_size);
+    match sets.max_by_key(|set| Strength::of(set)) {
+        Some(best) => disks(&best),
+        // Only a smaller set would be spread over the zones.
+        None => eligible.iter().filter(|host| votes(host)).map(|host| host.disk).collect(),
+    }
 }
 
 /// Returns the next step from `voters` towards the best voters, or `None` if there is none that is safe now.
 pub(crate) fn next_change(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) -> Option<VoterChange> {
     let wanted = choose(hosts, voters, leader);
-    let newcomer = wanted.iter().copied().find(|disk| !voters.contains(disk));
+    let newcomer = wanted.iter().find(|disk| !voters.contains(disk));
     let present = || hosts.iter().filter(|host| voters.contains(&host.disk));
     let surplus = || present().filter(|host| !wanted.contains(&host.disk));
 
-    if let Some(disk) = newcomer {
+    if let Some(new) = hosts.iter().find(|host| Some(&host.disk) == newcomer) {
         // A swap keeps the number of voters, so the group never has fewer than three or more than five on its way.
-        let replaces = surplus().max_by_key(|host| host.state != HostState::Up).map(|host| host.disk);
-        return Some(VoterChange::Promote { disk, replaces });
+        // One within a zone also keeps that zone's share.
+        let old = surplus().max_by_key(|host| (host.shares_zone_with(new), host.state != HostState::Up));
+        return Some(VoterChange::Promote { disk: new.disk, replaces: old.map(|host| host.disk) });
     }
 
     // A member that is leaving loses its vote by its removal, which can still be cancelled.
@@ -115,6 +127,7 @@ const VOTERS_MIN: usize = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::placement::planner::has_majority_zone;
 
     /// One member for each letter, which names its zone. `-` is a member without a zone.
     fn hosts(zones: &str) -> Vec<Host> {
@@ -122,10 +135,19 @@ mod tests {
         (0..).zip(zones.chars()).map(host).collect()
     }
 
-    /// Applies changes to the first `count` hosts as voters until none is left. Returns the voters' disks, in order.
+    /// Returns the disks that vote after all [`steps`], in order.
     fn settle(hosts: &[Host], count: u64) -> Vec<u64> {
+        let mut voters = steps(hosts, count).pop().unwrap();
+        voters.sort();
+        voters.iter().map(|disk| disk.0).collect()
+    }
+
+    /// Applies changes to the first `count` hosts as voters until none is left. Returns each set of voters on the way.
+    fn steps(hosts: &[Host], count: u64) -> Vec<Vec<NodeId>> {
         let mut voters: Vec<_> = (0..count).map(NodeId).collect();
+        let mut steps = Vec::new();
         for _ in 0..10 {
+            steps.push(voters.clone());
             let before = voters.len();
             match next_change(hosts, &voters, None) {
                 Some(VoterChange::Promote { disk, replaces }) => {
@@ -133,10 +155,7 @@ mod tests {
                     voters.push(disk);
                 }
                 Some(VoterChange::Demote(disk)) => voters.retain(|voter| *voter != disk),
-                None => {
-                    voters.sort();
-                    return voters.iter().map(|disk| disk.0).collect();
-                }
+                None => return steps,
             }
             assert!((VOTERS_MIN.min(before)..=VOTERS_MAX).contains(&voters.len()), "{voters:?}");
         }
@@ -201,11 +220,30 @@ mod tests {
     #[test]
     fn a_short_absence_does_not_lower_the_number_of_voters() {
         let mut hosts = hosts("aabbc");
-        hosts[4].state = HostState::Dead;
-        hosts[4].is_awaited = true;
+        for dead in [1, 3] {
+            hosts[dead].state = HostState::Dead;
+        }
+        hosts[3].is_awaited = true;
         assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);
-        hosts[4].is_awaited = false;
-        assert_eq!(settle(&hosts, 5).len(), 3);
+        hosts[3].is_awaited = false;
+        assert_eq!(settle(&hosts, 5), [0, 2, 4]);
+    }
+
+    #[test]
+    fn no_step_gives_a_zone_the_majority_whichever_members_are_dead() {
+        for (zones, count) in
+            [("abca", 3), ("abcaa", 3), ("aabbc", 5), ("aabbcabc", 5), ("aabcdab", 5), ("abcdeaaa", 5)]
+        {
+            for dead in 0..1 << zones.len() {
+                let mut hosts = hosts(zones);
+                for host in hosts.iter_mut().filter(|host| dead & (1 << host.disk.0) != 0) {
+                    host.state = HostState::Dead;
+                }
+                for voters in steps(&hosts, count) {
+                    assert!(!has_majority_zone(&hosts, &voters), "{zones}, dead {dead:b}: {voters:?}");
+                }
+            }
+        }
     }
 
     #[test]

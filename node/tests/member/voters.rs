@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use triune_member::ProtocolKind;
 use triune_member::api::Call;
-use triune_member::placement::is_data_group;
+use triune_member::placement::{FIRST_DATA_GROUP, is_data_group};
 use triune_member::system::is_spare;
 use triune_member::testing::MemberLimits;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -58,12 +58,17 @@ fn four_members_in_three_zones_survive_the_loss_of_the_largest() {
 }
 
 #[test]
-fn a_zone_that_returns_gets_its_vote_back() {
-    let mut c = cluster(ProtocolKind::Raft, 4, 3, MemberLimits::default());
+fn a_zone_that_is_down_keeps_its_vote_so_that_no_other_gets_the_majority() {
+    let mut c = cluster(ProtocolKind::Raft, 4, 3, MemberLimits { replace_after: secs(5), ..MemberLimits::default() });
+    c.call(0, Call::AddDataGroups { total: 1 }).unwrap();
+    balance(&mut c);
     c.stop(2);
-    c.run_until(|c| all_vote(c, &[0, 1, 3]));
+    c.run_for(secs(15));
+    c.stop(0);
+    c.stop(3);
     c.start(2);
-    c.run_until(|c| all_vote(c, &[0, 1, 2]) || all_vote(c, &[1, 2, 3]));
+    assert_global_groups_commit(&mut c, 1);
+    c.call(1, Call::Probe { group: FIRST_DATA_GROUP.0 }).unwrap();
 }
 
 #[test]

@@ -42,9 +42,8 @@ fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
         cluster.launch(at);
     }
     await_status(&cluster, 2, survives_all);
-    // The second member of zone a takes over the vote of zone c, so the cluster can then lose one more.
+    // The spare in zone a does not take over the vote of zone c, because zone a would then have the majority.
     cluster.kill(3);
-    await_status(&cluster, 2, "It survives the loss of any one member. It does not survive the loss of zone a.");
-    cluster.kill(2);
+    await_status(&cluster, 2, "No member of zone c is running");
     await_write(&cluster, 0);
 }

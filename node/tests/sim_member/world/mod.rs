@@ -131,7 +131,7 @@ pub const RARELY: [&str; 7] = [
     "flush refused",
     "flush of the other groups refused",
     "zone lost among other faults",
-    "healed without a zone",
+    "zone down until its voters count as dead",
 ];
 
 const FAULTS: [FaultClass; 17] = [

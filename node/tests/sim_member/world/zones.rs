@@ -2,7 +2,7 @@
 //!
 //! 1. With three zones, no zone has half the voters of any group once the cluster is at rest.
 //! 2. All global groups then commit while a zone is down.
-//! 3. If three members are left, each group replaces or drops its dead voters until it can lose another member.
+//! 3. The replacement of the dead voters gives no other zone the majority of a group.
 
 use std::collections::BTreeSet;
 
@@ -67,7 +67,7 @@ impl World {
         self.slowdown = slowdown;
         // The way between three voters and five leads through four, of which one zone has half. So it must not lie ahead.
         self.expect("the voters are final, and no zone has half of a group's", Nanos::from_secs(30), |w| {
-            Ok(w.has_final_voters() && zones.iter().all(|zone| w.each_group_keeps(0, |node| node.zone != Some(*zone))))
+            Ok(w.has_final_voters() && zones.iter().all(|zone| w.each_group_keeps(|node| node.zone != Some(*zone))))
         })?;
 
         let zone = self.rng.below(3) as usize;
@@ -84,10 +84,11 @@ impl World {
 
         let left = hosts.iter().filter(|n| !lost.contains(n)).count();
         if left >= 3 && self.zones.replace_after < Nanos::from_secs(30) {
-            self.expect("every group can lose another member", Nanos::from_secs(90), |w| {
-                Ok(w.each_group_keeps(1, |node| node.member.is_some()))
-            })?;
-            self.counters.hit("healed without a zone");
+            self.let_pass(self.zones.replace_after.after(HEALING_TIME))?;
+            if let Some(zone) = zones.iter().find(|zone| self.has_a_majority(**zone)) {
+                return Err(format!("zone {zone} has got the majority of a group"));
+            }
+            self.counters.hit("zone down until its voters count as dead");
         }
 
         for n in lost {
@@ -107,11 +108,23 @@ impl World {
         (0..self.nodes.len()).filter(|n| runs(&self.nodes[*n])).collect()
     }
 
-    /// Whether each group is at rest, and has `spare` voters more than a majority on the processes that `counts` selects.
-    fn each_group_keeps(&self, spare: usize, counts: impl Fn(&Node) -> bool) -> bool {
+    /// Whether the zone has the majority of any group, or is about to get it.
+    fn has_a_majority(&self, zone: usize) -> bool {
+        let is_majority = |voters: Vec<NodeId>| {
+            let in_zone = self.nodes.iter().filter(|node| voters.contains(&node.id) && node.zone == Some(zone));
+            in_zone.count() > voters.len() / 2
+        };
+        self.nodes.iter().flat_map(|node| &node.member).any(|member| {
+            is_majority(member.configuration().voters.iter().copied().collect())
+                || member.placement().rows.values().any(|row| is_majority(row.target().collect()))
+        })
+    }
+
+    /// Whether each group is at rest, and has a majority on the processes that `counts` selects.
+    fn each_group_keeps(&self, counts: impl Fn(&Node) -> bool) -> bool {
         let is_enough = |voters: Vec<NodeId>| {
             let counted = self.nodes.iter().filter(|node| voters.contains(&node.id) && counts(node)).count();
-            counted > voters.len() / 2 + spare
+            counted > voters.len() / 2
         };
         self.nodes.iter().flat_map(|node| &node.member).all(|member| {
             let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
@@ -121,3 +134,6 @@ impl World {
         })
     }
 }
+
+/// Enough for several changes of the voters.
+const HEALING_TIME: Nanos = Nanos::from_secs(2);

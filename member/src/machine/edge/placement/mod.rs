@@ -118,6 +118,7 @@ impl Edge {
             id: *id,
             target: row.target().collect(),
             incoming: row.incoming().collect(),
+            voters: row.voters().collect(),
             is_moving: row.is_moving(),
             bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
         };

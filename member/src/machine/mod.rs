@@ -315,6 +315,11 @@ impl Member {
         }
     }
 
+    /// Passes a crash hint to all groups, even those that would ignore it.
+    pub fn force_crash_hint(&mut self, peer: NodeId) {
+        self.queues.order.push_back(ToOrder::CrashHint { peer, except: Vec::new() });
+    }
+
     /// Returns the last position applied.
     pub fn position(&self) -> Position {
         self.state.first().mark.position
@@ -502,7 +507,11 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
         }
         // A peer also has a second connection, for bulk data. Only the main one says whether the peer is reachable.
         MachineInput::Link { .. } => {}
-        MachineInput::CrashHint { peer } => turn.queues.order.push_back(ToOrder::CrashHint(peer)),
+        MachineInput::CrashHint { peer } => {
+            // A proxy that restarts causes a hint too. A needless election is cheap, unless it loses data.
+            let except = state.groups.values().filter(|group| group.stores.has_unreplicated_data());
+            turn.queues.order.push_back(ToOrder::CrashHint { peer, except: except.map(|group| group.id).collect() });
+        }
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
         MachineInput::SpaceAgain => turn.queues.state.push_back(ToState::LogSpace { full: false }),
         MachineInput::IoFailed => state.fail(Fatal::Storage),

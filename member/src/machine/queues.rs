@@ -123,8 +123,11 @@ pub(super) enum ToOrder {
         session: LinkSession,
         up: bool,
     },
-    /// The process of this peer seems to be gone.
-    CrashHint(NodeId),
+    /// The process of this peer seems to be gone. The groups in `except` are not told.
+    CrashHint {
+        peer: NodeId,
+        except: Vec<GroupId>,
+    },
     Timeout,
     DiskSpace(DiskSpace),
     /// Whether the disk lacks the room for a snapshot that this member needs.

@@ -200,6 +200,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn check_invariants(&self) {}
     /// Adds this store's figures. It is called every few seconds for every group, so it must be quick.
     fn report(&self, status: &mut Status) {}
+    /// Whether an election in this group can lose data that its leader keeps outside the log. The followers then ignore
+    /// crash hints, which may be false, and wait for the election timeout.
+    fn has_unreplicated_data(&self) -> bool {
+        false
+    }
     /// A counter of changes for the header of every answer. At most one store of a member has one.
     fn revision(&self) -> i64 {
         0

@@ -1,5 +1,6 @@
 //! Checks leadership, service to clients and leases while a member is much slower than the others.
 
+use triune_cache::Classes;
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply};
 use triune_member::ProtocolKind;
@@ -308,6 +309,47 @@ fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_ousts
         }
         assert_eq!(terms(&c), before, "{protocol:?}");
     }
+}
+
+/// Closes and refuses all connections of member `n` for a while, as a proxy does when it restarts.
+fn restart_proxy(c: &mut Cluster, n: usize, outage: Nanos) {
+    let peer = c.nodes[n].id;
+    let others = [1, 2].map(|offset| (n + offset) % 3);
+    c.cut = others.iter().flat_map(|other| [(peer, c.nodes[*other].id), (c.nodes[*other].id, peer)]).collect();
+    for (at, from) in c.cut.clone() {
+        c.link(at, from, false);
+    }
+    for other in others {
+        c.step(other, MachineInput::CrashHint { peer });
+    }
+    c.run_for(outage);
+    for (at, from) in std::mem::take(&mut c.cut) {
+        c.link(at, from, true);
+    }
+}
+
+#[test]
+fn a_proxy_that_restarts_causes_no_election_in_a_group_with_memory_databases() {
+    for protocol in PROTOCOLS {
+        for outage_ms in [400, 850] {
+            let (mut c, leader) = cluster(protocol, 1);
+            let before = terms(&c);
+            restart_proxy(&mut c, leader, Nanos::from_millis(outage_ms));
+            c.run_for(secs(4));
+            assert_eq!(terms(&c), before, "{protocol:?}, {outage_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn a_crash_hint_causes_an_early_election_without_memory_databases() {
+    let mut limits = Limits::default();
+    limits.stores.cache.first_classes = Classes::ALL_DURABLE;
+    let mut c = Cluster::with(3, limits, 10_000);
+    c.run_for(secs(6));
+    let leader = c.leader().unwrap();
+    restart_proxy(&mut c, leader, Nanos::from_millis(100));
+    assert!((0..3).any(|n| n != leader && groups_led(&c, n) == 1));
 }
 
 /// The others pass over the full member when they pick their candidate, so it must do the same.

@@ -440,6 +440,14 @@ impl Engine for CacheStore {
         self.prepared.check_invariants(self.durable.locked_keys());
     }
 
+    fn has_unreplicated_data(&self) -> bool {
+        // `durable` is only a stand-in while another thread has the keyspace.
+        let Ownership { layout, owner_number, .. } = &self.announced;
+        // The first owner records the classes.
+        let classes = if *owner_number > 0 { layout.classes() } else { self.first_classes };
+        classes != Classes::ALL_DURABLE && layout.map.slots_of(self.group).count() > 0
+    }
+
     fn report(&self, status: &mut Status) {
         let stats = self.durable.stats();
         let report: &mut Report = status.reports.entry();

@@ -196,7 +196,7 @@ impl Order {
             }
             ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
-            ToOrder::CrashHint(peer) => self.on_crash_hint(turn, peer),
+            ToOrder::CrashHint { peer, except } => self.on_crash_hint(turn, peer, &except),
             ToOrder::Timeout => self.on_timeout(turn),
             ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
             ToOrder::DiskSpace(space) => {
@@ -449,8 +449,8 @@ impl Order {
         }
     }
 
-    fn on_crash_hint(&mut self, turn: &mut Turn<'_>, peer: NodeId) {
-        let groups: Vec<_> = self.slots.keys().copied().collect();
+    fn on_crash_hint(&mut self, turn: &mut Turn<'_>, peer: NodeId, except: &[GroupId]) {
+        let groups: Vec<_> = self.slots.keys().copied().filter(|group| !except.contains(group)).collect();
         for group in groups {
             self.input_about(turn, group, peer, Input::CrashHint);
         }

@@ -234,7 +234,12 @@ impl Member {
         let turn = &mut Turn { now, queues: &mut self.queues, out };
         match part {
             _ if self.fatal.is_some() => {}
-            Part::Order => self.order.idle(turn),
+            Part::Order => {
+                if self.state.is_mid_entry() {
+                    self.order.on_long_entry(now);
+                }
+                self.order.idle(turn);
+            }
             Part::State => self.state.idle(turn),
             Part::Edge => self.edge.idle(turn),
         }

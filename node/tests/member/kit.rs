@@ -85,6 +85,10 @@ pub(super) struct Cluster {
     net: VecDeque<(Nanos, NodeId, NodeId, Channel, Bytes)>,
     /// How long a frame takes.
     pub(super) latency: Nanos,
+    /// How much longer a frame with entries takes, as on a saturated link.
+    pub(super) log_delay: Nanos,
+    /// The jobs that the stores of this node run on other threads never end.
+    pub(super) endless_jobs: Option<usize>,
     /// Frames between these two, in this direction, are lost.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames of this channel are lost.
@@ -174,6 +178,8 @@ impl Cluster {
             nodes: formed.iter().map(node).collect(),
             net: VecDeque::new(),
             latency: Nanos::from_millis(1),
+            log_delay: Nanos::ZERO,
+            endless_jobs: None,
             cut: BTreeSet::new(),
             mute: None,
             hold_credit: false,
@@ -377,8 +383,10 @@ impl Cluster {
                     *self.nodes[n].sent.entry(channel).or_default() += 1;
                     self.nodes[n].sent_bytes += frame.len();
                     if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
-                        let at = self.now.after(self.latency);
-                        self.net.push_back((at, from, to, channel, frame.into_bytes()));
+                        let delay = if channel == Channel::Log { self.log_delay } else { Nanos::ZERO };
+                        let at = self.now.after(self.latency).after(delay);
+                        let place = self.net.partition_point(|(other, ..)| *other <= at);
+                        self.net.insert(place, (at, from, to, channel, frame.into_bytes()));
                     }
                 }
                 MachineEffect::Fetch { group, req, first, last, .. } => {
@@ -442,6 +450,7 @@ impl Cluster {
             }
             Output::OpenGroup(group) => inputs.push(MachineInput::Request(node.disk.files.open_group(group))),
             Output::DeleteGroup(group) => inputs.push(MachineInput::Request(node.disk.files.delete_group(group))),
+            Output::Offload { .. } if self.endless_jobs == Some(n) => {}
             Output::Offload { group, job } => {
                 inputs.push(MachineInput::Request(Request::Resume { group, input: job.run() }))
             }

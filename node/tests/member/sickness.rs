@@ -1,6 +1,6 @@
 //! Checks leadership, service to clients and leases while a member is much slower than the others.
 
-use triune_cache::Classes;
+use triune_cache::{Batch, Budget, Classes, store as cache};
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply};
 use triune_member::ProtocolKind;
@@ -177,6 +177,33 @@ fn one_slow_sync_moves_no_leader() {
     write_for(&mut c, leader, Nanos::from_millis(700));
     c.release_log();
     write_for(&mut c, leader, secs(3));
+    assert_eq!(terms(&c), before);
+}
+
+#[test]
+fn a_leader_whose_entries_take_seconds_to_commit_is_not_slow() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let before = terms(&c);
+    c.log_delay = secs(2);
+    write_for(&mut c, leader, secs(8));
+    assert_eq!([0, 1, 2].map(|n| condition(&mut c, n)), [Condition::Healthy; 3]);
+    assert_eq!(terms(&c), before);
+}
+
+#[test]
+fn a_leader_that_takes_much_longer_for_one_entry_than_its_followers_keeps_leading() {
+    let mut limits = Limits::default();
+    limits.stores.cache.turn_budget = Budget(4_000);
+    let mut c = Cluster::with(3, limits, 10_000);
+    c.run_for(secs(6));
+    let leader = c.leader().unwrap();
+    let before = terms(&c);
+    c.endless_jobs = Some(leader);
+    let batch =
+        Batch { db: 8, commands: "SETRANGE k 1000000 x\n".into(), revision: Batch::REVISION, ..Batch::default() };
+    c.ask(leader, Call::write(cache::Op::Batch(batch)));
+    c.run_for(secs(8));
+    assert!(c.member(leader).is_mid_entry());
     assert_eq!(terms(&c), before);
 }
 

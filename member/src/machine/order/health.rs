@@ -24,6 +24,8 @@
 //! 4. A stalled member refuses the calls that need its log, so that its clients go elsewhere.
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
 //! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `ouster.rs`.
+//! 7. Load is not sickness. No wait for a commit is sampled, nor the time that one large entry takes to write or apply.
+//!    The leader does that work first, so its peers would seem faster.
 //!
 //! The *order machine* runs the replicas and calls this file. A member is named by its *disk* ID.
 
@@ -56,6 +58,9 @@ pub(super) struct HealthMonitor {
     pub(super) writes: Backlog,
     /// The entries that the state machine has got and not applied, by their indexes.
     pub(super) applies: Backlog,
+    large_write: LargeWrite,
+    /// When the state machine was last in the middle of a long entry.
+    pub(super) long_entry_at: Nanos,
     /// The average wait for `writes` and `applies`.
     local: Average,
     /// The data group that has last waited longest. `None` once `local` is low again.
@@ -65,8 +70,6 @@ pub(super) struct HealthMonitor {
     /// The higher of `local` and the average wait for a majority. A very long local wait adds to the former.
     delay: Nanos,
     condition: Condition,
-    /// While this member seems slow: the time from which it counts as slow.
-    slow_from: Option<Nanos>,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
@@ -132,6 +135,14 @@ struct Outstanding {
     last: u64,
 }
 
+/// The time that a healthy disk may need for a large entry. All groups share the log, so it delays all their writes.
+#[derive(Debug, Default)]
+struct LargeWrite {
+    allowance: Nanos,
+    /// The allowance ends once all writes from before this time are durable.
+    due_at: Nanos,
+}
+
 /// An exponential moving average of one sample for each tick.
 #[derive(Clone, Copy, Debug, Default)]
 struct Average(Nanos);
@@ -146,12 +157,13 @@ impl HealthMonitor {
             resumed_at: now,
             writes: Backlog::default(),
             applies: Backlog::default(),
+            large_write: LargeWrite::default(),
+            long_entry_at: Nanos::ZERO,
             local: Average::default(),
             busiest: None,
             peers: BTreeMap::new(),
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
-            slow_from: None,
             slow_at: None,
             gives_way_on_report: false,
             accusation: None,
@@ -251,6 +263,16 @@ impl HealthMonitor {
         }
     }
 
+    /// The log has begun a write whose largest entry has this size.
+    pub(super) fn allow_for_entry(&mut self, now: Nanos, bytes: usize) {
+        let allowance = Nanos::from_millis(bytes as u64 * 1_000 / WRITE_BYTES_PER_S_MIN);
+        // Small entries must not keep the allowance of an earlier one alive.
+        if allowance >= TICK {
+            self.large_write.allowance = self.large_write.allowance.max(allowance);
+            self.large_write.due_at = self.large_write.due_at.max(now.after(allowance));
+        }
+    }
+
     /// Takes this tick's samples, and decides this member's condition. `voters` are those of group 0, and `hosts` the
     /// members that vote in `busiest`.
     fn tick(&mut self, now: Nanos, voters: &BTreeSet<NodeId>, hosts: &[NodeId]) {
@@ -260,25 +282,29 @@ impl HealthMonitor {
         let unit = self.unit;
         self.peers.retain(|node, peer| peer.report.is_some() || voters.contains(node) || !peer.is_gone(now, unit));
 
+        if now.since(self.writes.lag(now)) > self.large_write.due_at {
+            self.large_write = LargeWrite::default();
+        }
+        let wait = self.without_large_entries(now, Backlog::wait);
+        let lag = self.without_large_entries(now, Backlog::lag);
         // No sample exceeds `unit`, so that the average recovers in a fixed time.
-        self.local.add(self.local_wait(now).min(self.unit), ticks);
+        self.local.add(wait.min(self.unit), ticks);
         for peer in self.peers.values_mut() {
             peer.sample(now, self.unit, ticks);
         }
         let links = self.of_majority(voters, |peer| peer.link.0).unwrap_or(self.unit);
         let was_high = self.is_delay_high();
         // The average alone takes seconds to show a disk that hangs, if the peers' disks are not fast.
-        let hanging = self.local_wait(now).since(self.unit);
+        let hanging = wait.since(self.unit);
         // A sync that completes ends that wait, although the writes behind it have waited almost as long.
-        let overdue = hanging.max(self.local_lag(now).since(percent(self.unit, LAG_PERCENT)));
+        let overdue = hanging.max(lag.since(percent(self.unit, LAG_PERCENT)));
         self.delay = self.local.0.after(overdue).min(self.unit).max(links);
         // The peers may have been paused too, which only their next reports will show.
         if ticks > 1 && !was_high {
             self.resumed_at = now;
         }
 
-        let seems_slow = self.is_much_slower(now, voters) && !self.is_as_slow_as(now, hosts);
-        let is_slow = self.confirm_slowness(now, seems_slow);
+        let is_slow = self.is_much_slower(now, voters) && !self.is_as_slow_as(now, hosts);
         if is_slow {
             self.slow_at = Some(now);
         }
@@ -290,19 +316,11 @@ impl HealthMonitor {
         };
     }
 
-    /// Returns whether a member that seems slow at this tick counts as slow.
-    ///
-    /// A long entry is long on all members. But the leader begins it first, and knows the others only from earlier
-    /// reports. Without a pause for those to catch up, one long command could cost it the leadership.
-    fn confirm_slowness(&mut self, now: Nanos, seems_slow: bool) -> bool {
-        if !seems_slow {
-            self.slow_from = None;
-            return false;
-        }
-        let has_long_entry = self.applies.wait(now) > self.writes.lag(now).after(TICK);
-        let is_new = self.condition < Condition::Slow;
-        let pause = if has_long_entry && is_new { LONG_ENTRY_PAUSE } else { Nanos::ZERO };
-        now >= *self.slow_from.get_or_insert(now.after(pause))
+    /// The higher `measure` of the two backlogs, without the part that large entries explain (rule 7).
+    fn without_large_entries(&self, now: Nanos, measure: fn(&Backlog, Nanos) -> Nanos) -> Nanos {
+        let writes = measure(&self.writes, now).since(self.large_write.allowance);
+        let applies = measure(&self.applies, now).min(now.since(self.long_entry_at));
+        writes.max(applies)
     }
 
     /// Whether the delay is high, and a majority of the voters has a fraction of it.
@@ -669,8 +687,8 @@ fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: He
 
 /// The time between two samples, and between two reports.
 const TICK: Nanos = Nanos::from_millis(250);
-/// For how long a member that seems slow because of a long entry waits for newer reports.
-const LONG_ENTRY_PAUSE: Nanos = Nanos(4 * TICK.0);
+/// A healthy disk writes a large entry at least this fast.
+const WRITE_BYTES_PER_S_MIN: u64 = 16 << 20;
 /// A sample makes up one part in this many of the average.
 const AVERAGE_TICKS: u64 = 16;
 /// A delay is high from this value on: by default 100 ms. A disk that hangs gets there in a second, and
@@ -733,30 +751,47 @@ mod tests {
         monitor.condition
     }
 
-    /// Whether member 1 of three is ever slow during an entry of three seconds. What it hears of the others shows them
-    /// applying that entry `lag_ticks` later.
-    fn is_slow_in_a_long_entry(lag_ticks: usize) -> bool {
+    /// Lets member 1 of three tick beside idle peers. Returns whether it has ever been slow.
+    fn is_slow_within(monitor: &mut HealthMonitor, seconds: u64) -> bool {
         let voters: BTreeSet<_> = (1..=3).map(NodeId).collect();
-        let mut now = Nanos::from_secs(1);
-        let mut monitor = HealthMonitor::new(NodeId(1), now, Nanos::from_secs(1));
-        monitor.applies.begin(now, FIRST_GROUP, 1);
-        let mut delays = vec![Nanos::ZERO; lag_ticks];
-        for tick in 0..12 {
-            now = now.after(TICK);
-            let report = report(now, delays[tick]);
+        for _ in 0..4 * seconds {
+            let now = monitor.next_tick();
             for peer in [2, 3].map(NodeId) {
-                monitor.on_report(now, peer, report);
+                monitor.on_report(now, peer, report(now, Nanos::ZERO));
             }
             monitor.tick(now, &voters, &[]);
-            delays.push(monitor.delay);
         }
         monitor.slow_at.is_some()
     }
 
+    fn writing_a_large_entry() -> HealthMonitor {
+        let mut monitor = HealthMonitor::new(NodeId(1), Nanos::ZERO, Nanos::from_secs(1));
+        monitor.writes.begin(Nanos::ZERO, FIRST_GROUP, 1);
+        monitor.allow_for_entry(Nanos::ZERO, 64 << 20);
+        monitor
+    }
+
     #[test]
-    fn an_entry_that_is_long_on_all_members_makes_none_slow() {
-        assert!(!is_slow_in_a_long_entry(3));
-        assert!(is_slow_in_a_long_entry(12));
+    fn a_large_entry_may_take_seconds_to_write_but_not_forever() {
+        let mut monitor = writing_a_large_entry();
+        assert!(!is_slow_within(&mut monitor, 4));
+        assert!(is_slow_within(&mut monitor, 1));
+    }
+
+    #[test]
+    fn a_large_entry_excuses_no_later_write() {
+        let mut monitor = writing_a_large_entry();
+        monitor.writes.complete(Nanos::ZERO, FIRST_GROUP, 1);
+        assert!(!is_slow_within(&mut monitor, 5));
+        monitor.writes.begin(monitor.ticked_at, FIRST_GROUP, 2);
+        assert!(is_slow_within(&mut monitor, 1));
+    }
+
+    #[test]
+    fn entries_that_wait_without_a_long_one_make_a_member_slow() {
+        let mut monitor = HealthMonitor::new(NodeId(1), Nanos::ZERO, Nanos::from_secs(1));
+        monitor.applies.begin(Nanos::ZERO, FIRST_GROUP, 1);
+        assert!(is_slow_within(&mut monitor, 3));
     }
 
     #[test]

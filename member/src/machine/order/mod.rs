@@ -44,7 +44,8 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{
-    AdminId, AdminOp, Effect, Index, Input, MachineEffect, ReadError, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
+    AdminId, AdminOp, Effect, Entry, Index, Input, MachineEffect, ReadError, RoleChange, SnapshotEvent, SnapshotOp,
+    View, Wake,
 };
 use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
@@ -256,6 +257,11 @@ impl Order {
         self.send_rejections(turn);
         let bytes_per_s = self.placement.table.pace.bytes_per_s();
         self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
+    }
+
+    /// Notes that the state machine is in the middle of a long entry.
+    pub(super) const fn on_long_entry(&mut self, now: Nanos) {
+        self.health.long_entry_at = now;
     }
 
     /// Drops the entries that were kept for long enough, and removes them from the disk. It needs no deadline, because
@@ -512,6 +518,8 @@ impl Order {
                             slot.sync_times.begin(turn.now, batch.seq, first.position.index, last.position.index);
                         }
                         self.health.writes.begin(turn.now, group, batch.seq.0);
+                        let largest = batch.entries.iter().map(Entry::payload_bytes).max();
+                        self.health.allow_for_entry(turn.now, largest.unwrap_or(0));
                         // The log of a data group also records which replica wrote it, so that a start can tell whether
                         // it is still wanted.
                         if let Some(replica) = slot.aliases.own() {

@@ -259,6 +259,8 @@ pub enum Output {
     /// The members that drop behind for lack of disk space or memory, or because their disks hang. This one may be
     /// among them. Send no clients to them.
     Stuck(Vec<NodeId>),
+    /// The members that are [`Condition::Slow`] or worse, possibly this one. Their clients are better off elsewhere.
+    Slow(Vec<NodeId>),
     /// The progress of all replicas of `member`, which may be this one. It is repeated at least once a second.
     Replicas { member: NodeId, replicas: Vec<ReplicaProgress> },
     /// The link to this peer has closed.

@@ -125,6 +125,8 @@ pub struct Topology {
     /// The members that drop behind for lack of disk space or memory, or because their disks hang.
     /// Send no clients to them.
     pub stuck: Vec<NodeId>,
+    /// The members that are much slower than the others. They serve, but their clients are better off elsewhere.
+    pub slow: Vec<NodeId>,
     /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The placement table.

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
 use triune_member::Topology;
-use triune_member::api::{Call, Reply};
+use triune_member::api::{Call, Refusal, Reply};
 use triune_member::placement::DATA_VOTERS;
 use triune_member::system::{self, MemberRecord};
 use triune_transport::{GroupId, NodeId};
@@ -99,7 +99,7 @@ impl KafkaApi {
         // because the read would fail anyway. There a connection to the leader is enough.
         let is_named = |group, node| match answers.get(&node) {
             Some(has_answered) => *has_answered,
-            None => self.may_lag_in(group) && self.reaches(&topology, node),
+            None => self.may_lag_in(&topology, group) && self.reaches(&topology, node),
         };
         let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
@@ -253,7 +253,8 @@ impl KafkaApi {
     /// are idle.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
-        for group in self.global_groups().filter(|group| !self.may_lag_in(*group)) {
+        let is_current = |group: &GroupId| !self.may_lag_in(&self.bridge.topology().borrow(), *group);
+        for group in self.global_groups().filter(is_current) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
@@ -268,8 +269,26 @@ impl KafkaApi {
 
     /// Whether this member may lag in `group`. A read then fails even if the leader answers, and this member is a poor
     /// substitute for the leader.
-    pub(super) fn may_lag_in(&self, group: GroupId) -> bool {
-        self.bridge.may_lag_in(group)
+    pub(super) fn may_lag_in(&self, topology: &Topology, group: GroupId) -> bool {
+        self.bridge.may_lag_in(group) || topology.slow.contains(&topology.node)
+    }
+
+    /// Sends a client to the group's leader, if this member has handed over because it is slow. It would still serve
+    /// the request, but only at the pace of its own log, and a client looks for another broker only after an error.
+    pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), Refusal> {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        // While it leads any group, that group's clients must stay, and their transactions need the other groups here.
+        let mut leaders = topology.other_leaders.values().chain([&topology.leader]);
+        if !topology.slow.contains(&topology.node) || leaders.any(|leader| *leader == Some(topology.node)) {
+            return Ok(());
+        }
+        let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
+        match leader.and_then(|leader| self.broker(&topology, leader)) {
+            Some((node, _)) if self.reaches(&topology, node) => Err(Refusal::NotLeader),
+            // Metadata would name this member again.
+            _ => Ok(()),
+        }
     }
 
     /// Whether `node` is this member, or is connected and not stuck on a full disk.

@@ -287,12 +287,13 @@ impl KafkaApi {
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
-        let mut answer = self.plan(group, fetch).await;
+        let mut answer = self.plan_or_redirect(group, fetch).await;
         if let Ok(QueueReply::Fetch(plan)) = &answer
             && !self.reserve(plan.bytes_max(), room)
         {
             drop(answer);
-            answer = self.plan(group, Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..again() }).await;
+            answer =
+                self.plan_or_redirect(group, Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..again() }).await;
         }
         finished(count, answer).await
     }
@@ -321,7 +322,9 @@ impl KafkaApi {
             _ if hosted.is_empty() => {}
             // This only waits. The plans are made again below, within the limit that is left for each.
             _ => {
-                let _ = select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, fetch_of(part))))).await;
+                let _ =
+                    select_all(hosted.iter().map(|part| Box::pin(self.plan_or_redirect(part.group, fetch_of(part)))))
+                        .await;
             }
         }
 
@@ -336,12 +339,12 @@ impl KafkaApi {
                 wait: Nanos::ZERO,
                 ..fetch_of(part)
             };
-            let mut answer = self.plan(part.group, rest(bytes_max)).await;
+            let mut answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             if let Ok(QueueReply::Fetch(plan)) = &answer
                 && !self.reserve(used + plan.bytes_max(), room)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
-                answer = self.plan(part.group, rest(bytes_max)).await;
+                answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             }
 
             let mut results = finished(part.items.len(), answer).await;
@@ -372,6 +375,11 @@ impl KafkaApi {
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
         let linearizable = false;
         self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX).await
+    }
+
+    async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
+        self.redirect_if_slow(group)?;
+        self.plan(group, fetch).await
     }
 
     /// Grows `room` for a response of this size. Returns false if the budget is used up.

@@ -20,7 +20,7 @@ pub(super) struct Holder {
     pub(super) votes: bool,
     /// Whether the member has a Kafka port.
     pub(super) is_broker: bool,
-    /// Whether it has reported lately, and has failed no probe. A silent member is still in sync for a while.
+    /// Whether it has reported lately, has failed no probe, and is not slow. A silent member is still in sync for a while.
     pub(super) is_responsive: bool,
     pub(super) state: State,
 }

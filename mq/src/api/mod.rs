@@ -78,6 +78,7 @@ use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
 use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
+use triune_member::store::Ops;
 use triune_member::{Bridge, Handle, Topology};
 use triune_storage::Disk;
 use triune_transport::GroupId;
@@ -323,6 +324,9 @@ impl KafkaApi {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }
+        if can_be_redirected(&call) {
+            self.redirect_if_slow(group)?;
+        }
         let changes = auditing::changes_of_call(&call);
         let result = match request_stamp::add(self, group, call).await {
             Ok(call) => call_patiently(&self.bridge, group, call, wait_max).await,
@@ -357,6 +361,12 @@ async fn call_patiently(
             Err(error) => return Err(error.refusal),
         }
     }
+}
+
+/// Whether this is a write after whose refusal the client looks up the partition's leader or the coordinator again.
+fn can_be_redirected(call: &Call) -> bool {
+    let Call::Write { ops: Ops::One(op), .. } = call else { return false };
+    matches!(op.get::<Op>(), Some(Op::Produce(_) | Op::ProduceAs(..) | Op::Transaction(_) | Op::ConsumerGroup(_)))
 }
 
 const fn is_local(call: &Call) -> bool {

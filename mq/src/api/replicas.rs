@@ -47,7 +47,9 @@ impl KafkaApi {
                 State::Behind
             };
             let broker = self.broker(topology, member).map(|(_, broker)| broker);
-            let is_responsive = !silent.contains(&node) && self.replica_progress.has_reported_lately(node, group);
+            let is_responsive = !silent.contains(&node)
+                && !topology.slow.contains(&node)
+                && self.replica_progress.has_reported_lately(node, group);
             Some(Holder {
                 id,
                 votes,
@@ -78,7 +80,7 @@ impl KafkaApi {
             if self.is_leaderless(group) {
                 return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
             }
-            let is_own = |node| node == topology.node && !self.may_lag_in(group);
+            let is_own = |node| node == topology.node && !self.may_lag_in(topology, group);
             // `false` sorts first, so both criteria are negated.
             running.iter().copied().min_by_key(|node| (!self.reaches(topology, *node), !is_own(*node)))
         };

@@ -85,6 +85,7 @@ impl KafkaApi {
         if self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }
+        self.redirect_if_slow(group)?;
 
         let ops = Ops::One(op.into());
         let deadline = Instant::now() + LEADER_WAIT_MAX;

@@ -472,6 +472,7 @@ impl Cluster {
             | Output::Members(_)
             | Output::Replicas { .. }
             | Output::Disconnected(_)
+            | Output::Slow(_)
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
 use triune_kv::pb::etcdserverpb::{self as pb, LeaseGrantRequest, LeaseKeepAliveRequest};
+use triune_mq::wire::{ErrorCode, InitProducerIdRequest};
 
 use crate::harness::{Cluster, LinkFault, Links, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
@@ -30,6 +31,41 @@ enum Sickness {
 #[test]
 fn a_leader_whose_disk_hangs_gives_way_and_is_reported() {
     run("raft", Sickness::HangingDisk);
+}
+
+#[test]
+fn a_member_that_has_handed_over_for_a_slow_disk_sends_kafka_clients_to_the_leader() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
+    cluster.start_founders();
+    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let sick_addr = cluster.kafka_addrs().swap_remove(sick);
+    let mut client = Client::connect(&sick_addr);
+    client.create("t");
+    let record = produce("t", batch("v"));
+    let init = InitProducerIdRequest { transactional_id: Some("id".into()), ..Default::default() };
+
+    let clients = Clients::default();
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&clients);
+        // Without writes, the disk would not seem slow.
+        scope.spawn(|| clients.write_keys(&cluster, (sick + 1) % 3));
+        delay_disk(&cluster, sick, 500, "much slower than the others");
+        let moved = ErrorCode::NOT_LEADER_OR_FOLLOWER;
+        until("a producer is redirected", || (client.produce(&record) == Err(moved)).then_some(()));
+        until("a consumer is redirected", || (client.fetch("t", 0, 0) == Err(moved)).then_some(()));
+        until("a transaction is redirected", || {
+            (client.call(&init).error_code == ErrorCode::NOT_COORDINATOR).then_some(())
+        });
+
+        let leader_addr = until("the metadata names another member", || {
+            let metadata = client.metadata("t", false);
+            let leader = metadata.topics[0].partitions.first()?.leader_id;
+            let broker = metadata.brokers.iter().find(|broker| broker.node_id == leader)?;
+            Some(format!("{}:{}", broker.host, broker.port)).filter(|addr| *addr != sick_addr)
+        });
+        Client::connect(&leader_addr).produce(&record).unwrap();
+    });
+    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
 }
 
 #[test]

@@ -39,7 +39,7 @@ use super::handover::UNTRACKED;
 use super::ouster::Accusation;
 use super::peers::Peers;
 use super::{Order, ReplicaSlot};
-use crate::api::{Condition, Health, MemoryLevel};
+use crate::api::{Condition, Health, MemoryLevel, Output};
 use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
 use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
@@ -70,6 +70,8 @@ pub(super) struct HealthMonitor {
     /// The higher of `local` and the average wait for a majority. A very long local wait adds to the former.
     delay: Nanos,
     condition: Condition,
+    /// The slow members, as last sent to the host.
+    published_slow: Vec<NodeId>,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
@@ -164,6 +166,7 @@ impl HealthMonitor {
             peers: BTreeMap::new(),
             delay: Nanos::ZERO,
             condition: Condition::Healthy,
+            published_slow: Vec::new(),
             slow_at: None,
             gives_way_on_report: false,
             accusation: None,
@@ -189,11 +192,11 @@ impl HealthMonitor {
         self.peers.get(&peer).map_or(Fitness::Unfit, |peer| peer.fitness)
     }
 
-    /// Lists the members that are [`Condition::Stalled`], possibly this one.
-    pub(super) fn stalled(&self) -> impl Iterator<Item = NodeId> {
+    /// Lists the members whose condition is `min` or worse, possibly this one.
+    pub(super) fn members_at_least(&self, min: Condition) -> impl Iterator<Item = NodeId> {
         let peers = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report?.condition())));
         let all = peers.chain([(self.node, self.condition)]);
-        all.filter(|(_, condition)| *condition == Condition::Stalled).map(|(node, _)| node)
+        all.filter(move |(_, condition)| *condition >= min).map(|(node, _)| node)
     }
 
     /// The peers whose links keep failing, the worst last. There are none unless this member's links to a majority of
@@ -447,6 +450,7 @@ impl Order {
         self.expire_statuses(now);
         self.broadcast_status(turn);
         self.publish_stuck(turn);
+        self.publish_slow(turn);
 
         // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
         let excused = self.health.standstill(now, &voters).since(STALL_MIN);
@@ -466,6 +470,14 @@ impl Order {
         self.health.gives_way_on_report = may_give_way && !has_good_links;
         if may_give_way && has_good_links {
             self.give_way_everywhere(turn);
+        }
+    }
+
+    fn publish_slow(&mut self, turn: &mut Turn<'_>) {
+        let slow: Vec<_> = self.health.members_at_least(Condition::Slow).collect();
+        if slow != self.health.published_slow {
+            self.health.published_slow.clone_from(&slow);
+            turn.output(Output::Slow(slow));
         }
     }
 

@@ -27,7 +27,7 @@ use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Order, ReplicaSlot};
-use crate::api::{DiskLevel, FIRST_GROUP, MemoryLevel, Output, Room, Status};
+use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, Room, Status};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::peer_status::Availability;
 use crate::machine::queues::{Shortage, ToEdge, Turn};
@@ -186,7 +186,8 @@ impl Order {
     /// Tells the host which members drop behind, for lack of disk space or memory, or because their disks hang.
     pub(super) fn publish_stuck(&mut self, turn: &mut Turn<'_>) {
         let full = self.availabilities().filter(|(_, availability)| availability.is_stuck()).map(|(node, _)| node);
-        let stuck = Vec::from_iter(full.chain(self.health.stalled()).collect::<BTreeSet<_>>());
+        let stuck =
+            Vec::from_iter(full.chain(self.health.members_at_least(Condition::Stalled)).collect::<BTreeSet<_>>());
         if stuck != self.space.stuck {
             self.space.stuck.clone_from(&stuck);
             turn.output(Output::Stuck(stuck));

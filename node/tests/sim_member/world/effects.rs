@@ -256,7 +256,7 @@ impl World {
                 let is_first = self.nodes[n].cluster_clock.replace(clock).is_none();
                 self.clocks.observe(self.now, &self.nodes, n, is_first)?;
             }
-            Output::Replicas { .. } | Output::Disconnected(_) => {}
+            Output::Replicas { .. } | Output::Disconnected(_) | Output::Slow(_) => {}
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}

@@ -108,6 +108,8 @@ pub(super) struct Cluster {
     pub(super) sync_times: BTreeMap<usize, Nanos>,
     /// The delayed reports of durable log writes, each with its node. The key is the due time and the write's number.
     syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
+    /// The member that a leader has last handed its data outside the log to.
+    pub(super) last_successor: Option<NodeId>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,
     held: Vec<(usize, Flush)>,
@@ -190,6 +192,7 @@ impl Cluster {
             held_writes: Vec::new(),
             sync_times: BTreeMap::new(),
             syncs: BTreeMap::new(),
+            last_successor: None,
             log_writes: 0,
             held: Vec::new(),
             limits,
@@ -460,6 +463,7 @@ impl Cluster {
                     .for_each(|held| held.push(Request::HandedOver { group, epoch, to: None }));
             }
             Output::HandOver { group, epoch, candidates } => {
+                self.last_successor = candidates.first().copied();
                 inputs.push(MachineInput::Request(Request::HandedOver {
                     group,
                     epoch,

@@ -597,7 +597,14 @@ impl Peer {
         let has_new_break = std::mem::take(&mut self.has_new_break);
         let has_broken = has_new_break || has_disconnected;
         self.is_failing = has_broken || self.report.is_none() || age > percent(unit, LATE_PERCENT);
-        let trouble = if self.is_failing { self.trouble.after(TICK) } else { self.trouble.since(TROUBLE_DECAY) };
+        let trouble = match self.report {
+            None if now.since(self.disconnected_at) >= unit => unit,
+            // An outage that is too short for an election counts as one break. Otherwise it would oust a leader whose
+            // links have just come back.
+            None if !has_broken => self.trouble,
+            _ if self.is_failing => self.trouble.after(TICK),
+            _ => self.trouble.since(TROUBLE_DECAY),
+        };
         // One break can be an accident. Another so soon after a failure shows a bad link, and load does not cause it.
         let is_repeated = has_new_break && self.trouble > Nanos::ZERO;
         let penalty = if is_repeated { percent(unit, BREAK_PERCENT) } else { Nanos::ZERO };

@@ -6,6 +6,7 @@ ever have more than its budget resident. `scripts/memory-budget` runs it.
 
 With `defaults`, the loads add up in one cluster. With `unlimited`, the quota and --maxmemory are lifted, so that only
 the budget stops a load. Each load then has a cluster of its own, in which one follower has less memory than the others.
+It may drop behind, so it gets their budget when it restarts.
 """
 
 import json
@@ -149,6 +150,7 @@ def fill(members, load):
 def restart_and_catch_up(members):
     cluster, name = members.cluster, f"m{FOLLOWER}"
     cluster.stop(name)
+    members.budgets[FOLLOWER] = max(members.budgets)
     members.start(FOLLOWER)
     cluster.await_service()
     members.check_peaks("restart")

@@ -158,8 +158,8 @@ fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_delet
     c.call(0, put("k", "v")).unwrap();
     let follower = c.a_follower();
     let other_follower = 3 - follower - c.leader().unwrap();
-    set_memory_mib(&mut c, follower, 90);
     set_memory_mib(&mut c, other_follower, 65);
+    set_memory_mib(&mut c, follower, 90);
     let log_writes = c.log_writes;
     for n in 0..3 {
         let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
@@ -207,6 +207,9 @@ fn a_follower_that_is_short_of_memory_stops_nothing_and_drops_behind_before_it_i
     assert_eq!(c.member(short).position(), position);
     assert_eq!(c.call(short, get("k")), Err(Refusal::NoLeader));
     assert_eq!(c.leader(), Some(leader));
+
+    set_memory_mib(&mut c, leader, 65);
+    assert_eq!(c.member(short).position(), position, "what fills the others would not fit here");
 
     set_memory_mib(&mut c, short, 50);
     assert_eq!(value_of(c.call(short, get("k"))).as_deref(), Some("new"));

@@ -225,15 +225,17 @@ impl Order {
         }
     }
 
-    /// Whether this member leads the group, or the peers that have enough memory are no quorum of it.
+    /// Whether this member leads the group, or the peers that can stand in for it are no quorum.
     fn is_needed_in(&self, slot: &ReplicaSlot) -> bool {
         let config = slot.replica.view().config;
-        let has_memory = |replica| {
+        // Catching up could kill a member that has dropped behind. Peers that are short can commit deletions without it.
+        let is_behind = self.space.room.own_memory == MemoryLevel::Stuck;
+        let can_stand_in = |replica| {
             let peer = slot.aliases.disk_of(replica).and_then(|disk| self.peers.get(disk));
-            peer.is_some_and(|peer| peer.memory() == MemoryLevel::Ample && !peer.is_stuck())
+            peer.is_some_and(|peer| !peer.is_stuck() && (is_behind || peer.memory() == MemoryLevel::Ample))
         };
         // A new replica does not know the voters yet.
-        slot.role.leads() || (!config.voters.is_empty() && !config.is_commit_quorum(has_memory))
+        slot.role.leads() || (!config.voters.is_empty() && !config.is_commit_quorum(can_stand_in))
     }
 
     fn shortage_of(&self, slot: &ReplicaSlot) -> Shortage {

@@ -128,7 +128,7 @@ async fn respond(recorder: Arc<Recorder>) -> Bytes {
     serde_json::to_vec(&recorder.report().await).expect("all its keys are strings").into()
 }
 
-const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Forward };
+const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Service };
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// However many pages are open, they cause at most one poll in this time.
 const SHARED_FOR: Duration = Duration::from_secs(1);

@@ -1,9 +1,8 @@
 //! Channels, lanes and link sessions: how traffic between two members is kept apart.
 //!
-//! A *channel* orders frames, and a *lane* is a connection. Channels 0 to 3 share the main lane, but each has its own
-//! queue, so a heartbeat does not queue behind log entries. Channel 4 carries snapshots and has its own connection, so
-//! that they do not fill the socket of the other channels. A *link session* is a run of frames on one lane in which
-//! none was lost.
+//! A *channel* orders frames, and a *lane* is a connection. The channels of the main lane take turns, also within a
+//! large frame, so none waits for the backlog of another. Snapshots have their own connection. A *link session* is a
+//! run of frames on one lane in which none was lost.
 
 /// A numbered stream of frames between two members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -15,15 +14,17 @@ pub enum Channel {
     Vote = 1,
     /// Log replication.
     Log = 2,
-    /// Commands and reads forwarded to the leader, and their refusals.
+    /// Commands forwarded to the leader, and their refusals.
     Forward = 3,
     /// Snapshot chunks, on a connection of their own.
     Bulk = 4,
+    /// Requests and responses outside the log, such as lease renewals, which must not wait behind commands.
+    Service = 5,
 }
 
 impl Channel {
     /// Every channel, in the order of its number.
-    pub const ALL: [Self; 5] = [Self::Heartbeat, Self::Vote, Self::Log, Self::Forward, Self::Bulk];
+    pub const ALL: [Self; 6] = [Self::Heartbeat, Self::Vote, Self::Log, Self::Forward, Self::Bulk, Self::Service];
 
     /// The channel with this number, if there is one.
     pub const fn from_u8(n: u8) -> Option<Self> {
@@ -33,6 +34,7 @@ impl Channel {
             2 => Some(Self::Log),
             3 => Some(Self::Forward),
             4 => Some(Self::Bulk),
+            5 => Some(Self::Service),
             _ => None,
         }
     }
@@ -49,9 +51,9 @@ impl Channel {
 /// One of the two connections from a member to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
-    /// Channels 0 to 3.
+    /// Carries every channel except [`Channel::Bulk`].
     Main,
-    /// Channel 4.
+    /// Carries [`Channel::Bulk`].
     Bulk,
 }
 

@@ -581,13 +581,14 @@ impl Link {
     }
 
     fn waiting(&mut self, channel: Channel) -> &mut Waiting {
-        let [heartbeat, vote, log, forward, bulk] = &mut self.waiting;
+        let [heartbeat, vote, log, forward, bulk, service] = &mut self.waiting;
         match channel {
             Channel::Heartbeat => heartbeat,
             Channel::Vote => vote,
             Channel::Log => log,
             Channel::Forward => forward,
             Channel::Bulk => bulk,
+            Channel::Service => service,
         }
     }
 }

@@ -62,6 +62,30 @@ impl FrameParts {
         take(own);
     }
 
+    /// Removes the first `count` bytes, or all if there are fewer, and returns them. No byte is copied.
+    #[cfg(feature = "tcp")]
+    pub(crate) fn split_to(&mut self, count: usize) -> Self {
+        if count >= self.len() {
+            return std::mem::take(self);
+        }
+        let mut shared = Vec::new();
+        // How many of the `count` bytes come from `own`. It falls with each payload that begins among them.
+        let mut own_bytes = count;
+        for (at, payload) in &mut self.shared {
+            if *at >= own_bytes {
+                break;
+            }
+            let taken = payload.split_to(payload.len().min(own_bytes - *at));
+            own_bytes -= taken.len();
+            shared.push((*at, taken));
+        }
+        self.shared.retain(|(_, payload)| !payload.is_empty());
+        for (at, _) in &mut self.shared {
+            *at -= own_bytes;
+        }
+        Self { own: self.own.split_to(own_bytes), shared }
+    }
+
     /// Joins the slices. This copies the frame, unless it consists of one.
     pub fn into_bytes(self) -> Bytes {
         if self.shared.is_empty() { self.own } else { self.slices().collect::<Vec<_>>().concat().into() }
@@ -85,5 +109,16 @@ mod tests {
         frame.clone().split(|slice| split.push(slice));
         assert!(frame.slices().eq(split.iter().map(Bytes::as_ref)));
         assert_eq!((frame.len(), frame.into_bytes()), (8, "0a112bc3".into()));
+    }
+
+    #[test]
+    fn a_frame_splits_at_any_byte() {
+        let shared = [(0, "0"), (1, "111"), (1, ""), (1, "2"), (3, "33")].map(|(at, payload)| (at, payload.into()));
+        let whole = "0a1112bc33";
+        for count in 0..=whole.len() {
+            let mut rest = FrameParts::new("abc".into(), shared.to_vec());
+            assert_eq!(rest.split_to(count).into_bytes(), whole[..count]);
+            assert_eq!(rest.into_bytes(), whole[count..]);
+        }
     }
 }

@@ -24,7 +24,7 @@ use crate::{Channel, Event, EventSink, NodeId};
 /// use bytes::Bytes;
 /// use triune_transport::{Channel, Event, EventSink, LinkSession, NodeId, Service, ServiceId, Services};
 ///
-/// const CHAT: ServiceId = ServiceId { number: 0x200, channel: Channel::Forward };
+/// const CHAT: ServiceId = ServiceId { number: 0x200, channel: Channel::Service };
 ///
 /// #[derive(Default)]
 /// struct Chat(Mutex<Vec<Bytes>>);
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
     use crate::{Lane, LinkSession};
 
-    const CACHE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
+    const CACHE: ServiceId = ServiceId { number: 0x100, channel: Channel::Service };
     const REPAIR: ServiceId = ServiceId { number: 0x101, channel: Channel::Bulk };
 
     #[derive(Default)]

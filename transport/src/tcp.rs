@@ -18,6 +18,7 @@
 //!    the socket's task writes everything else.
 //! 3. Invalid input closes only the connection that carried it.
 //! 4. Every queue is bounded: out by channel, in by events and bytes, connections and exchanges by number.
+//! 5. A frame waits for less than 1 MiB of another channel's unsent data, however large its frames or its backlog are.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -61,7 +62,7 @@ use tracing::{Instrument as _, warn};
 use self::carrier::{Carrier, Direct, Pipe};
 use self::inbound::{Claims, SilentConnections, accept_all};
 use self::inbox::Inbox;
-use self::outbound::{LaneControl, LaneTask, Peer, Stop, set_tcp_timeouts};
+use self::outbound::{LaneControl, LaneTask, Peer, Stop, limit_unsent_bytes, set_tcp_timeouts};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{
@@ -93,7 +94,9 @@ pub use self::stream::{Security, Stream, Unread, starts_tls};
 
 /// The wire format, for other implementations, fuzzers and benchmarks.
 pub mod codec {
-    pub use super::frame::{FRAME_HEADER_BYTES, FRAME_VERSION, FrameDecoder, FrameError, READ_BYTES, encode_header};
+    pub use super::frame::{
+        FRAGMENT_BYTES, FRAME_HEADER_BYTES, FRAME_VERSION, FrameDecoder, FrameError, READ_BYTES, encode_header,
+    };
     pub use super::hello::{HELLO_BODY_BYTES_MAX, HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, PROTOCOL_VERSION};
 }
 
@@ -440,6 +443,7 @@ impl Shared {
     async fn connect(&self, addr: &str, within: Duration) -> Result<Box<dyn Pipe>, DialError> {
         let stream = dial::connect(addr, &self.config.security, self.carrier.alpn(), within).await?;
         set_tcp_timeouts(stream.socket(), Duration::from_millis(self.config.stall_ms));
+        limit_unsent_bytes(stream.socket());
         self.carrier.open(stream, addr).await.map_err(DialError::Lost)
     }
 

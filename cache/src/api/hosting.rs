@@ -22,7 +22,7 @@ use crate::store::txn::Txn;
 use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
 
 /// Identifies the frames between two servers in the peer transport, which other services use too.
-pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
+pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Service };
 
 /// The numbers of the two addresses in the member table.
 pub(crate) const STANDALONE_ADDRESS: u32 = 2;

@@ -221,7 +221,7 @@ fn to_json(answer: &impl Serialize) -> Bytes {
     serde_json::to_vec(answer).expect("all its keys are strings").into()
 }
 
-const SERVICE: ServiceId = ServiceId { number: 0x113, channel: Channel::Forward };
+const SERVICE: ServiceId = ServiceId { number: 0x113, channel: Channel::Service };
 // The questions between members.
 const SLOW: &[u8] = b"slow";
 const TOP: &[u8] = b"top";

@@ -4,8 +4,8 @@
 //! group* has replicas on only some members, and *gossip* tells the others about it. A member is named by its *disk*
 //! ID, which changes when its data directory is replaced.
 //!
-//! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames. Only a
-//! [`PeerStatus`] travels on `Channel::Heartbeat`, where it does not wait behind commands.
+//! They have the common frame header, whose `kind` is 0 in a replica's frames. Commands have a channel of their own, so
+//! that no other message waits behind them.
 //!
 //! ```text
 //! 0         2      4       8
@@ -59,7 +59,11 @@ pub(crate) enum Forward {
 
 impl Forward {
     pub(crate) const fn channel(&self) -> Channel {
-        if matches!(self, Self::Status(_)) { Channel::Heartbeat } else { Channel::Forward }
+        match self {
+            Self::Status(_) => Channel::Heartbeat,
+            Self::Propose(_) | Self::Offer(_) | Self::Rejected(_) => Channel::Forward,
+            _ => Channel::Service,
+        }
     }
 }
 
@@ -142,7 +146,7 @@ impl Rejection {
 /// Whether a frame is a [`Forward`] message. The replicas use the same channels.
 pub(crate) fn is_forward(channel: Channel, frame: &[u8]) -> bool {
     match channel {
-        Channel::Forward => kind_of(frame) != 0,
+        Channel::Forward | Channel::Service => kind_of(frame) != 0,
         Channel::Heartbeat => kind_of(frame) == STATUS,
         _ => false,
     }

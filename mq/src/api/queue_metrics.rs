@@ -129,4 +129,4 @@ fn series(labels: &[(&'static str, &String)], value: i64) -> (Vec<(&'static str,
     (labels.iter().map(|&(name, text)| (name, text.clone())).collect(), ConstGauge::new(value))
 }
 
-pub(super) const SERVICE: ServiceId = ServiceId { number: 0x110, channel: Channel::Forward };
+pub(super) const SERVICE: ServiceId = ServiceId { number: 0x110, channel: Channel::Service };

@@ -95,7 +95,7 @@ fn an_old_binary_refuses_the_data_and_leaves_it_to_a_new_one() {
 
 #[test]
 fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
-    for (muted, keep_entries) in [(Channel::Log, 10_000), (Channel::Forward, 10_000), (Channel::Forward, 1)] {
+    for (muted, keep_entries) in [(Channel::Log, 10_000), (Channel::Service, 10_000), (Channel::Service, 1)] {
         let mut c = old_cluster("raft", keep_entries);
         (0..3).for_each(|n| restart(&mut c, n, NEW));
         let (leader, name, peer_addr) = (c.leader().unwrap(), "m4".to_owned(), "m4:2380".to_owned());
@@ -143,7 +143,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 14, "members of two releases could not connect");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 15, "members of two releases could not connect");
     assert_eq!(triune_cache::Batch::REVISION, 8, "log a new revision only from a new cluster version on");
 }
 

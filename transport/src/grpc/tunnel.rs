@@ -55,7 +55,10 @@ impl Carrier for Tunnel {
         let origin = Uri::try_from(format!("{}://{addr}", self.scheme)).map_err(io::Error::other)?;
         let tasks = Arc::default();
         let spawner = Spawner(Arc::downgrade(&tasks));
-        let handshake = client::conn::http2::handshake(spawner.clone(), TokioIo::new(stream));
+        let handshake = client::conn::http2::Builder::new(spawner.clone())
+            // A heartbeat cannot overtake what HTTP/2 has buffered.
+            .max_send_buf_size(CHUNK_BYTES)
+            .handshake(TokioIo::new(stream));
         let (requests, connection) = handshake.await.map_err(io::Error::other)?;
         hyper::rt::Executor::execute(&spawner, connection);
 

@@ -4,25 +4,28 @@
 //! ```text
 //!  0        4         5         6          8         12
 //!  | length | version | channel | reserved | CRC32C  | payload …
-//!    u32 LE   u8 = 1    u8        u16 = 0    u32 LE    `length` bytes
+//!    u32 LE   u8 = 1    u8        u16 = 0    u32 LE    `length` bytes, but at most 128 KiB
 //! ```
+//! A frame above [`FRAGMENT_BYTES`] is sent in fragments of that size, between which other channels can send, as the
+//! streams of HTTP/2 do. Each fragment has a header, whose `length` counts the bytes from there to the end of the frame.
 //!
 //! 1. The checksum covers bytes 0–8 and the payload: no field is trusted on its own.
 //! 2. A length above `frame_bytes_max` is refused from the header alone, before a byte is allocated for it.
-//! 3. The decoder's buffer never exceeds twice what it was given plus about [`READ_BYTES`], whatever a header claims.
+//! 3. For each channel, the decoder allocates at most twice what it was given, whatever a header claims.
 //! 4. The first error is final: the stream has lost its framing and the connection must end.
-//!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A frame
-//! on the wrong lane is an error.
+
+use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::{Channel, Lane};
+use crate::{Channel, FrameParts, Lane};
 
 /// Bytes before the payload.
 pub const FRAME_HEADER_BYTES: usize = 12;
 /// The only frame version there is.
 pub const FRAME_VERSION: u8 = 1;
+/// The largest payload behind one header. It takes 10 ms at 100 Mbit/s.
+pub const FRAGMENT_BYTES: usize = 128 << 10;
 /// The size of one read: a single system call for several hundred small frames.
 pub const READ_BYTES: usize = 64 << 10;
 
@@ -51,18 +54,45 @@ pub enum FrameError {
     /// The header or payload is corrupt.
     #[error("frame checksum mismatch")]
     Checksum,
+    /// A fragment does not continue the frame that its channel has begun.
+    #[error("a fragment announces {bytes} more bytes, but its frame lacks {expected}")]
+    Fragment { bytes: usize, expected: usize },
     /// The stream ended inside a frame.
     #[error("stream ended inside a frame")]
     Truncated,
 }
 
-/// The header of a frame with this payload on this channel.
-pub fn encode_header(channel: Channel, payload: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
-    header_of(channel, payload.len(), [payload])
+/// What is written behind one header: a whole frame, or a part of a large one.
+#[derive(Debug)]
+pub(super) struct Fragment {
+    pub(super) channel: Channel,
+    /// The bytes from the start of `payload` to the end of the frame.
+    remaining_bytes: usize,
+    pub(super) payload: FrameParts,
 }
 
-/// The header of a frame whose payload has `len` bytes in several slices.
-pub(super) fn header_of<'a>(
+impl Fragment {
+    /// Removes the next fragment from the front of `frame`.
+    pub(super) fn take(channel: Channel, frame: &mut FrameParts) -> Self {
+        Self { channel, remaining_bytes: frame.len(), payload: frame.split_to(FRAGMENT_BYTES) }
+    }
+
+    pub(super) const fn is_last(&self) -> bool {
+        self.remaining_bytes <= FRAGMENT_BYTES
+    }
+
+    pub(super) fn header(&self) -> [u8; FRAME_HEADER_BYTES] {
+        header_of(self.channel, self.remaining_bytes, self.payload.slices())
+    }
+}
+
+/// Returns the header for the first [`FRAGMENT_BYTES`] of `payload`, which is a frame or the unsent rest of one.
+pub fn encode_header(channel: Channel, payload: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
+    header_of(channel, payload.len(), payload.chunks(FRAGMENT_BYTES).take(1))
+}
+
+/// The header of a fragment whose payload is in several slices, and whose frame has `len` bytes left.
+fn header_of<'a>(
     channel: Channel,
     len: usize,
     payload: impl IntoIterator<Item = &'a [u8]>,
@@ -85,12 +115,20 @@ pub struct FrameDecoder {
     frame_bytes_max: usize,
     /// The largest frame that has arrived whole.
     largest_bytes: usize,
+    /// The frames of which some fragments have arrived.
+    partial: BTreeMap<Channel, PartialFrame>,
+}
+
+#[derive(Debug)]
+struct PartialFrame {
+    received: Vec<u8>,
+    missing_bytes: usize,
 }
 
 impl FrameDecoder {
     /// A decoder for one connection's lane.
     pub fn new(lane: Lane, frame_bytes_max: usize) -> Self {
-        Self { buffer: BytesMut::new(), lane, frame_bytes_max, largest_bytes: 0 }
+        Self { buffer: BytesMut::new(), lane, frame_bytes_max, largest_bytes: 0, partial: BTreeMap::new() }
     }
 
     /// The buffer to append read bytes to, with room for a good read. Large frames taken out earlier share its
@@ -117,20 +155,24 @@ impl FrameDecoder {
     /// # Errors
     /// See [`FrameError`]; after one the decoder must be dropped.
     pub fn next_frame(&mut self) -> Result<Option<(Channel, Bytes)>, FrameError> {
-        let Some((header, _)) = self.buffer.split_first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
-        let header = *header;
-        let (channel, length, sum) = self.parse(&header)?;
-        if self.buffer.len() < FRAME_HEADER_BYTES + length {
-            return Ok(None);
+        while let Some(&header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
+            let (channel, length, sum) = self.parse(&header)?;
+            let payload_bytes = length.min(FRAGMENT_BYTES);
+            if self.buffer.len() < FRAME_HEADER_BYTES + payload_bytes {
+                break;
+            }
+            self.buffer.advance(FRAME_HEADER_BYTES);
+            let payload = self.take_payload(payload_bytes);
+            let [a, b, c, d, e, f, g, h, ..] = header;
+            if checksum(&[a, b, c, d, e, f, g, h], [&payload[..]]) != sum {
+                return Err(FrameError::Checksum);
+            }
+            if let Some(frame) = self.reassemble(channel, length, payload)? {
+                self.largest_bytes = self.largest_bytes.max(frame.len());
+                return Ok(Some((channel, frame)));
+            }
         }
-        self.buffer.advance(FRAME_HEADER_BYTES);
-        let payload = self.take_payload(length);
-        let [a, b, c, d, e, f, g, h, ..] = header;
-        if checksum(&[a, b, c, d, e, f, g, h], [&payload[..]]) != sum {
-            return Err(FrameError::Checksum);
-        }
-        self.largest_bytes = self.largest_bytes.max(length);
-        Ok(Some((channel, payload)))
+        Ok(None)
     }
 
     /// Checks that the stream may end here.
@@ -138,7 +180,30 @@ impl FrameDecoder {
     /// # Errors
     /// [`FrameError::Truncated`] when it ends inside a frame.
     pub fn finish(&self) -> Result<(), FrameError> {
-        if self.buffer.is_empty() { Ok(()) } else { Err(FrameError::Truncated) }
+        if self.buffer.is_empty() && self.partial.is_empty() { Ok(()) } else { Err(FrameError::Truncated) }
+    }
+
+    /// Adds a fragment to its channel's frame, and returns the frame if it is complete. `length` is from the header.
+    fn reassemble(&mut self, channel: Channel, length: usize, payload: Bytes) -> Result<Option<Bytes>, FrameError> {
+        let mut received = match self.partial.remove(&channel) {
+            None if payload.len() == length => return Ok(Some(payload)),
+            None => Vec::new(),
+            Some(partial) if partial.missing_bytes == length => partial.received,
+            Some(partial) => return Err(FrameError::Fragment { bytes: length, expected: partial.missing_bytes }),
+        };
+        if received.capacity() - received.len() < payload.len() {
+            // As in `space`, the length is trusted only as far as the peer has already sent bytes.
+            let growth_max = (received.len() + payload.len()).max(2 * self.largest_bytes);
+            received.reserve_exact(length.min(growth_max));
+        }
+        received.extend_from_slice(&payload);
+
+        let missing_bytes = length - payload.len();
+        if missing_bytes == 0 {
+            return Ok(Some(received.into()));
+        }
+        self.partial.insert(channel, PartialFrame { received, missing_bytes });
+        Ok(None)
     }
 
     /// Removes `length` bytes from the front of the buffer, and returns them.
@@ -149,18 +214,18 @@ impl FrameDecoder {
         if length < SHARED_BYTES_MIN { Bytes::copy_from_slice(&payload) } else { payload.freeze() }
     }
 
-    /// Bytes to the end of the frame that is arriving, by its header; a read's worth when there is no header yet.
+    /// Bytes to the end of the fragment that is arriving, by its header; a read's worth when there is no header yet.
     fn missing(&self) -> usize {
         match self.buffer.first_chunk::<4>() {
             Some(length) => (u32::from_le_bytes(*length) as usize)
-                .min(self.frame_bytes_max)
+                .min(FRAGMENT_BYTES)
                 .saturating_add(FRAME_HEADER_BYTES)
                 .saturating_sub(self.buffer.len()),
             None => READ_BYTES,
         }
     }
 
-    /// Checks a header. Returns its channel, the payload's length and the checksum.
+    /// Checks a header. Returns its channel, its length and the checksum.
     fn parse(&self, header: &[u8; FRAME_HEADER_BYTES]) -> Result<(Channel, usize, u32), FrameError> {
         let [a, b, c, d, version, channel, reserved @ .., w, x, y, z] = *header;
         if version != FRAME_VERSION {
@@ -184,10 +249,13 @@ fn checksum<'a>(head: &[u8; 8], payload: impl IntoIterator<Item = &'a [u8]>) -> 
 mod tests {
     use super::*;
 
+    fn fragments(channel: Channel, payload: &[u8]) -> Vec<Vec<u8>> {
+        let fragment = |rest: &[u8]| [&encode_header(channel, rest), &rest[..rest.len().min(FRAGMENT_BYTES)]].concat();
+        (0..payload.len().max(1)).step_by(FRAGMENT_BYTES).map(|start| fragment(&payload[start..])).collect()
+    }
+
     fn wire(channel: Channel, payload: &[u8]) -> Vec<u8> {
-        let mut wire = encode_header(channel, payload).to_vec();
-        wire.extend_from_slice(payload);
-        wire
+        fragments(channel, payload).concat()
     }
 
     /// Feeds `wire` in pieces of `step` bytes and returns what came out.
@@ -223,18 +291,38 @@ mod tests {
 
     #[test]
     fn only_an_earlier_frame_earns_room_for_a_whole_large_one() {
-        let (wire, mut decoder) = (wire(Channel::Log, &vec![7; 1 << 20]), FrameDecoder::new(Lane::Main, 1 << 20));
-        let (start, rest) = wire.split_at(READ_BYTES);
-        for is_earned in [false, true] {
-            decoder.buffer = start.into();
-            assert_eq!(decoder.space().capacity() >= wire.len(), is_earned);
-            decoder.space().extend_from_slice(rest);
+        let fragments = fragments(Channel::Log, &vec![7; 1 << 20]);
+        let mut decoder = FrameDecoder::new(Lane::Main, 1 << 20);
+        for capacity in [FRAGMENT_BYTES, 1 << 20] {
+            decoder.space().extend_from_slice(&fragments[0]);
+            assert_eq!(decoder.next_frame(), Ok(None));
+            assert_eq!(decoder.partial[&Channel::Log].received.capacity(), capacity);
+            decoder.space().extend_from_slice(&fragments[1..].concat());
             assert!(decoder.next_frame().unwrap().is_some());
         }
     }
 
     #[test]
-    fn little_of_a_stream_of_large_frames_is_copied() {
+    fn the_fragments_of_different_channels_can_alternate() {
+        let entry = Bytes::from(vec![1; 2 * FRAGMENT_BYTES]);
+        let command = Bytes::from(vec![2; FRAGMENT_BYTES + 1]);
+        let log = fragments(Channel::Log, &entry);
+        let forward = fragments(Channel::Forward, &command);
+        let wire = [&log[0][..], &forward[0], &wire(Channel::Vote, b"vote"), &forward[1], &log[1]].concat();
+        let expected = [(Channel::Vote, "vote".into()), (Channel::Forward, command), (Channel::Log, entry)];
+        assert!(decode(&wire, 4096, Lane::Main).unwrap() == expected);
+    }
+
+    #[test]
+    fn a_missing_fragment_is_an_error() {
+        let log = fragments(Channel::Log, &vec![7; 2 * FRAGMENT_BYTES + 1]);
+        let gap = FrameError::Fragment { bytes: 1, expected: FRAGMENT_BYTES + 1 };
+        assert_eq!(decode(&[&log[0][..], &log[2]].concat(), 4096, Lane::Main), Err(gap));
+        assert_eq!(decode(&log[0], 4096, Lane::Main), Err(FrameError::Truncated));
+    }
+
+    #[test]
+    fn the_read_buffer_moves_little_of_a_stream_of_large_frames() {
         for size in [100_000, 300_000, 1_000_000] {
             let wire = [wire(Channel::Log, &vec![7; size]), wire(Channel::Heartbeat, b"small")].concat().repeat(20);
             let (mut decoder, mut rest) = (FrameDecoder::new(Lane::Main, 1 << 20), wire.as_slice());

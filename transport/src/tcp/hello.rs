@@ -28,7 +28,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// rolling upgrade.
 ///
 /// It does not cover the messages inside the frames. The embedder sends a new one only when all peers understand it.
-pub const PROTOCOL_VERSION: u16 = 14;
+pub const PROTOCOL_VERSION: u16 = 15;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.

@@ -501,6 +501,7 @@ impl FrameError {
             Self::Version(_) => "frame_version",
             Self::Channel(_) => "frame_channel",
             Self::Checksum => "frame_checksum",
+            Self::Fragment { .. } => "frame_fragment",
             Self::Truncated => "frame_truncated",
         }
     }

@@ -27,11 +27,11 @@ use tracing::{debug, info, warn};
 use super::Shared;
 use super::carrier::Pipe;
 use super::dial::{DialError, introduce};
-use super::frame::{FRAME_HEADER_BYTES, header_of};
+use super::frame::{FRAME_HEADER_BYTES, Fragment};
 use super::hello::{Hello, Open};
 use super::queue::{LaneQueue, Phase};
 use super::socket::SharedSocket;
-use crate::{Channel, FrameParts, Lane, NodeId};
+use crate::{FrameParts, Lane, NodeId};
 
 /// Frames and parts of frames below this are copied beside their headers; larger ones are written from where they lie.
 const COPY_BYTES_MAX: usize = 4 << 10;
@@ -254,7 +254,7 @@ impl LaneTask {
                 continue;
             }
             // A directly written frame is counted only once it is complete, so its rest counts as a frame here.
-            let frames = taken.len() + usize::from(rest.is_some());
+            let frames = taken.iter().filter(|fragment| fragment.is_last()).count() + usize::from(rest.is_some());
             batch.load(rest, &mut taken);
             let bytes = batch.remaining();
             tokio::select! {
@@ -311,6 +311,19 @@ pub(super) fn set_tcp_timeouts(stream: &TcpStream, within: Duration) {
     }
 }
 
+/// Keeps the backlog in the lane's queue, where a heartbeat can overtake it. The kernel would otherwise buffer several
+/// MiB that it has not sent yet. Bytes in flight are not limited, so a distant peer gets the full bandwidth.
+#[cfg(target_os = "linux")]
+pub(super) fn limit_unsent_bytes(stream: &TcpStream) {
+    const UNSENT_BYTES_MAX: u32 = 256 << 10;
+    if let Err(error) = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn limit_unsent_bytes(_stream: &TcpStream) {}
+
 /// Which kinds of [`Stop`] interrupt a wait.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopOn {
@@ -360,8 +373,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Fills the empty batch with the `rest` of a partly written frame, then with whole frames.
-    fn load(&mut self, rest: Option<Bytes>, frames: &mut Vec<(Channel, FrameParts)>) {
+    /// Fills the empty batch with the `rest` of a partly written frame, then with fragments.
+    fn load(&mut self, rest: Option<Bytes>, fragments: &mut Vec<Fragment>) {
         debug_assert!(self.pieces.is_empty());
         if let Some(rest) = rest.filter(|rest| !rest.is_empty()) {
             self.pieces.push_back(rest);
@@ -369,10 +382,10 @@ impl Batch {
 
         let copy =
             |frame: &FrameParts| frame.slices().map(<[u8]>::len).filter(|len| *len < COPY_BYTES_MAX).sum::<usize>();
-        self.copied.reserve(frames.iter().map(|(_, f)| FRAME_HEADER_BYTES + copy(f)).sum());
-        for (channel, frame) in frames.drain(..) {
-            self.copied.extend_from_slice(&header_of(channel, frame.len(), frame.slices()));
-            frame.split(|slice| {
+        self.copied.reserve(fragments.iter().map(|fragment| FRAME_HEADER_BYTES + copy(&fragment.payload)).sum());
+        for fragment in fragments.drain(..) {
+            self.copied.extend_from_slice(&fragment.header());
+            fragment.payload.split(|slice| {
                 if slice.len() < COPY_BYTES_MAX {
                     self.copied.extend_from_slice(&slice);
                     return;
@@ -441,14 +454,15 @@ impl Jitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Channel;
     use crate::tcp::frame::encode_header;
 
     #[test]
     fn the_large_parts_of_a_frame_are_written_from_where_they_are() {
         let large = Bytes::from(vec![7; COPY_BYTES_MAX]);
-        let frame = FrameParts::new("head, tail".into(), vec![(5, large.clone()), (5, large.clone())]);
+        let mut frame = FrameParts::new("head, tail".into(), vec![(5, large.clone()), (5, large.clone())]);
         let (whole, mut batch) = (frame.clone().into_bytes(), Batch::default());
-        batch.load(None, &mut vec![(Channel::Log, frame)]);
+        batch.load(None, &mut vec![Fragment::take(Channel::Log, &mut frame)]);
         assert!(batch.pieces.iter().map(|piece| piece.as_ptr() == large.as_ptr()).eq([false, true, true, false]));
         assert!(batch.copy_to_bytes(batch.remaining()) == [&encode_header(Channel::Log, &whole)[..], &whole].concat());
     }
@@ -463,7 +477,7 @@ mod tests {
         }
         for step in [1, 13, 4096, expected.len()] {
             let mut batch = Batch::default();
-            batch.load(None, &mut frames.iter().map(|f| (Channel::Log, f.clone().into())).collect());
+            batch.load(None, &mut frames.iter().map(|f| Fragment::take(Channel::Log, &mut f.clone().into())).collect());
             assert_eq!(batch.remaining(), expected.len());
             let mut got = Vec::new();
             while batch.has_remaining() {

@@ -7,7 +7,7 @@
 //! ```
 //! 1. Frames are taken in while `Open`, and by the bulk lane also while `Parked` or `Dialing`.
 //! 2. A batch takes from every channel that has frames, in the order of the channels' numbers, up to a share each: an
-//!    urgent frame goes first in the next batch, and no channel starves.
+//!    urgent frame goes first in the next batch, and no channel starves. A large frame takes several batches.
 //! 3. While the writer is idle, the queue is empty and no frame is partly written. The sender then writes a small frame
 //!    directly, which avoids a thread switch.
 //! 4. Only the first queued frame wakes the writer.
@@ -22,12 +22,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
-use super::frame::{FRAME_HEADER_BYTES, encode_header};
+use super::frame::{FRAGMENT_BYTES, FRAME_HEADER_BYTES, Fragment, encode_header};
 use super::socket::SharedSocket;
 use crate::{Channel, FrameParts, Lane, SendError};
 
-/// The bytes that one channel may add to one batch. It always adds at least one frame.
-const SHARE_BYTES: usize = 128 << 10;
+/// A channel adds no further fragment to a batch once it has added this many bytes.
+const SHARE_BYTES: usize = FRAGMENT_BYTES;
 /// The largest frame that a sender writes to the socket itself. Copying it takes a few microseconds.
 const DIRECT_BYTES_MAX: usize = 16 << 10;
 
@@ -147,18 +147,22 @@ impl LaneQueue {
     /// Moves the next batch into `batch`, and returns the rest of a frame that must be written before it. If there is
     /// neither, marks the writer as idle, and it must await `ready`.
     #[must_use]
-    pub(super) fn fill(&self, batch: &mut Vec<(Channel, FrameParts)>) -> Option<Bytes> {
+    pub(super) fn fill(&self, batch: &mut Vec<Fragment>) -> Option<Bytes> {
         let mut state = self.state();
         let rest = state.rest.take();
         for (channel, waiting) in Channel::ALL.into_iter().zip(&mut state.waiting) {
             let mut share = 0;
             while share < SHARE_BYTES
-                && let Some(frame) = waiting.frames.pop_front()
+                && let Some(frame) = waiting.frames.front_mut()
             {
-                waiting.bytes -= frame.len();
+                let fragment = Fragment::take(channel, frame);
+                if fragment.is_last() {
+                    waiting.frames.pop_front();
+                }
+                waiting.bytes -= fragment.payload.len();
                 // The header counts too, so that even empty frames use up the share.
-                share += frame.len() + FRAME_HEADER_BYTES;
-                batch.push((channel, frame));
+                share += fragment.payload.len() + FRAME_HEADER_BYTES;
+                batch.push(fragment);
             }
         }
         state.idle = batch.is_empty() && rest.is_none();
@@ -229,7 +233,7 @@ mod tests {
         queue
     }
 
-    fn fill(queue: &LaneQueue) -> Vec<(Channel, FrameParts)> {
+    fn fill(queue: &LaneQueue) -> Vec<Fragment> {
         let mut batch = Vec::new();
         assert_eq!(queue.fill(&mut batch), None, "nothing was half written");
         batch
@@ -262,10 +266,21 @@ mod tests {
             queue.push(Channel::Log, large.clone()).unwrap();
         }
         queue.push(Channel::Heartbeat, Bytes::new()).unwrap();
-        let channels: Vec<_> = fill(&queue).into_iter().map(|(c, _)| c as u8).collect();
+        let channels: Vec<_> = fill(&queue).into_iter().map(|fragment| fragment.channel as u8).collect();
         assert_eq!(channels, [0, 2, 2, 3, 3]);
         queue.push(Channel::Vote, Bytes::new()).unwrap();
-        assert_eq!(fill(&queue).first().map(|(c, _)| *c), Some(Channel::Vote));
+        assert_eq!(fill(&queue).first().map(|fragment| fragment.channel), Some(Channel::Vote));
+    }
+
+    #[test]
+    fn a_heartbeat_overtakes_a_large_frame_that_has_begun() {
+        let queue = open(10, 1 << 30);
+        queue.push(Channel::Log, Bytes::from(vec![0; FRAGMENT_BYTES + 1])).unwrap();
+        let next_batch = || Vec::from_iter(fill(&queue).iter().map(|it| (it.channel, it.payload.len())));
+        assert_eq!(next_batch(), [(Channel::Log, FRAGMENT_BYTES)]);
+        queue.push(Channel::Heartbeat, Bytes::new()).unwrap();
+        assert_eq!(next_batch(), [(Channel::Heartbeat, 0), (Channel::Log, 1)]);
+        assert!(!queue.has_frames());
     }
 
     #[test]

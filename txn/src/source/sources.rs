@@ -314,6 +314,6 @@ async fn report((name, database): (String, Arc<Database>)) -> Report {
     Report { name, is_configured: true, cursor: None, backlog: backlog.unwrap_or_default(), failure }
 }
 
-const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Forward };
+const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Service };
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_READ_PAUSE: Duration = Duration::from_millis(50);

@@ -242,7 +242,7 @@ fn probe(store: &dyn ObjectStore, id: u64) -> Result<(), String> {
     }
 }
 
-const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Forward };
+const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Service };
 /// Objects that one job puts at once.
 const UPLOADS_MAX: usize = 3;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);

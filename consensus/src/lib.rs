@@ -80,7 +80,7 @@ pub use config::{Config, ConfigError, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-pub use parts::{Forced, RoundId};
+pub use parts::{Forced, PullKind, RoundId};
 #[cfg(all(feature = "check", any(feature = "raft", feature = "paxos", feature = "zab")))]
 pub use parts::{Hashed, StateHash};
 pub use protocol::Protocol;

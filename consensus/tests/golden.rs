@@ -1,4 +1,4 @@
-//! The bytes of every message, as release 0.3.0 sends them. Members of later releases must send and read the same.
+//! The bytes of every message, which all members with one `PROTOCOL_VERSION` must send and read alike.
 //!
 //! Never change a line of `tests/golden/`. A new kind of message adds a line at the end. Within a message, no two
 //! fields have the same value, so fields cannot change places unnoticed.
@@ -11,7 +11,9 @@ use bytes::{Bytes, BytesMut};
 use triune_consensus::paxos::{Accept, PaxosMsg};
 use triune_consensus::raft::{AppendOutcome, RaftMsg};
 use triune_consensus::zab::{Claim, LeaderPhase, SyncId, ZabMsg};
-use triune_consensus::{Configuration, Entry, Epoch, Index, Position, RoundId, Run, SnapshotMark, SnapshotMeta, Wire};
+use triune_consensus::{
+    Configuration, Entry, Epoch, Index, Position, PullKind, RoundId, Run, SnapshotMark, SnapshotMeta, Wire,
+};
 use triune_transport::{Nanos, NodeId};
 
 const EPOCH: Epoch = Epoch(9);
@@ -75,7 +77,7 @@ fn raft_sends_the_released_bytes() {
         RaftMsg::Chunk { term, position: PREV, offset: 100, data: data() },
         RaftMsg::ChunkReply { term, position: PREV, upto: 100 },
         RaftMsg::Suffix { term, last: LAST, ctx: 100, prev: PREV, entries: entries() },
-        RaftMsg::SuffixAsk { term, at: PREV, ctx: 100 },
+        RaftMsg::SuffixAsk { term, at: PREV, ctx: 100, kind: PullKind::Probe },
     ];
     check(include_str!("golden/raft.hex"), &messages);
 }
@@ -101,7 +103,7 @@ fn paxos_sends_the_released_bytes() {
         PaxosMsg::NotAccepted { promised: ballot, led: true, stopped: LAST },
         PaxosMsg::Missing { after: PREV },
         PaxosMsg::Decided { prev: PREV, decided: COMMIT, entries: entries() },
-        PaxosMsg::Pull { ballot, after: PREV },
+        PaxosMsg::Pull { ballot, after: PREV, kind: PullKind::Probe },
         PaxosMsg::Suffix { ballot, prev: PREV, last: LAST, entries: entries() },
         PaxosMsg::Accept(accept),
         PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Matched(MATCHED) },
@@ -134,7 +136,7 @@ fn zab_sends_the_released_bytes() {
         ZabMsg::NewEpoch { epoch, lifted: true },
         ZabMsg::AckEpoch { epoch, sync, promised: true, repairing: MATCHED, claim },
         ZabMsg::Outdated { accepted: epoch },
-        ZabMsg::Pull { epoch, after: PREV },
+        ZabMsg::Pull { epoch, after: PREV, kind: PullKind::Probe },
         ZabMsg::History { epoch, prev: PREV, entries: entries() },
         ZabMsg::Trunc { epoch, sync, to: PREV },
         ZabMsg::Diff { epoch, sync, prev: PREV, entries: entries() },

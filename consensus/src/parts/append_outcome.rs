@@ -107,14 +107,26 @@ impl Progress {
         }
     }
 
-    /// Returns to probing when messages in flight seem lost. A probe times out sooner than a window.
-    pub(crate) fn probe_if_stalled(&mut self, now: Nanos, cfg: &Config) {
+    /// If the appends in flight are overdue, returns the position for an empty append that finds out whether they were
+    /// lost. A single append is overdue sooner than a window.
+    pub(crate) fn begin_loss_probe(&mut self, log: &Log, now: Nanos, cfg: &Config) -> Option<Position> {
         let probe_timeout = Nanos(cfg.heartbeat.0 * 2);
         let window_timeout = Nanos(cfg.election_min.0 / 2).max(probe_timeout);
         let timeout = if self.state == State::Probe { probe_timeout } else { window_timeout };
-        if self.is_stalled(now, timeout) {
-            self.probe_again();
+        if !self.is_stalled(now, timeout) {
+            return None;
         }
+        let Some(prev) = log.position_at(self.next.prev()) else {
+            // The log was compacted meanwhile, so the peer needs a snapshot in any case.
+            self.probe_again();
+            return None;
+        };
+        if self.state == State::Probe {
+            self.probed_at = Some(now);
+        } else {
+            self.moved_at = now;
+        }
+        Some(prev)
     }
 
     /// Treats the appends in flight as lost, and probes from the first of them. A snapshot goes on.

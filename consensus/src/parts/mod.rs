@@ -22,6 +22,7 @@
 //! | `membership` | the configuration that results from a change |
 //! | `force` | turning a stopped replica into a single-member cluster |
 //! | `transfer`, `timer` | leadership transfer; the election timer |
+//! | `pull` | requests for entries outside normal replication |
 //! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
 //! | `bugs` | the switch for planted bugs |
@@ -47,6 +48,7 @@ mod lease;
 mod log;
 mod membership;
 mod progress;
+mod pull;
 mod reads;
 mod recovery;
 mod repair;
@@ -78,6 +80,7 @@ pub(crate) use lease::LeaseDemand;
 pub(crate) use log::{Log, cost};
 pub(crate) use membership::config_after;
 pub(crate) use progress::{Progress, Sending, State};
+pub use pull::PullKind;
 pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
 pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
 pub(crate) use repair::{Intact, Repair, intact};

@@ -4,7 +4,7 @@
 //! `append_outcome` handles the responses.
 //!
 //! ```text
-//!             rejected, stalled, new link
+//!                rejected, or a new link
 //!        ┌────────────────────────────────┐
 //!        ▼                                │
 //!      Probe ───── acknowledged ─────► Replicate
@@ -15,6 +15,8 @@
 //! ```
 //! 1. `matched < next`.
 //! 2. `matched` never decreases within an epoch, and is at most what the peer has stored durably.
+//! 3. No timer retransmits entries, because a late acknowledgement may only mean a busy link. The leader sends an empty
+//!    append behind them, as TCP sends a tail loss probe (RFC 8985). The peer rejects it if they were lost.
 //!
 //! Entries are *released* when compaction discards them. A *round* is one numbered broadcast of heartbeats. A *boot* is
 //! the random number that identifies one start of a replica.
@@ -72,7 +74,7 @@ pub(crate) struct Progress {
     inflight_bytes: usize,
     /// When the outstanding probe was sent.
     pub(crate) probed_at: Option<Nanos>,
-    /// When `matched` last rose, or the window was last empty.
+    /// When `matched` last rose, the window was last empty, or a loss probe was sent.
     pub(crate) moved_at: Nanos,
     /// When the peer's last message in this epoch arrived.
     pub(crate) heard_at: Nanos,
@@ -256,7 +258,7 @@ impl Progress {
         cfg.snapshot_bytes_per_s.saturating_mul(2_u64.saturating_pow(doublings))
     }
 
-    /// Whether appends seem lost: some are in flight, and none was acknowledged within `timeout`.
+    /// Whether appends may be lost: some are in flight, and none was acknowledged within `timeout`.
     pub(crate) fn is_stalled(&self, now: Nanos, timeout: Nanos) -> bool {
         match self.state {
             State::Probe => self.probed_at.is_some_and(|at| now.since(at) >= timeout),

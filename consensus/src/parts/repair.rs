@@ -32,7 +32,7 @@ use triune_transport::Nanos;
 use super::Batch;
 #[cfg(feature = "check")]
 use super::StateHash;
-use crate::Recovered;
+use crate::{PullKind, Recovered};
 
 /// The usable part of a recovered log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,18 +89,18 @@ pub(crate) struct Repair {
     upto: Index,
     /// The first damaged index that is still on disk.
     stale_from: Option<Index>,
-    /// When the leader was last asked for more.
+    /// The unanswered request to the leader, and when it was sent.
     #[cfg_attr(
         not(any(feature = "raft", feature = "paxos")),
         allow(dead_code, reason = "Zab repairs by synchronizing")
     )]
-    asked_at: Option<Nanos>,
+    request: Option<(PullKind, Nanos)>,
 }
 
 impl Repair {
     /// Starts the repair of a log that ended at `upto` and is damaged from `stale_from` on.
     const fn new(upto: Index, stale_from: Option<Index>) -> Self {
-        Self { upto, stale_from, asked_at: None }
+        Self { upto, stale_from, request: None }
     }
 
     /// Returns the repair for a log that ends at `last`, from newly `lost` entries or an unfinished repair `marked` in
@@ -127,29 +127,42 @@ impl Repair {
         }
     }
 
-    /// Returns whether to send a request to the leader now, and if so records it. A request is repeated after
-    /// `timeout`.
+    /// Returns the request to send to the leader now, if any, and records it. A probe follows after each `timeout`.
     #[cfg(any(feature = "raft", feature = "paxos"))]
-    pub(crate) fn try_begin_request(&mut self, now: Nanos, timeout: Nanos) -> bool {
-        let due = self.asked_at.is_none_or(|at| now.since(at) >= timeout);
-        if due {
-            self.asked_at = Some(now);
+    pub(crate) fn try_begin_request(&mut self, now: Nanos, timeout: Nanos) -> Option<PullKind> {
+        let kind = match self.request {
+            None => PullKind::Entries,
+            Some((_, at)) if now.since(at) >= timeout => PullKind::Probe,
+            Some(_) => return None,
+        };
+        self.request = Some((kind, now));
+        Some(kind)
+    }
+
+    /// Handles a response whose new entries are in `batch`. The next request is due after progress, or if a probe has
+    /// found a loss. After any other response it would start a busy loop.
+    #[cfg(any(feature = "raft", feature = "paxos"))]
+    pub(crate) fn on_response(&mut self, batch: &Batch) {
+        if !batch.entries.is_empty() || matches!(self.request, Some((PullKind::Probe, _))) {
+            self.allow_next_request();
         }
-        due
     }
 
     /// Allows the next request, after a response or a leader change.
     #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) const fn allow_next_request(&mut self) {
-        self.asked_at = None;
+        self.request = None;
     }
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { upto, stale_from, asked_at } = self;
+        let Self { upto, stale_from, request } = self;
         hash.index(*upto);
         hash.option(*stale_from, StateHash::index);
-        hash.option(*asked_at, StateHash::age);
+        hash.option(*request, |hash, (kind, at)| {
+            hash.number(kind as u64);
+            hash.age(at);
+        });
     }
 }
 

@@ -366,7 +366,9 @@ impl Paxos {
             return;
         };
         peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
-        peer.probe_if_stalled(self.now, &self.cfg);
+        if let Some(prev) = peer.begin_loss_probe(&self.log, self.now, &self.cfg) {
+            self.send_accept(from, prev, Vec::new(), out);
+        }
         self.confirm_reads(out);
         let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
         if must_repeat {

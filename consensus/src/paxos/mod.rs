@@ -385,7 +385,7 @@ impl Paxos {
             }
             PaxosMsg::Missing { after } => self.on_missing(from, after, out),
             PaxosMsg::Decided { prev, decided, entries } => self.on_decided(from, prev, decided, entries, out),
-            PaxosMsg::Pull { ballot, after } => self.on_pull(from, ballot, after, out),
+            PaxosMsg::Pull { ballot, after, kind } => self.on_pull(from, ballot, after, kind, out),
             PaxosMsg::Suffix { ballot, prev, last, entries } => self.on_suffix(from, ballot, prev, last, entries, out),
             PaxosMsg::Accept(accept) => self.on_accept(from, accept, out),
             PaxosMsg::Accepted { ballot, outcome } => self.on_accepted(from, ballot, outcome, out),

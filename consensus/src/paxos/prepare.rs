@@ -35,7 +35,7 @@ use super::{Paxos, ballot, wire::PaxosMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{explain, has_bug};
-use crate::{Effect, Effects, FetchId, Role};
+use crate::{Effect, Effects, FetchId, PullKind, Role};
 
 /// Why a replica runs phase 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Paxos {
             return;
         };
         if self.hears(node) {
-            self.pull(out);
+            self.pull(PullKind::Probe, out);
         } else {
             self.drop_source(node, out);
         }
@@ -242,16 +242,16 @@ impl Paxos {
                 if let Some(prepare) = self.prepare.as_mut() {
                     prepare.source = Some((node, decided));
                 }
-                self.pull(out);
+                self.pull(PullKind::Entries, out);
             }
             _ => self.become_leader(out),
         }
     }
 
     /// Requests the next piece of the log that is being adopted.
-    fn pull(&self, out: &mut Effects<PaxosMsg>) {
+    fn pull(&self, kind: PullKind, out: &mut Effects<PaxosMsg>) {
         if let Some((node, after)) = self.prepare.as_ref().and_then(|prepare| prepare.source) {
-            let msg = PaxosMsg::Pull { ballot: self.promised, after };
+            let msg = PaxosMsg::Pull { ballot: self.promised, after, kind };
             self.send(node, Channel::Log, msg, self.after_hard_state(), out);
         }
     }
@@ -284,7 +284,7 @@ impl Paxos {
             self.truncate_after(last.index);
             self.become_leader(out);
         } else {
-            self.pull(out);
+            self.pull(PullKind::Entries, out);
         }
     }
 
@@ -407,9 +407,16 @@ impl Paxos {
 
     /// Serves the promised log to a candidate, or a leader's log to a follower under repair. While the candidate
     /// copies a promised log, only a handover can change it, and that keeps every chosen entry.
-    pub(super) fn on_pull(&mut self, from: NodeId, ballot: Epoch, after: Position, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn on_pull(
+        &mut self,
+        from: NodeId,
+        ballot: Epoch,
+        after: Position,
+        kind: PullKind,
+        out: &mut Effects<PaxosMsg>,
+    ) {
         if ballot == self.promised && self.role == Role::Leader {
-            self.serve_repair(from, after, out);
+            self.serve_repair(from, after, kind, out);
             return;
         }
         if ballot != self.promised || self.role != Role::Follower || self.amnesia {
@@ -433,7 +440,8 @@ impl Paxos {
         let first = after.index.next();
         let last = self.log.last().index;
         let bytes_max = self.cfg.append_bytes_max;
-        if first > last || self.log.cached(first, last, bytes_max, &mut entries).is_some() {
+        let is_empty = kind == PullKind::Probe || first > last;
+        if is_empty || self.log.cached(first, last, bytes_max, &mut entries).is_some() {
             self.send_suffix(from, after, entries, out);
             return;
         }

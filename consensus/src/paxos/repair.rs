@@ -38,7 +38,7 @@ use super::{
     prepare::SuffixFetch,
     wire::{Accept, PaxosMsg},
 };
-use crate::{Effect, Effects};
+use crate::{Effect, Effects, PullKind};
 
 // The replica under repair.
 impl Paxos {
@@ -51,18 +51,17 @@ impl Paxos {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        let is_due = repair.try_begin_request(self.now, timeout);
-        if is_due {
-            self.ask_leader_after(self.log.last(), out);
+        if let Some(kind) = repair.try_begin_request(self.now, timeout) {
+            self.ask_leader_after(self.log.last(), kind, out);
         }
     }
 
-    fn ask_leader_after(&self, after: Position, out: &mut Effects<PaxosMsg>) {
+    fn ask_leader_after(&self, after: Position, kind: PullKind, out: &mut Effects<PaxosMsg>) {
         if let Some(leader) = self.leader {
             self.send(
                 leader,
                 Channel::Log,
-                PaxosMsg::Pull { ballot: self.promised, after },
+                PaxosMsg::Pull { ballot: self.promised, after, kind },
                 self.after_hard_state(),
                 out,
             );
@@ -75,17 +74,14 @@ impl Paxos {
         if prev.index > self.log.last().index {
             self.drive_repair(out);
         } else {
-            self.ask_leader_after(self.log.last_at_most(prev.index, prev.epoch), out);
+            self.ask_leader_after(self.log.last_at_most(prev.index, prev.epoch), PullKind::Entries, out);
         }
     }
 
     /// Requests the next piece if an accept brought new entries.
     pub(super) fn continue_repair(&mut self, out: &mut Effects<PaxosMsg>) {
-        // Ask again at once only after progress. Otherwise a useless answer would start a busy loop.
-        if !self.batch.entries.is_empty()
-            && let Some(repair) = &mut self.repair
-        {
-            repair.allow_next_request();
+        if let Some(repair) = &mut self.repair {
+            repair.on_response(&self.batch);
         }
         self.drive_repair(out);
     }
@@ -118,7 +114,7 @@ impl Paxos {
 impl Paxos {
     /// Sends a follower under repair the entries after the last position where its log may agree, in addition to normal
     /// replication.
-    pub(super) fn serve_repair(&mut self, to: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn serve_repair(&mut self, to: NodeId, after: Position, kind: PullKind, out: &mut Effects<PaxosMsg>) {
         let base = self.log.base().index;
         let now = self.now;
         let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&to)) else {
@@ -135,7 +131,8 @@ impl Paxos {
         let first = prev.index.next();
         let last = self.log.last().index;
         let mut entries = out.spare_entries();
-        if first > last || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
+        let is_empty = kind == PullKind::Probe || first > last;
+        if is_empty || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
             self.send_accept(to, prev, entries, out);
             return;
         }
@@ -147,7 +144,7 @@ impl Paxos {
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }
 
-    /// Sends a follower under repair the entries after `prev`, without changing its progress.
+    /// Sends the entries after `prev` and requests a reply, without changing the peer's progress.
     pub(super) fn send_accept(&self, to: NodeId, prev: Position, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;

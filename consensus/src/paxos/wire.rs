@@ -30,7 +30,7 @@ use crate::parts::{
     AppendOutcome, Cursor, RoundId, SMALL_BYTES_MAX, entries_len, put_bytes, put_entries, put_head, put_meta,
     put_position, put_round,
 };
-use crate::{SnapshotMeta, Wire, WireError};
+use crate::{PullKind, SnapshotMeta, Wire, WireError};
 
 /// Phase 2a: accept these entries after `prev`.
 #[derive(Clone, Debug, PartialEq)]
@@ -113,6 +113,7 @@ pub enum PaxosMsg {
         ballot: Epoch,
         /// A position decided at both replicas, or the end of the requester's intact log.
         after: Position,
+        kind: PullKind,
     },
     /// One piece of the requested suffix.
     Suffix {
@@ -274,9 +275,10 @@ impl Wire for PaxosMsg {
                 buf.put_u64_le(decided.0);
                 put_entries(buf, entries, put_section);
             }
-            Self::Pull { ballot, after } => {
+            Self::Pull { ballot, after, kind } => {
                 put_head(buf, PULL, *ballot);
                 put_position(buf, *after);
+                buf.put_u8(*kind as u8);
             }
             Self::Suffix { ballot, prev, last, entries } => {
                 put_head(buf, SUFFIX, *ballot);
@@ -389,7 +391,9 @@ impl Wire for PaxosMsg {
                 let decided = cursor.index()?;
                 Self::Decided { prev, decided, entries: cursor.entries(prev, spare)? }
             }
-            PULL => Self::Pull { ballot: cursor.epoch()?, after: cursor.position()? },
+            PULL => {
+                Self::Pull { ballot: cursor.epoch()?, after: cursor.position()?, kind: PullKind::read(&mut cursor)? }
+            }
             SUFFIX => {
                 let ballot = cursor.epoch()?;
                 let prev = cursor.position()?;
@@ -505,7 +509,7 @@ mod tests {
                 2 => PaxosMsg::Prepare { ballot, transfer: flag.then_some(ballot) },
                 3 => PaxosMsg::Promise { ballot, accepted: ballot, last },
                 4 => PaxosMsg::NotAccepted { promised: ballot, led: flag, stopped: last },
-                5 => PaxosMsg::Pull { ballot, after: last },
+                5 => PaxosMsg::Pull { ballot, after: last, kind: PullKind::Probe },
                 6 => PaxosMsg::Missing { after: last },
                 7 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Matched(index) },
                 8 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Rejected { prev: index, hint: last } },

@@ -376,7 +376,7 @@ impl Raft {
             RaftMsg::Suffix { term, last, ctx, prev, entries } => {
                 self.on_suffix(from, Suffix { term, last, ctx, prev, entries }, out);
             }
-            RaftMsg::SuffixAsk { term: _, at, ctx } => self.on_suffix_ask(from, at, ctx, out),
+            RaftMsg::SuffixAsk { term: _, at, ctx, kind } => self.on_suffix_ask(from, at, ctx, kind, out),
         }
     }
 

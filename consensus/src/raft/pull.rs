@@ -34,7 +34,7 @@ use super::{Raft, wire::RaftMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::has_bug;
-use crate::{Effect, Effects, FetchId, Role};
+use crate::{Effect, Effects, FetchId, PullKind, Role};
 
 /// The fields of a received [`RaftMsg::Suffix`].
 pub(super) struct Suffix {
@@ -94,7 +94,14 @@ impl Raft {
     }
 
     /// Answers a request for the entries after `at`: as a leader for a repair, otherwise for a pull.
-    pub(super) fn on_suffix_ask(&mut self, from: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
+    pub(super) fn on_suffix_ask(
+        &mut self,
+        from: NodeId,
+        at: Position,
+        ctx: u64,
+        kind: PullKind,
+        out: &mut Effects<RaftMsg>,
+    ) {
         let base = self.log.base().index;
         let Some(lead) = self.lead.as_mut() else {
             if ctx == PULL_CTX && self.is_newer_than(at) && self.may_serve_pull(from) {
@@ -108,6 +115,8 @@ impl Raft {
         peer.heard_at = self.now;
         if at.index < base {
             peer.need_snapshot(at.index);
+        } else if kind == PullKind::Probe {
+            self.send_suffix(from, ctx, self.log.last_at_most(at.index, at.epoch), Vec::new(), out);
         } else {
             self.serve_suffix(from, at, ctx, out);
         }
@@ -189,7 +198,7 @@ impl Raft {
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         if !self.log.matches(prev) {
             // The piece does not continue this log. Ask again from the last position where both logs may agree.
-            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, out);
+            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, PullKind::Entries, out);
             return;
         }
 
@@ -205,7 +214,7 @@ impl Raft {
 
         if self.log.last() < last {
             self.restart_election_timer();
-            self.ask_for_suffix(from, self.log.last(), PULL_CTX, out);
+            self.ask_for_suffix(from, self.log.last(), PULL_CTX, PullKind::Entries, out);
         } else if !self.awaits_other_candidate() {
             // The copy is complete, so campaign at once.
             self.election.set(self.now);
@@ -218,8 +227,15 @@ impl Raft {
         self.vote.is_some_and(|node| node != self.cfg.node) && self.log.last().epoch < self.term
     }
 
-    pub(super) fn ask_for_suffix(&self, of: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
-        let msg = RaftMsg::SuffixAsk { term: self.term, at, ctx };
+    pub(super) fn ask_for_suffix(
+        &self,
+        of: NodeId,
+        at: Position,
+        ctx: u64,
+        kind: PullKind,
+        out: &mut Effects<RaftMsg>,
+    ) {
+        let msg = RaftMsg::SuffixAsk { term: self.term, at, ctx, kind };
         self.send(of, Channel::Log, msg, self.after_hard_state(), out);
     }
 }

@@ -17,7 +17,7 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, Suffix, wire::RaftMsg};
-use crate::Effects;
+use crate::{Effects, PullKind};
 
 impl Raft {
     /// Requests the entries after the intact part, unless a request is pending.
@@ -29,9 +29,8 @@ impl Raft {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        let is_due = repair.try_begin_request(self.now, timeout);
-        if is_due {
-            self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, out);
+        if let Some(kind) = repair.try_begin_request(self.now, timeout) {
+            self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, kind, out);
         }
     }
 
@@ -40,7 +39,7 @@ impl Raft {
         if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
             for node in others {
-                self.ask_for_suffix(node, self.log.last(), self.cfg.boot, out);
+                self.ask_for_suffix(node, self.log.last(), self.cfg.boot, PullKind::Entries, out);
             }
         }
     }
@@ -54,7 +53,13 @@ impl Raft {
             return;
         }
         if !self.log.matches(prev) {
-            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), self.cfg.boot, out);
+            self.ask_for_suffix(
+                from,
+                self.log.last_at_most(prev.index, prev.epoch),
+                self.cfg.boot,
+                PullKind::Entries,
+                out,
+            );
             return;
         }
         // Up to here, the log is known to equal the leader's.
@@ -70,11 +75,8 @@ impl Raft {
             return;
         }
 
-        // Ask again at once only after progress. Otherwise a useless answer would start a busy loop.
-        if !self.batch.entries.is_empty()
-            && let Some(repair) = &mut self.repair
-        {
-            repair.allow_next_request();
+        if let Some(repair) = &mut self.repair {
+            repair.on_response(&self.batch);
         }
         self.drive_repair(out);
     }

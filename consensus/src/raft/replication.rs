@@ -166,7 +166,10 @@ impl Raft {
             return;
         };
         peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
-        peer.probe_if_stalled(self.now, &self.cfg);
+        if let Some(prev) = peer.begin_loss_probe(&self.log, self.now, &self.cfg) {
+            let msg = RaftMsg::Append { term, prev, commit: Index::ZERO, matched: peer.matched, entries: Vec::new() };
+            self.send(from, Channel::Log, msg, IoSeq::NONE, out);
+        }
         self.confirm_reads(out);
         let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
         if must_repeat {
@@ -330,7 +333,8 @@ impl Raft {
         }
 
         let last_new = Index(prev.index.0 + entries.len() as u64);
-        let needs_reply = !entries.is_empty();
+        // An empty append either announces a commit index, or is a loss probe.
+        let needs_reply = !entries.is_empty() || commit == Index::ZERO;
         if !self.append_received(entries) {
             return;
         }

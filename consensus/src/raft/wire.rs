@@ -26,7 +26,7 @@ use crate::parts::{
     AppendOutcome, Cursor, RoundId, SMALL_BYTES_MAX, entries_len, put_bytes, put_entries, put_head, put_meta,
     put_position, put_round,
 };
-use crate::{SnapshotMeta, Wire, WireError};
+use crate::{PullKind, SnapshotMeta, Wire, WireError};
 
 /// A message between Raft replicas.
 #[derive(Clone, Debug, PartialEq)]
@@ -155,6 +155,7 @@ pub enum RaftMsg {
         at: Position,
         /// Echoed in the reply: the boot of a replica that repairs its log, else 0.
         ctx: u64,
+        kind: PullKind,
     },
     /// Acknowledges snapshot bytes.
     ChunkReply {
@@ -282,10 +283,11 @@ impl Wire for RaftMsg {
                 put_position(buf, *prev);
                 put_entries(buf, entries, put_section);
             }
-            Self::SuffixAsk { term, at, ctx } => {
+            Self::SuffixAsk { term, at, ctx, kind } => {
                 put_head(buf, SUFFIX_ASK, *term);
                 put_position(buf, *at);
                 buf.put_u64_le(*ctx);
+                buf.put_u8(*kind as u8);
             }
             Self::ChunkReply { term, position, upto } => {
                 put_head(buf, CHUNK_REPLY, *term);
@@ -365,7 +367,12 @@ impl Wire for RaftMsg {
                 let prev = cursor.position()?;
                 Self::Suffix { term, last, ctx, prev, entries: cursor.entries(prev, spare)? }
             }
-            SUFFIX_ASK => Self::SuffixAsk { term: cursor.epoch()?, at: cursor.position()?, ctx: cursor.u64()? },
+            SUFFIX_ASK => Self::SuffixAsk {
+                term: cursor.epoch()?,
+                at: cursor.position()?,
+                ctx: cursor.u64()?,
+                kind: PullKind::read(&mut cursor)?,
+            },
             CHUNK_REPLY => {
                 Self::ChunkReply { term: cursor.epoch()?, position: cursor.position()?, upto: cursor.u64()? }
             }
@@ -430,7 +437,7 @@ mod tests {
                 8 => RaftMsg::TimeoutNow { term },
                 11 => RaftMsg::Sleep { term, last },
                 9 => RaftMsg::Chunk { term, position: last, offset: n, data },
-                12 => RaftMsg::SuffixAsk { term, at: last, ctx: n },
+                12 => RaftMsg::SuffixAsk { term, at: last, ctx: n, kind: PullKind::Probe },
                 _ => RaftMsg::ChunkReply { term, position: last, upto: n },
             }
         })

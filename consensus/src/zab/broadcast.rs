@@ -353,7 +353,6 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         let now = self.now;
-        let timeout = Nanos(self.cfg.election_min.0 / 2).max(Nanos(self.cfg.heartbeat.0 * 2));
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
             return;
         };
@@ -365,15 +364,43 @@ impl Zab {
         progress.heard_round(round, vote_delay, &lead.rounds, now, &self.cfg);
         // Resend a commit that the transport may have dropped.
         progress.commit_sent = progress.commit_sent.min(commit);
-        if progress.is_stalled(now, timeout) && progress.state != State::Snapshot {
-            self.abandon_peer_sync(from);
-        }
+        self.probe_if_stalled(from, out);
         self.confirm_reads(out);
         let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
         if must_repeat {
             self.drive_transfer(out);
         }
         self.hand_over_if_removed(out);
+    }
+
+    /// Sends a loss probe if the peer's acknowledgements are overdue: a message without entries that continues its
+    /// stream. The peer acknowledges it, or finds a gap and synchronizes again.
+    fn probe_if_stalled(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
+        let timeout = self.sync_timeout().max(Nanos(self.cfg.heartbeat.0 * 2));
+        let Some(lead) = self.lead.as_mut() else { return };
+        let epoch = lead.epoch;
+        let Some(peer) = lead.peers.get_mut(&node) else { return };
+        let Some(sync) = peer.sync else { return };
+        let awaits_ack_leader = peer.announced && !peer.up_to_date;
+        let is_overdue = awaits_ack_leader && self.now.since(peer.progress.moved_at) >= timeout;
+        if !is_overdue && !peer.progress.is_stalled(self.now, timeout) {
+            return;
+        }
+        let Some(prev) = self.log.position_at(peer.progress.next.prev()) else {
+            // The log was compacted meanwhile, and a snapshot needs a new synchronization.
+            peer.abandon_sync();
+            return;
+        };
+
+        peer.progress.moved_at = self.now;
+        let msg = if awaits_ack_leader {
+            ZabMsg::NewLeader { epoch, sync, last: prev, round: self.reads.last_round() }
+        } else if peer.announced {
+            ZabMsg::Propose { epoch, sync, prev, commit: Index::ZERO, entries: Vec::new() }
+        } else {
+            ZabMsg::Diff { epoch, sync, prev, entries: Vec::new() }
+        };
+        self.send(node, Channel::Log, msg, IoSeq::NONE, out);
     }
 
     /// Abandons a peer's synchronization, because messages to it may be lost. The next ping makes it start another.
@@ -589,14 +616,17 @@ impl Zab {
         let waited = now.since(follow.moved_at);
         let must_restart = match follow.stage {
             Stage::Asked => waited >= Nanos(self.cfg.heartbeat.0 * 2),
-            Stage::Promised => waited >= timeout && !self.receiver.is_installing(),
+            // Once the leader has begun this synchronization, its probes find any loss. A DIFF may take long.
+            Stage::Promised => follow.sync != sync && waited >= timeout && !self.receiver.is_installing(),
             // The leader names another synchronization, so it has abandoned this one. Pings use another channel, and
             // one that was sent before NEWLEADER proves nothing.
             Stage::Synced | Stage::Broadcast => round.count > follow.round && follow.sync != sync,
         };
-        let is_stuck = follow.stage == Stage::Synced && waited >= timeout;
-        if must_restart || is_stuck {
+        if must_restart {
             self.resync(out);
+        } else if follow.stage == Stage::Synced && waited >= timeout {
+            // UPTODATE is lost, or waits behind proposals. The leader sends it again for each ACK-LD.
+            self.ack_leader(out);
         }
     }
 }

@@ -56,7 +56,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::wire::{CLAIM_RUNS_MAX, Claim, LeaderPhase, SyncId, ZabMsg};
 use super::{Claimed, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
 use crate::parts::{Repair, explain, has_bug};
-use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
+use crate::{Configuration, Effect, Effects, FetchId, PullKind, Role, RoundId};
 
 /// A piece of this follower's history that is being read for the prospective leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,7 +256,7 @@ impl Zab {
             lead.since = self.now;
         }
         self.track_members();
-        self.pull_next(out);
+        self.pull_next(PullKind::Entries, out);
     }
 
     /// A committed position that both histories must contain.
@@ -266,7 +266,7 @@ impl Zab {
     }
 
     /// Requests the next piece, or proceeds once the history is complete.
-    pub(super) fn pull_next(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn pull_next(&mut self, kind: PullKind, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let last = self.log.last();
         let Some(lead) = self.lead.as_mut() else {
@@ -282,7 +282,7 @@ impl Zab {
         pulling.moved_at = now;
         let source = pulling.source;
         let epoch = lead.epoch;
-        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last }, self.after_hard_state(), out);
+        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last, kind }, self.after_hard_state(), out);
     }
 
     /// Appends a piece of the best history, and requests the next.
@@ -307,7 +307,7 @@ impl Zab {
             return;
         }
         if self.append_received(entries) {
-            self.pull_next(out);
+            self.pull_next(PullKind::Entries, out);
         }
     }
 }
@@ -455,7 +455,14 @@ impl Zab {
     }
 
     /// Sends the prospective leader the entries after `after`.
-    pub(super) fn on_pull(&mut self, from: NodeId, epoch: Epoch, after: Position, out: &mut Effects<ZabMsg>) {
+    pub(super) fn on_pull(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        after: Position,
+        kind: PullKind,
+        out: &mut Effects<ZabMsg>,
+    ) {
         let has_promised =
             self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
         if !has_promised {
@@ -475,7 +482,7 @@ impl Zab {
         let first = after.index.next();
         let last = self.log.last().index;
         let mut entries = out.spare_entries();
-        if self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
+        if kind == PullKind::Probe || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
             self.send(from, Channel::Log, ZabMsg::History { epoch, prev: after, entries }, IoSeq::NONE, out);
             return;
         }

@@ -95,8 +95,8 @@ use crate::parts::{
     release, report_role,
 };
 use crate::{
-    AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
-    Role, RoleChange, RoundId, View,
+    AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, PullKind, RecoverError,
+    Recovered, Role, RoleChange, RoundId, View,
 };
 
 /// One Zab replica.
@@ -335,7 +335,7 @@ impl Zab {
                 self.on_ack_epoch(from, epoch, Claimed { sync, promised, repairing, claim: *claim }, out);
             }
             ZabMsg::Outdated { accepted } => self.on_outdated(accepted, out),
-            ZabMsg::Pull { epoch, after } => self.on_pull(from, epoch, after, out),
+            ZabMsg::Pull { epoch, after, kind } => self.on_pull(from, epoch, after, kind, out),
             ZabMsg::History { epoch, prev, entries } => self.on_history(from, epoch, prev, entries, out),
             ZabMsg::Trunc { epoch, sync, to } => self.on_trunc(from, epoch, sync, to, out),
             ZabMsg::Diff { epoch, sync, prev, entries } => self.on_diff(from, epoch, sync, prev, entries, out),
@@ -399,7 +399,7 @@ impl Zab {
             {
                 self.broadcast_ping(out);
                 if self.now.since(moved_at) >= Nanos(self.cfg.heartbeat.0 * 2) {
-                    self.pull_next(out);
+                    self.pull_next(PullKind::Probe, out);
                 }
             }
             Phase::Synchronization | Phase::Broadcast if self.config().is_commit_quorum(heard) => {

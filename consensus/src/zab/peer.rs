@@ -7,7 +7,7 @@
 //! | ACK-LD arrives | counts the peer towards quorums | `has_history` |
 //! | the leader is established | sends UPTODATE, then commits | `up_to_date` |
 //!
-//! A new link session or a long time without acknowledgements ends the synchronization ([`Peer::abandon_sync`]).
+//! A new link session ends the synchronization ([`Peer::abandon_sync`]).
 //!
 //! 1. A peer counts towards a quorum only after ACK-LD. Before that its current epoch (f.a) is older, so a later
 //!    discovery could miss its entries.

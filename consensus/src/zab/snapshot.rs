@@ -24,7 +24,7 @@ use super::{Batch, Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots};
-use crate::{Effect, Effects, Entry, FetchId, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
+use crate::{Effect, Effects, Entry, FetchId, PullKind, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for ZabMsg {
     fn offer(epoch: Epoch, meta: SnapshotMeta) -> Self {
@@ -192,7 +192,7 @@ impl Zab {
             // Continue without the snapshot. The first call acts only on a follower, the second only on a leader that
             // pulls.
             self.resync(out);
-            self.pull_next(out);
+            self.pull_next(PullKind::Entries, out);
         }
         is_covered
     }
@@ -241,7 +241,7 @@ impl Zab {
             self.note_sync_progress();
             self.acknowledge(out);
         }
-        self.pull_next(out);
+        self.pull_next(PullKind::Entries, out);
     }
 
     /// Replaces the log, the configurations and the commit index with those of an installed snapshot.

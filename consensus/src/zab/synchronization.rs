@@ -163,6 +163,7 @@ impl Zab {
             let msg = ZabMsg::NewLeader { epoch, sync, last, round };
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
             peer.announced = true;
+            peer.progress.moved_at = self.now;
             if has_bug!(self.cfg, ZabProposalsOvertake) {
                 peer.progress.next = self.log.last().index.next();
             }
@@ -331,11 +332,16 @@ impl Zab {
         round: u64,
         out: &mut Effects<ZabMsg>,
     ) {
-        if !self.is_receiving_history(from, epoch, sync) {
+        if !self.is_in_sync(from, epoch, sync) {
             return;
         }
         if self.log.last() != last {
             self.resync(out);
+            return;
+        }
+        if !self.is_receiving_history(from, epoch, sync) {
+            // The leader repeats NEWLEADER as a loss probe.
+            self.ack_leader(out);
             return;
         }
 
@@ -343,14 +349,22 @@ impl Zab {
         self.drop_upload(out);
         self.current = epoch;
         self.batch.hard_state_changed = true;
-        self.note_sync_progress();
         if let Some(follow) = self.follow.as_mut() {
             follow.stage = Stage::Synced;
             follow.round = round;
             follow.leader_phase = follow.leader_phase.max(LeaderPhase::Elected);
         }
+        self.ack_leader(out);
+    }
+
+    /// Sends ACK-LD for the whole history, once that and the adopted epoch are durable.
+    pub(super) fn ack_leader(&mut self, out: &mut Effects<ZabMsg>) {
+        self.note_sync_progress();
+        let Some(Following { leader, epoch, sync, .. }) = self.follow else {
+            return;
+        };
         let after = if has_bug!(self.cfg, ZabAckBeforeHistory) { IoSeq::NONE } else { self.after_all_writes() };
-        self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
+        self.send(leader, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: self.log.last().index }, after, out);
     }
 
     /// Restarts with CEPOCH, because messages from the leader may be lost.
@@ -370,7 +384,7 @@ impl Zab {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }
 
-    /// How long a synchronization may stall before the follower restarts it.
+    /// How long a synchronization may stall before either side suspects a loss.
     pub(super) const fn sync_timeout(&self) -> Nanos {
         Nanos(self.cfg.election_min.0 / 2)
     }

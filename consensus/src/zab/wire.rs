@@ -33,7 +33,7 @@ use crate::parts::{
     Cursor, SMALL_BYTES_MAX, entries_len, put_bytes, put_configs, put_entries, put_head, put_meta, put_position,
     put_round,
 };
-use crate::{Configuration, RoundId, SnapshotMeta, Wire, WireError};
+use crate::{Configuration, PullKind, RoundId, SnapshotMeta, Wire, WireError};
 
 /// Identifies one synchronization. It is never reused, even after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -120,6 +120,7 @@ pub enum ZabMsg {
         epoch: Epoch,
         /// The end of what the two histories share.
         after: Position,
+        kind: PullKind,
     },
     /// A piece of the best history.
     History {
@@ -358,9 +359,10 @@ impl Wire for ZabMsg {
                 put_claim(buf, claim);
             }
             Self::Outdated { accepted } => put_head(buf, OUTDATED, *accepted),
-            Self::Pull { epoch, after } => {
+            Self::Pull { epoch, after, kind } => {
                 put_head(buf, PULL, *epoch);
                 put_position(buf, *after);
+                buf.put_u8(*kind as u8);
             }
             Self::History { epoch, prev, entries } => {
                 put_head(buf, HISTORY, *epoch);
@@ -502,7 +504,7 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
             ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(take_claim(cursor)?) }
         }
         OUTDATED => ZabMsg::Outdated { accepted: epoch },
-        PULL => ZabMsg::Pull { epoch, after: cursor.position()? },
+        PULL => ZabMsg::Pull { epoch, after: cursor.position()?, kind: PullKind::read(cursor)? },
         HISTORY => {
             let prev = cursor.position()?;
             ZabMsg::History { epoch, prev, entries: cursor.entries(prev, spare)? }

@@ -34,7 +34,7 @@ impl ScriptFormat for Paxos {
             PaxosMsg::Decided { prev, decided, entries } => {
                 format!("Decided prev={} decided={} {}", place(*prev), decided.0, list(entries))
             }
-            PaxosMsg::Pull { ballot, after } => format!("Pull ballot={} after={}", number(*ballot), place(*after)),
+            PaxosMsg::Pull { ballot, after, .. } => format!("Pull ballot={} after={}", number(*ballot), place(*after)),
             PaxosMsg::Suffix { ballot, prev, last, entries } => {
                 let (prev, last) = (place(*prev), place(*last));
                 format!("Suffix ballot={} prev={prev} last={last} {}", number(*ballot), list(entries))

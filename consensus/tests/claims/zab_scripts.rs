@@ -26,7 +26,7 @@ impl ScriptFormat for Zab {
                 format!("ACK-E epoch={}{not} current={} last={}", epoch.0, claim.current.0, place(claim.last))
             }
             ZabMsg::Outdated { accepted } => format!("Outdated accepted={}", accepted.0),
-            ZabMsg::Pull { epoch, after } => format!("Pull epoch={} after={}", epoch.0, place(*after)),
+            ZabMsg::Pull { epoch, after, .. } => format!("Pull epoch={} after={}", epoch.0, place(*after)),
             ZabMsg::History { epoch, entries, .. } => format!("History epoch={} {}", epoch.0, list(entries)),
             ZabMsg::Trunc { epoch, to, .. } => format!("TRUNC epoch={} to={}", epoch.0, place(*to)),
             ZabMsg::Diff { epoch, entries, .. } => format!("DIFF epoch={} {}", epoch.0, list(entries)),

@@ -1,0 +1,23 @@
+//! Requests for entries outside normal replication: a candidate's copy of a newer log, and the repair of a corrupt one.
+
+use super::Cursor;
+use crate::WireError;
+
+/// What a request for entries asks for.
+///
+/// A late response may be lost, or large and still arriving. Repeating the request would make a busy link carry the
+/// entries twice, so the requester sends a probe instead. Both responses use one ordered channel. If the probe's comes
+/// first, the entries were lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullKind {
+    /// The next entries, up to [`crate::Config::append_bytes_max`].
+    Entries = 0,
+    /// The same response without entries.
+    Probe = 1,
+}
+
+impl PullKind {
+    pub(crate) fn read(cursor: &mut Cursor) -> Result<Self, WireError> {
+        Ok(if cursor.bool("kind")? { Self::Probe } else { Self::Entries })
+    }
+}

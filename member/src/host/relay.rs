@@ -1,7 +1,8 @@
 //! Carries a request to another member and its response back, beside the log.
 //!
-//! Frames can be lost, so a request is repeated with growing pauses until a response arrives. Serving one twice must
-//! be harmless.
+//! Frames can be lost, so a request may be repeated, and serving one twice must be harmless. A response that is overdue
+//! may also be waiting on a busy link. So the requester first sends a probe, and repeats the request only if the probe's
+//! echo arrives before the response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use triune_transport::{NodeId, Service, ServiceId};
@@ -25,8 +26,8 @@ pub struct Relay {
     service: ServiceId,
     bridge: Arc<Bridge>,
     next_id: AtomicU64,
-    /// The requests of this member that have no response yet.
-    unanswered: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
+    /// The requests of this member that have no response yet. Each gets its responses and echoes.
+    unanswered: Mutex<BTreeMap<u64, mpsc::UnboundedSender<Frame>>>,
     /// The requests of other members, on their way to [`Self::serve`].
     inbox: mpsc::Sender<(NodeId, Frame)>,
     /// The other end of `inbox`, until [`Self::serve`] takes it.
@@ -42,6 +43,9 @@ struct Frame {
     is_response: bool,
     #[prost(bytes = "bytes", tag = "3")]
     body: Bytes,
+    /// Marks a loss probe or, with `is_response`, its echo.
+    #[prost(bool, tag = "4")]
+    is_probe: bool,
 }
 
 impl Relay {
@@ -66,20 +70,26 @@ impl Relay {
         self.ask_patiently(to, body, RESEND_MIN).await
     }
 
-    /// Like [`Self::ask`], for a large response. It repeats the request only after `pause`.
+    /// Like [`Self::ask`], for a request that takes long to serve. It repeats the request only after `pause`.
     pub async fn ask_patiently(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, mut response) = oneshot::channel();
+        let (sender, mut responses) = mpsc::unbounded_channel();
         self.unanswered.lock().insert(id, sender);
         let _open = OpenRequest { relay: self, id };
 
-        let request = Frame { id, is_response: false, body };
+        let request = Frame { id, body, ..Frame::default() };
+        self.send(to, &request);
         loop {
-            self.send(to, &request);
-            if let Ok(body) = timeout(pause, &mut response).await {
-                return body.expect("a sender is dropped only with its request");
+            let Ok(response) = timeout(pause, responses.recv()).await else {
+                self.send(to, &Frame { id, is_probe: true, ..Frame::default() });
+                pause *= 2;
+                continue;
+            };
+            let response = response.expect("a sender is dropped only with its request");
+            if !response.is_probe {
+                return response.body;
             }
-            pause *= 2;
+            self.send(to, &request);
         }
     }
 
@@ -95,9 +105,14 @@ impl Relay {
         let mut running = JoinSet::new();
         loop {
             tokio::select! {
-                Some((from, Frame { id, body, .. })) = inbox.recv(), if running.len() < REQUESTS_MAX => {
-                    let response = respond(body);
-                    running.spawn(async move { (from, Frame { id, is_response: true, body: response.await }) });
+                Some((from, request)) = inbox.recv(), if running.len() < REQUESTS_MAX => {
+                    let reply = Frame { is_response: true, body: Bytes::new(), ..request };
+                    if request.is_probe {
+                        self.send(from, &reply);
+                    } else {
+                        let response = respond(request.body);
+                        running.spawn(async move { (from, Frame { body: response.await, ..reply }) });
+                    }
                 }
                 Some(done) = running.join_next() => {
                     if let Ok((to, response)) = done {
@@ -119,9 +134,9 @@ impl Relay {
 impl Service for Relay {
     fn receive(&self, from: NodeId, body: Bytes) {
         match Frame::decode(body) {
-            Ok(Frame { id, is_response: true, body }) => {
-                if let Some(sender) = self.unanswered.lock().remove(&id) {
-                    let _gave_up = sender.send(body);
+            Ok(response) if response.is_response => {
+                if let Some(sender) = self.unanswered.lock().get(&response.id) {
+                    let _gave_up = sender.send(response);
                 }
             }
             Ok(request) => {

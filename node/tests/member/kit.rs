@@ -89,6 +89,8 @@ pub(super) struct Cluster {
     pub(super) log_delay: Nanos,
     /// The jobs that the stores of this node run on other threads never end.
     pub(super) endless_jobs: Option<usize>,
+    /// The bandwidth of each channel from one member to another. `None` is unlimited.
+    pub(super) bytes_per_s: Option<u64>,
     /// Frames between these two, in this direction, are lost.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames of this channel are lost.
@@ -182,6 +184,7 @@ impl Cluster {
             latency: Nanos::from_millis(1),
             log_delay: Nanos::ZERO,
             endless_jobs: None,
+            bytes_per_s: None,
             cut: BTreeSet::new(),
             mute: None,
             hold_credit: false,
@@ -386,10 +389,7 @@ impl Cluster {
                     *self.nodes[n].sent.entry(channel).or_default() += 1;
                     self.nodes[n].sent_bytes += frame.len();
                     if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
-                        let delay = if channel == Channel::Log { self.log_delay } else { Nanos::ZERO };
-                        let at = self.now.after(self.latency).after(delay);
-                        let place = self.net.partition_point(|(other, ..)| *other <= at);
-                        self.net.insert(place, (at, from, to, channel, frame.into_bytes()));
+                        self.transmit(from, to, channel, frame.into_bytes());
                     }
                 }
                 MachineEffect::Fetch { group, req, first, last, .. } => {
@@ -409,6 +409,25 @@ impl Cluster {
         }
         for input in inputs {
             self.step(n, input);
+        }
+    }
+
+    fn transmit(&mut self, from: NodeId, to: NodeId, channel: Channel, frame: Bytes) {
+        let delay = if channel == Channel::Log { self.log_delay } else { Nanos::ZERO };
+        let mut at = self.now.after(self.latency).after(delay);
+        if let Some(rate) = self.bytes_per_s {
+            let previous = self.net.iter().rfind(|(_, a, b, on, _)| (*a, *b, *on) == (from, to, channel));
+            let start = previous.map_or(at, |(due, ..)| at.max(*due));
+            at = start.after(Nanos(frame.len() as u64 * 1_000_000_000 / rate));
+        }
+        let place = self.net.partition_point(|(due, ..)| *due <= at);
+        self.net.insert(place, (at, from, to, channel, frame));
+    }
+
+    /// Sends a second copy of the channel's frames that are in transit.
+    pub(super) fn duplicate_frames(&mut self, channel: Channel) {
+        for (_, from, to, _, frame) in self.net.clone().into_iter().filter(|(.., on, _)| *on == channel) {
+            self.transmit(from, to, channel, frame);
         }
     }
 

@@ -11,6 +11,7 @@
 )]
 
 mod backpressure;
+mod bandwidth;
 mod counter;
 mod entry_work;
 #[path = "../sim_member/files.rs"]

@@ -122,7 +122,8 @@ fn a_command_forwarded_twice_is_executed_once() {
     c.cut.insert((ids[leader], ids[follower]));
     let before = c.log_len();
     let id = c.ask(follower, put("k", "v"));
-    c.run_for(Nanos::from_millis(900));
+    c.duplicate_frames(Channel::Forward);
+    c.run_for(Nanos::from_millis(400));
     c.cut.clear();
     let (_, result) = c.answer(follower, id);
     assert!(matches!(result, Ok(Reply::Kv(kv::KvReply::Put(_)))));

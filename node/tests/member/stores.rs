@@ -125,8 +125,8 @@ fn the_leader_prepares_a_repeated_command_once_and_concludes_it() {
     let mut c = Cluster::ready(3);
     let (n, logged) = (c.a_follower(), c.log_len());
     let id = c.ask(n, commit("k", 0, example::Op { with_surcharge: true, ..add(1) }));
-    let sent = c.sent(n, Channel::Forward);
-    c.run_until(|c| c.sent(n, Channel::Forward) > sent + 1);
+    c.duplicate_frames(Channel::Forward);
+    c.run_for(Nanos::from_millis(100));
     assert_eq!((c.log_len(), set_surcharge(&mut c, n, 10)), (logged, 1));
     assert!(c.answer(n, id).1.is_ok());
     assert!(c.call(n, Call::write(example::Op { with_surcharge: true, ..add(-99) })).is_err());

@@ -114,6 +114,9 @@ impl Server {
         if let Some(ack) = &frame.ack {
             return self.transfers.on_ack(router.time.now, ack);
         }
+        if let Some(probe) = frame.chunk_probe {
+            return self.transfers.on_probe(router, from, probe);
+        }
 
         let group = GroupId(frame.group);
         // A frame of another term is dropped. If its sender is ahead, it sends the frame again.

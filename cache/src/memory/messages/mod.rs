@@ -28,8 +28,8 @@ pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
-    Action, Assignment, ChunkAck, ChunkMessage, ClientListAnswer, ClientListQuery, Envelope, Job, Reply, Status,
-    ToClients, ToOwner, Usage, for_each_command,
+    Action, Assignment, ChunkAck, ChunkMessage, ChunkProbe, ClientListAnswer, ClientListQuery, Envelope, Job, Reply,
+    Status, ToClients, ToOwner, Usage, for_each_command,
 };
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;

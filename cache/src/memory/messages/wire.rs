@@ -240,6 +240,18 @@ pub(crate) struct ChunkAck {
     pub(crate) next: Option<u64>,
 }
 
+/// Follows a chunk whose ack is overdue. The receiver echoes it, which shows that the chunk is no longer in transit.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct ChunkProbe {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) stream: u64,
+    /// How many chunks the stream has sent, including repeated ones.
+    #[prost(uint64, tag = "2")]
+    pub(crate) transmissions: u64,
+    #[prost(bool, tag = "3")]
+    pub(crate) is_echo: bool,
+}
+
 /// The wire form of [`Stats`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Usage {

@@ -9,6 +9,8 @@
 //!
 //! 1. Each message is delivered at most once and in order.
 //! 2. At most [`WINDOW_BYTES`] are in flight, so a large value cannot crowd out the consensus protocol.
+//! 3. Bytes are sent again only when the receiver reports a gap. A late acknowledgement may just mean a busy network,
+//!    so it causes an empty frame, which reveals a gap at the end of the stream.
 
 use std::collections::VecDeque;
 
@@ -16,7 +18,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use crate::memory::messages::{ChunkAck, ChunkMessage, Envelope, Status, ToClients};
+use crate::memory::messages::{ChunkAck, ChunkMessage, ChunkProbe, Envelope, Status, ToClients};
 
 /// What the servers of two members send each other: a piece of a link's stream, or a message of a transfer.
 #[derive(Clone, PartialEq, Message)]
@@ -41,6 +43,15 @@ pub(crate) struct Frame {
     /// The owner has closed this link.
     #[prost(bool, tag = "7")]
     pub(crate) closed: bool,
+    /// How often the sender has gone back in its stream.
+    #[prost(uint64, tag = "8")]
+    pass: u64,
+    /// The `pass` of a received frame that followed a gap.
+    #[prost(uint64, optional, tag = "9")]
+    gap_in_pass: Option<u64>,
+    /// A loss probe behind a chunk, or its echo. It belongs to no link.
+    #[prost(message, optional, tag = "12")]
+    pub(crate) chunk_probe: Option<ChunkProbe>,
     #[prost(uint32, tag = "13")]
     pub(crate) group: u32,
     /// A chunk of keys for another owner. A frame with a chunk, or with the `ack` for one, belongs to no link.
@@ -57,6 +68,10 @@ impl Frame {
 
     pub(crate) fn with_ack(ack: ChunkAck) -> Bytes {
         Self { ack: Some(ack), ..Self::default() }.encode_to_vec().into()
+    }
+
+    pub(crate) fn with_chunk_probe(probe: ChunkProbe) -> Bytes {
+        Self { chunk_probe: Some(probe), ..Self::default() }.encode_to_vec().into()
     }
 
     /// The answer to this frame if its link is closed.
@@ -78,6 +93,8 @@ pub(crate) struct Link {
     outgoing: BytesMut,
     acknowledged: u64,
     in_flight: usize,
+    /// How often this end has gone back. All frames behind a gap report it, but only the first report counts.
+    pass: u64,
     /// Ticks with bytes in flight and no acknowledgement.
     stalled_ticks: u32,
     /// The end position and the size of each publication in `outgoing`. Other messages that can pile up without a
@@ -94,6 +111,8 @@ pub(crate) struct Link {
     received: u64,
     /// The value of `received` in the last frame sent.
     reported: u64,
+    /// The gap that the next frame reports.
+    gap_in_pass: Option<u64>,
     /// Whether to send a frame even without bytes, as an acknowledgement.
     owes_frame: bool,
     /// Whether the next frame asks for one in return.
@@ -131,9 +150,9 @@ impl Link {
         self.outgoing.len()
     }
 
-    /// Whether sent bytes had to be sent again, and are still not acknowledged.
+    /// Whether the acknowledgement of sent bytes is overdue.
     pub(super) fn is_stalled(&self) -> bool {
-        self.stalled_ticks >= RESEND_TICKS
+        self.stalled_ticks >= STALL_TICKS
     }
 
     /// The backlog without publications, which have a limit of their own.
@@ -147,9 +166,7 @@ impl Link {
 
     /// Returns the next frame to send, if there is one and the window allows it.
     pub(super) fn next_frame(&mut self) -> Option<Bytes> {
-        // After a loss, one frame at a time is enough to find out whether the peer is back.
-        let window = if self.is_stalled() { FRAME_BYTES_MAX } else { WINDOW_BYTES };
-        let end = self.outgoing.len().min(window).min(self.in_flight + FRAME_BYTES_MAX);
+        let end = self.outgoing.len().min(WINDOW_BYTES).min(self.in_flight + FRAME_BYTES_MAX);
         let bytes = self.outgoing.get(self.in_flight..end).unwrap_or_default();
         if bytes.is_empty() && !self.owes_frame && !self.probe {
             return None;
@@ -161,6 +178,8 @@ impl Link {
             received: self.received,
             bytes: Bytes::copy_from_slice(bytes),
             probe: self.probe,
+            pass: self.pass,
+            gap_in_pass: self.gap_in_pass.take(),
             group: self.group.0,
             ..Frame::default()
         };
@@ -175,6 +194,14 @@ impl Link {
     pub(crate) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
         self.heard_at = now;
         self.acknowledge(frame.received);
+        if frame.gap_in_pass == Some(self.pass) {
+            self.pass += 1;
+            self.in_flight = 0;
+        }
+        if frame.offset > self.received {
+            self.gap_in_pass = Some(frame.pass);
+        }
+
         // Only the part that continues the stream is taken. What follows a gap is dropped, and will come again.
         let known = self.received.checked_sub(frame.offset);
         let fresh = known.and_then(|known| frame.bytes.get(known as usize..)).unwrap_or_default();
@@ -194,14 +221,12 @@ impl Link {
         messages
     }
 
-    /// Acknowledges what has arrived, and goes back to the first unacknowledged byte after a silence.
+    /// Acknowledges what has arrived, and probes the peer if its acknowledgement is overdue.
     pub(crate) fn tick(&mut self) {
         self.owes_frame |= self.received > self.reported;
         if self.in_flight > 0 {
             self.stalled_ticks += 1;
-            if self.stalled_ticks.is_multiple_of(RESEND_TICKS) {
-                self.in_flight = 0;
-            }
+            self.probe |= self.is_stalled();
         }
         // Give back the memory that a large value needed.
         for buffer in [&mut self.outgoing, &mut self.incoming].into_iter().filter(|buffer| buffer.is_empty()) {
@@ -234,9 +259,9 @@ impl Link {
 
 const FRAME_BYTES_MAX: usize = 256 << 10;
 const WINDOW_BYTES: usize = 4 << 20;
-/// The ticks without an acknowledgement before bytes are sent again. One can be delayed by a tick of the peer, which is
+/// The ticks without an acknowledgement before it is overdue. One can be delayed by a tick of the peer, which is
 /// up to two of ours.
-const RESEND_TICKS: u32 = 3;
+const STALL_TICKS: u32 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -268,5 +293,27 @@ mod tests {
         }
         assert!(delivered == sent);
         assert_eq!(sender.backlog_bytes(), 0);
+    }
+
+    #[test]
+    fn bytes_are_sent_again_once_after_a_loss_and_never_after_a_delay() {
+        for lost_frames in [0, 1] {
+            let mut sender = Link::default();
+            let mut receiver = Link::default();
+            sender.send(&Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; 100]))) });
+            let mut frames = Vec::new();
+            for _ in 0..20 {
+                frames.extend(sender.next_frame());
+                sender.tick();
+            }
+            for frame in frames.clone().into_iter().skip(lost_frames) {
+                receiver.receive(Nanos::ZERO, &Frame::decode(frame).unwrap());
+                if let Some(reply) = receiver.next_frame() {
+                    sender.receive(Nanos::ZERO, &Frame::decode(reply).unwrap());
+                }
+                frames.extend(sender.next_frame());
+            }
+            assert_eq!(frames.iter().filter(|frame| frame.len() > 100).count(), 1 + lost_frames);
+        }
     }
 }

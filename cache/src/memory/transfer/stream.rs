@@ -11,7 +11,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{STALL_TIMEOUT, Transfers};
 use crate::Keyspace;
-use crate::memory::messages::{ChunkAck, ChunkMessage, Reading, TICK};
+use crate::memory::messages::{ChunkAck, ChunkMessage, ChunkProbe, Reading, TICK};
 use crate::memory::owner::{Effect, RetainedValues, Unanswered};
 use crate::memory::router::{Frame, Router};
 use crate::model::partition::StepResult;
@@ -24,7 +24,7 @@ pub(super) struct Address {
     pub(super) epoch: u64,
 }
 
-/// The sending end of a stream. It has one chunk in flight, and repeats it until its ack arrives.
+/// The sending end of a stream. It has one chunk in flight, and repeats it if a [`ChunkProbe`] returns before its ack.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) to: Address,
@@ -33,6 +33,9 @@ pub(super) struct Sender {
     pub(super) state: State,
     /// When the chunk was last sent. `None` if it is due at once.
     sent_at: Option<Nanos>,
+    /// When the next probe is due, unless the ack arrives.
+    probe_at: Nanos,
+    transmissions: u64,
     heard_at: Nanos,
 }
 
@@ -68,7 +71,7 @@ impl ChunkMessage {
 
 impl Sender {
     pub(super) fn new(now: Nanos, to: Address, message: ChunkMessage) -> Self {
-        Self { to, message, state: State::InFlight, sent_at: None, heard_at: now }
+        Self { to, message, state: State::InFlight, sent_at: None, probe_at: now, transmissions: 0, heard_at: now }
     }
 
     pub(super) fn has_stalled(&self, now: Nanos) -> bool {
@@ -92,7 +95,7 @@ impl Sender {
             Some(next) if next > chunk.number => {
                 self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
             }
-            // A late ack for an earlier chunk, or a request to repeat this one, which `transmit` does anyway.
+            // A late ack for an earlier chunk, or a request to repeat this one, which the next probe causes anyway.
             Some(_) => {}
         }
     }
@@ -123,23 +126,49 @@ impl Sender {
         Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(PAUSE_PER_ROUND_TRIP)).min(PAUSE_MAX)))
     }
 
+    fn probe(&self) -> ChunkProbe {
+        ChunkProbe { stream: self.message.chunk.stream, transmissions: self.transmissions, is_echo: false }
+    }
+
     fn is_due(&self, now: Nanos) -> bool {
         self.sent_at.is_none_or(|at| now.since(at) >= TICK)
     }
 }
 
 impl Transfers {
-    /// Sends the chunk if it is new or seems lost.
+    /// Sends the chunk if it is new or lost, and a probe if its ack is overdue.
     pub(super) fn transmit(&mut self, router: &mut Router, sender: &mut Sender) {
-        if sender.state != State::InFlight || !sender.is_due(router.time.now) {
+        let now = router.time.now;
+        let is_sent = sender.sent_at.is_some();
+        if sender.state != State::InFlight || (is_sent && now < sender.probe_at) {
             return;
         }
-        sender.sent_at = Some(router.time.now);
+        sender.probe_at = now.after(TICK);
         let Address { node, group, epoch } = sender.to;
-        if node == router.settings.node {
+        let is_local = node == router.settings.node;
+        if is_sent && !is_local {
+            return router.effects.push(Effect::Send(node, Frame::with_chunk_probe(sender.probe())));
+        }
+
+        sender.sent_at = Some(now);
+        sender.transmissions += 1;
+        if is_local {
             return self.on_chunk(router, group, node, &sender.message);
         }
         router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
+    }
+
+    /// Echoes a peer's probe, or takes the echo of one from here.
+    pub(crate) fn on_probe(&mut self, router: &mut Router, from: NodeId, probe: ChunkProbe) {
+        let echo_of = |probe| ChunkProbe { is_echo: true, ..probe };
+        if !probe.is_echo {
+            return router.effects.push(Effect::Send(from, Frame::with_chunk_probe(echo_of(probe))));
+        }
+        self.for_each_sender(|sender| {
+            if sender.state == State::InFlight && probe == echo_of(sender.probe()) {
+                sender.sent_at = None;
+            }
+        });
     }
 
     /// Takes a chunk from `from`, and answers with an ack. Without an ack, the chunk comes again.

@@ -18,6 +18,8 @@
 //!    that client's next one.
 //! 5. A command can name a *predecessor* in the window, and is skipped at apply unless that is applied. Its copies stop
 //!    naming the predecessor once that is applied here. If the predecessor is given up instead, so is the command.
+//! 6. Time alone does not make a command lost, because it may wait on a busy link. It is lost if a command that was sent
+//!    later is applied first. If there is no such command, the lane sends an empty one (as in RACK-TLP, RFC 8985).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +29,10 @@ use triune_consensus::{Index, MachineEffect};
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use super::reads::Reads;
-use super::timing::{RESEND_FIRST, TICK};
+use super::timing::{RESEND_FIRST, TICK, WAIT_MAX};
 use super::window::{Duty, Pending, Waiter, Window};
 use crate::api::{FIRST_GROUP, Header, Output, Refusal, Resend, Timeline};
-use crate::format::command::{Command, ControlOp, Envelope, OpenSession};
+use crate::format::command::{Command, ControlOp, Envelope, OpenSession, Probe};
 use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
 use crate::machine::forward::{Rejection, put_command};
 use crate::machine::queues::{ReadKind, RoleState, ToGroup, ToReplica, Turn};
@@ -63,6 +65,8 @@ pub(super) struct Lane {
     unsent: Vec<u64>,
     /// The leader or the session has changed, so the whole window must be sent.
     resend_all: bool,
+    /// The latest time at which an applied command was first sent. Earlier copies are no longer in transit (rule 6).
+    delivered_until: Nanos,
     /// When commands began to wait for a session or a leader.
     blocked_at: Option<Nanos>,
     /// The duties that have a command in the window. A *duty* is a kind of command that the member proposes by itself.
@@ -99,6 +103,7 @@ impl Lane {
             deferred: BTreeMap::new(),
             unsent: Vec::new(),
             resend_all: false,
+            delivered_until: Nanos::ZERO,
             blocked_at: None,
             duties: BTreeSet::new(),
             failed: 0,
@@ -200,11 +205,30 @@ impl Lane {
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         self.expire(turn, now);
-        // A command that has no answer in time is sent again, because frames to another member may be lost. That is not
-        // necessary while this member leads: its commands reach the local replica without a frame.
-        let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
-        self.unsent.extend(self.window.find(|pending| pending.needs_retry || is_late(pending)));
+        self.unsent.extend(self.window.find(|pending| pending.needs_retry));
+        // A leader's commands reach the local replica without a frame, so they cannot be lost.
+        if !self.role.leads() {
+            self.detect_losses(now);
+        }
         self.reads.retry_failed();
+    }
+
+    /// Queues the overdue commands that are lost, and a loss probe if others may be (rule 6).
+    fn detect_losses(&mut self, now: Nanos) {
+        let is_overdue = |pending: &Pending| pending.tries > 0 && now >= overdue_at(pending);
+        let mut needs_probe = false;
+        for seq in self.window.find(is_overdue) {
+            let Some(pending) = self.window.get_mut(seq) else { continue };
+            if pending.sent_at < self.delivered_until || pending.waiter == Waiter::Duty(Duty::LossProbe) {
+                self.unsent.push(seq);
+            } else {
+                needs_probe = true;
+            }
+        }
+        if needs_probe && !self.is_pending(Duty::LossProbe) {
+            let probe = ControlOp::Probe(Probe::default()).encode();
+            self.push(Pending::new(Waiter::Duty(Duty::LossProbe), probe, now.after(WAIT_MAX)));
+        }
     }
 
     /// Gives up everything whose deadline is not after `until`.
@@ -404,6 +428,9 @@ impl Lane {
 
     /// Like [`Self::take`], for a command that is applied. Its successor no longer depends on it.
     fn take_applied(&mut self, seq: u64) -> Option<WaitingCall> {
+        if let Some((_, sent_at)) = self.window.get_mut(seq)?.first_sent {
+            self.delivered_until = self.delivered_until.max(sent_at);
+        }
         if let Some(successor) = self.successor_of(seq).and_then(|seq| self.window.get_mut(seq)) {
             successor.command.envelope.follows = 0;
         }
@@ -538,9 +565,9 @@ impl Lane {
     }
 }
 
-/// When an unanswered command is sent again. A large one gets more time: the leader appends every copy to its log,
-/// which delays all other writes.
-fn resend_at(pending: &Pending) -> Nanos {
+/// When an unanswered command may be lost. Later ones can also overtake a command while the leader prepares it, so a
+/// large one gets more time.
+fn overdue_at(pending: &Pending) -> Nanos {
     let first = RESEND_FIRST.0 * (1 + pending.command.bytes() / RESEND_STEP_BYTES) as u64;
     // The wait doubles with each further copy, up to eight times the first.
     pending.sent_at.after(Nanos(first << pending.tries.saturating_sub(1).min(3)))

@@ -91,6 +91,8 @@ pub(super) enum Waiter {
 /// A kind of command that a member proposes by itself, one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Duty {
+    /// Find out whether earlier commands were lost on their way to the leader.
+    LossProbe,
     /// Write the first member table.
     Form,
     /// Write this member's addresses into the member table.

@@ -28,6 +28,7 @@
 mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use triune_transport::{Channel, Lane, LinkSession, Nanos, NodeId};
 
@@ -60,6 +61,9 @@ pub struct NetConfig {
     pub crash_hints: Ppm,
     /// Frames in flight per link and channel; more are refused as [`Refused::Full`]. Default 4,096.
     pub queue_frames_max: u32,
+    /// The bandwidth of each channel of a link, for [`Net::send_bytes`]. Channels do not delay each other, as on a
+    /// transport where they take turns. Default `None`, which is unlimited.
+    pub bytes_per_s: Option<NonZeroU64>,
 }
 
 impl Default for NetConfig {
@@ -76,6 +80,7 @@ impl Default for NetConfig {
             reconnect_mean: Nanos::from_millis(50),
             crash_hints: Ppm::NEVER,
             queue_frames_max: 4_096,
+            bytes_per_s: None,
         }
     }
 }
@@ -211,6 +216,8 @@ struct Link {
     signal_at: Nanos,
     /// When the newest frame of each channel arrives.
     last_at: [Nanos; Channel::ALL.len()],
+    /// When each channel has transmitted its backlog, if the bandwidth is limited.
+    busy_until: BTreeMap<Channel, Nanos>,
     /// Frames in flight per channel.
     under_way: [u32; Channel::ALL.len()],
     /// Whether a `Reconnect` is in the event queue.
@@ -236,6 +243,7 @@ impl Link {
             ended: 0,
             signal_at: Nanos::ZERO,
             last_at: [Nanos::ZERO; Channel::ALL.len()],
+            busy_until: BTreeMap::new(),
             under_way: [0; Channel::ALL.len()],
             reconnecting: false,
         }
@@ -321,6 +329,36 @@ impl Net {
             Err(_) => self.stats.refused += 1,
         }
         result
+    }
+
+    /// Like [`Net::send`], for a frame that has a size and so takes its share of [`NetConfig::bytes_per_s`].
+    ///
+    /// # Errors
+    /// As [`Net::send`].
+    pub fn send_bytes<F: AsRef<[u8]> + Clone>(
+        &mut self,
+        now: Nanos,
+        from: NodeId,
+        to: NodeId,
+        channel: Channel,
+        frame: F,
+        out: &mut Vec<Delivery<F>>,
+    ) -> Result<(), Refused<F>> {
+        let bytes = frame.as_ref().len() as u64;
+        let earlier = out.len();
+        self.send(now, from, to, channel, frame, out)?;
+        let Some(link) = self.links.get_mut(&LinkKey { from, to, lane: channel.lane() }) else { return Ok(()) };
+        // A backlog outlasts the limit, and later frames must not overtake it.
+        if self.config.bytes_per_s.is_none() && link.busy_until.is_empty() {
+            return Ok(());
+        }
+        let takes = Nanos(self.config.bytes_per_s.map_or(0, |rate| bytes * 1_000_000_000 / rate));
+        let busy_until = link.busy_until.entry(channel).or_default();
+        for delivery in out.iter_mut().skip(earlier).filter(|delivery| delivery.frame().is_some()) {
+            delivery.at = delivery.at.max(*busy_until).after(takes);
+            *busy_until = delivery.at;
+        }
+        Ok(())
     }
 
     /// A delivery is due: returns what the receiver sees, if anything. May append to `out`.
@@ -518,6 +556,7 @@ impl Net {
             return;
         }
         link.session += 1;
+        link.busy_until.clear();
         link.state = LinkState::Up;
         link.signal_at = arrives.max(link.signal_at);
         self.stats.sessions += 1;

@@ -271,3 +271,17 @@ fn the_same_seed_draws_the_same_fates() {
     assert_eq!(run(8), run(8));
     assert_ne!(run(8).1, run(9).1);
 }
+
+#[test]
+fn limited_bandwidth_delays_the_frames_of_one_channel() {
+    let config = NetConfig { delay_min: Nanos::ZERO, delay_mean: Nanos::ZERO, ..NetConfig::default() };
+    let mut world = World::new(NetConfig { bytes_per_s: NonZeroU64::new(1_000), ..config }, 1);
+    world.settle();
+    let now = world.queue.now();
+    let mut out = Vec::new();
+    for (channel, bytes) in [(Channel::Log, 2_000), (Channel::Log, 10), (Channel::Heartbeat, 10)] {
+        world.net.send_bytes(now, NodeId(1), NodeId(2), channel, vec![0; bytes], &mut out).unwrap();
+    }
+    let delays: Vec<_> = out.iter().map(|delivery| delivery.at.since(now)).collect();
+    assert_eq!(delays, [2_000, 2_010, 10].map(Nanos::from_millis));
+}

@@ -47,7 +47,7 @@ impl World {
                     self.trace.event(self.now, from, "send", &(to, channel, frame.len()));
                     let frame = frame.into_bytes();
                     self.check_sender(n, &frame)?;
-                    if self.net.send(self.now, from, to, channel, frame, &mut out).is_err() {
+                    if self.net.send_bytes(self.now, from, to, channel, frame, &mut out).is_err() {
                         self.counters.hit("frame refused");
                         self.trace.event(self.now, from, "refused", &to);
                     }

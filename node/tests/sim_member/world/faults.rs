@@ -3,6 +3,7 @@
 //! A fault that the cluster could not survive, such as the loss of a disk among two voters, is skipped.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 
 use triune_consensus::MachineInput;
 use triune_kv::mvcc;
@@ -10,7 +11,7 @@ use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::{Call, Request, RequestId};
 use triune_member::placement::is_data_group;
 use triune_member::testing::Member;
-use triune_sim::{DiskOp, Fault};
+use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, World};
@@ -20,6 +21,16 @@ impl World {
     pub(super) fn plan_chaos(&mut self) {
         if let Some(at) = self.chaos.next_at() {
             self.events.push(at.max(self.now), Ev::Chaos);
+        }
+    }
+
+    /// Gives some seeds links that are too slow for their clients, so that entries and commands queue for seconds.
+    pub(super) fn limit_bandwidth(&mut self) {
+        let mut rng = self.rng.fork("bandwidth");
+        if rng.below(4) == 0 {
+            let bytes_per_s = NonZeroU64::new(8_000 << rng.below(4));
+            self.net.set_config(NetConfig { bytes_per_s, ..self.net.config().clone() });
+            self.counters.hit("bandwidth limited");
         }
     }
 

@@ -308,6 +308,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     let shape = Shape { members: count, groups, data_groups, awaits_data, allowed_tasks, zones };
     let mut world = World::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
     world.archiver = archiver;
+    world.limit_bandwidth();
     for (n, node) in world.nodes.iter_mut().enumerate() {
         zones.configure(n, node);
         node.archive = if world.archiver.is_some() { ArchiveMode::BestEffort } else { ArchiveMode::Off };
@@ -429,6 +430,7 @@ impl World {
         while self.steps < steps_max {
             self.turn()?;
         }
+        self.net.set_config(NetConfig { bytes_per_s: None, ..self.net.config().clone() });
         if restores {
             return self.judge_restore();
         }

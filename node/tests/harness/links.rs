@@ -18,6 +18,8 @@ pub enum LinkFault {
     Unanswered,
     /// This share of the packets is lost. A program sees that as TCP's waits before it sends them again.
     Lossy { percent: u64 },
+    /// Each connection carries at most this much, without loss.
+    Slow { bytes_per_s: u32 },
 }
 
 /// One proxy in front of each member's peer port. Their threads end with the process.
@@ -39,6 +41,8 @@ impl Links {
             let addr = &links.addrs[at];
             cluster.start_by(at, &[("--initial-cluster", founders.clone()), ("--peer-advertise", addr.clone())]);
             let listener = TcpListener::bind(addr).unwrap();
+            // A link holds far less than the megabytes to which the kernel would grow this buffer.
+            socket2::SockRef::from(&listener).set_recv_buffer_size(128 << 10).unwrap();
             let links = links.clone();
             thread::spawn(move || {
                 for dialer in listener.incoming().flatten() {
@@ -96,6 +100,9 @@ impl Links {
                         thread::sleep(wait);
                         wait *= 2;
                     }
+                }
+                Some((_, LinkFault::Slow { bytes_per_s })) => {
+                    thread::sleep(Duration::from_secs(len as u64) / bytes_per_s)
                 }
                 None => {}
             }

@@ -120,6 +120,26 @@ fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
     std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
 }
 
+#[test]
+fn an_entry_that_takes_seconds_on_the_leaders_links_causes_no_election() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
+    let links = Links::between(&mut cluster);
+    cluster.start_founders();
+    let leader = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let leader_changes = || [0, 1, 2].map(|at| gauge(&cluster, at, "etcd_server_leader_changes_seen_total"));
+    let before = leader_changes();
+
+    links.damage(leader, LinkFault::Slow { bytes_per_s: 4_000_000 });
+    let value = "v".repeat(10_000_000);
+    let mut redis = Redis::connect(&cluster.redis_addrs()[leader]);
+    redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", value.len()));
+    assert_eq!(redis.reply(), "+OK");
+    for addr in cluster.redis_addrs() {
+        assert_eq!(Redis::connect(&addr).call("STRLEN k"), ":10000000");
+    }
+    assert_eq!(leader_changes(), before);
+}
+
 fn run(protocol: &'static str, sickness: Sickness) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
     for flag in ["--protocol", protocol, "--groups=3", BOTH_CLASSES] {

@@ -254,6 +254,10 @@ pub enum Output {
     ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
+    /// This member has stopped following the group's log, or follows it again. It stops if its storage fails, or if it
+    /// is cut off or applies nothing for longer than an election takes. End everything that waits for a change then, so
+    /// that clients go to another member. A replica starts as one that follows.
+    Following { group: GroupId, is_following: bool },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].
     Members(Vec<MemberRecord>),
     /// The members that drop behind for lack of disk space or memory, or because their disks hang. This one may be

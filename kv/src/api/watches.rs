@@ -40,7 +40,7 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    /// Opens a stream at the store. With `needs_leader`, it ends when the cluster has lost its leader.
+    /// Opens a stream at the store. With `needs_leader`, it ends when this member stops following the log.
     pub(super) fn open(self: &Arc<Self>, bridge: &Arc<Bridge>, needs_leader: bool) -> Result<WatchStream, Refusal> {
         // A member may have several ports, and their streams must not share an id.
         static NEXT: AtomicU64 = AtomicU64::new(0);

@@ -268,7 +268,8 @@ impl Engine for KvStore {
 
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
-            Notice::Leader(leader) => self.watches.set_leader(cx.now, leader.is_some()),
+            Notice::Leader(leader) => self.watches.set_leader(leader.is_some()),
+            Notice::Following(is_following) => self.watches.set_following(cx, is_following),
             // Large entries have blocked all requests, renewals too. Leases must not expire because of that.
             Notice::Stalled(time) => self.lease_clock.extend_all(time),
             Notice::Stopping => self.watches.stop(cx),

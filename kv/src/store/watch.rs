@@ -36,7 +36,7 @@ pub struct Input {
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchRequest {
-    /// Opens the stream. With `needs_leader`, it ends when there has been no leader for an election timeout.
+    /// Opens the stream. With `needs_leader`, it ends when this member stops following the log.
     Open { needs_leader: bool },
     /// Adds a watch to the stream.
     Create(mvcc::WatchCreate),
@@ -83,11 +83,9 @@ pub(super) struct Watches {
     /// When the periodic progress notifications are due.
     progress_at: Nanos,
     has_leader: bool,
-    /// When the streams that need a leader end, unless one is elected first.
-    leader_deadline: Option<Nanos>,
+    is_following: bool,
     stopped: bool,
     limits: Limits,
-    election_max: Nanos,
 }
 
 #[derive(Debug)]
@@ -113,10 +111,9 @@ impl Watches {
             catch_up_at: Nanos::ZERO,
             progress_at: setup.now.after(limits.progress_every),
             has_leader: false,
-            leader_deadline: None,
+            is_following: true,
             stopped: false,
             limits: limits.clone(),
-            election_max: setup.election_max,
         }
     }
 
@@ -149,14 +146,15 @@ impl Watches {
         self.last_write_at = now;
     }
 
-    pub(super) fn set_leader(&mut self, now: Nanos, has_leader: bool) {
-        if self.has_leader == has_leader {
-            return;
-        }
+    pub(super) const fn set_leader(&mut self, has_leader: bool) {
         self.has_leader = has_leader;
+    }
 
-        let at_risk = !has_leader && self.streams.values().any(|stream| stream.needs_leader);
-        self.leader_deadline = at_risk.then(|| now.after(self.election_max));
+    pub(super) fn set_following(&mut self, cx: &mut Context<KvStore>, is_following: bool) {
+        self.is_following = is_following;
+        if !is_following {
+            self.end_all(cx, |stream| stream.needs_leader, &Refusal::NoLeader);
+        }
     }
 
     pub(super) fn stop(&mut self, cx: &mut Context<KvStore>) {
@@ -171,10 +169,6 @@ impl Watches {
         if self.progress_at <= now {
             self.progress_at = now.after(self.limits.progress_every);
             self.hub.tick_progress(store);
-        }
-        if self.leader_deadline.is_some_and(|deadline| deadline <= now) {
-            self.leader_deadline = None;
-            self.end_all(cx, |stream| stream.needs_leader, &Refusal::NoLeader);
         }
 
         let is_due = now >= self.catch_up_at;
@@ -200,7 +194,6 @@ impl Watches {
             self.has_backlog.then_some(Nanos::ZERO),
             self.hub.is_catching_up().then_some(self.catch_up_at),
             (!self.streams.is_empty()).then_some(self.progress_at),
-            self.leader_deadline,
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -210,7 +203,7 @@ impl Watches {
             self.end(cx, id, Refusal::Stopped);
         } else if self.streams.len() >= self.limits.streams_max {
             self.end(cx, id, Refusal::Busy);
-        } else if needs_leader && !self.has_leader {
+        } else if needs_leader && !(self.has_leader && self.is_following) {
             self.end(cx, id, Refusal::NoLeader);
         } else {
             let key = self.hub.open_stream();

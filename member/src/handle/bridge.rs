@@ -129,6 +129,8 @@ pub struct Topology {
     pub slow: Vec<NodeId>,
     /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
+    /// The groups whose logs this member [does not follow](Output::Following).
+    pub not_following: BTreeSet<GroupId>,
     /// The placement table.
     pub placement: Arc<Placement>,
     /// The data groups whose leaders refuse the writes that need spare space.
@@ -305,6 +307,8 @@ impl Bridge {
             Some("no leader")
         } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {
             Some("catching up")
+        } else if !self.is_following(GroupId(0)) {
+            Some("not following the log")
         } else if self.is_closing.load(Ordering::Acquire) {
             Some("shutting down")
         } else if !status.is_announced {
@@ -322,6 +326,28 @@ impl Bridge {
     /// Subscribes to the members and the leader.
     pub fn topology(&self) -> watch::Receiver<Topology> {
         self.topology.subscribe()
+    }
+
+    /// Whether this member [follows](Output::Following) the group's log.
+    pub fn is_following(&self, group: GroupId) -> bool {
+        !self.topology.borrow().not_following.contains(&group)
+    }
+
+    /// Runs `wait`, which waits for a change in the group.
+    ///
+    /// # Errors
+    /// Those of `wait`, or [`Refusal::NoLeader`] as soon as this member does not follow the group's log.
+    pub async fn while_following<T>(
+        &self,
+        group: GroupId,
+        wait: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let mut topology = self.topology();
+        tokio::select! {
+            biased;
+            result = wait => result,
+            _ = topology.wait_for(|topology| topology.not_following.contains(&group)) => Err(Refusal::NoLeader),
+        }
     }
 
     pub(crate) fn update_topology(&self, update: impl FnOnce(&mut Topology)) {

@@ -97,6 +97,13 @@ impl OutputSink<Output> for Outputs {
                     topology.epoch = epoch;
                 });
             }
+            Output::Following { group, is_following } => self.bridge.update_topology(|topology| {
+                if is_following {
+                    topology.not_following.remove(&group);
+                } else {
+                    topology.not_following.insert(group);
+                }
+            }),
             Output::Members(members) => {
                 let described = describe(&members);
                 if described != describe(&self.bridge.topology().borrow().members) {

@@ -139,8 +139,8 @@ impl Member {
         for group in &stored {
             local.require(group.mark.version).map_err(MemberError::Settings)?;
         }
-        let Config { election_min, election_max, .. } = first.replica;
-        let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
+        let Config { election_min, .. } = first.replica;
+        let setup = Setup { group: FIRST_GROUP, groups, now, election_min };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
 
         // The placement table decides later which data groups are opened, and which are erased.

@@ -255,6 +255,15 @@ pub(super) enum ToReplica {
     },
 }
 
+/// Why this member cannot apply entries while the others go on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StorageFault {
+    /// The disk completes no write.
+    Stalled,
+    /// The disk has no room for the log or for a snapshot.
+    Full,
+}
+
 /// What a cut records of a group's state after one entry.
 #[derive(Debug)]
 pub(super) struct StateAtCut {
@@ -309,6 +318,8 @@ pub(super) enum ToState {
 pub(super) enum ToGroup {
     /// The role of the local replica has changed.
     Role(RoleState),
+    /// This member has stopped following the log, or follows it again.
+    Following(bool),
     /// Committed entries, in order, with the times of their sync and their commit.
     Apply(Vec<Entry>, Timeline),
     /// Answer `reads` once `index` is applied.
@@ -384,8 +395,8 @@ pub(super) enum ToEdge {
     Placed(GroupId, u64),
     /// Until this time, the archive is recent enough for writes.
     WritableUntil(Nanos),
-    /// Whether this member's disk hangs while the others go on.
-    Stalled(bool),
+    /// A fault of this member's storage has begun, or has ended.
+    StorageFault(Option<StorageFault>),
     Link {
         peer: NodeId,
         up: bool,

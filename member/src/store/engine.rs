@@ -385,8 +385,6 @@ pub struct Setup {
     pub now: Nanos,
     /// The shortest election timeout.
     pub election_min: Nanos,
-    /// The longest election timeout.
-    pub election_max: Nanos,
 }
 
 /// The entry that holds an operation. Everything but `ticket` is equal on all members.
@@ -410,6 +408,8 @@ pub struct Origin {
 pub enum Notice {
     /// The group's leader, as far as this member knows.
     Leader(Option<NodeId>),
+    /// This member has stopped [following the log](crate::api::Output::Following), or follows it again.
+    Following(bool),
     /// This member could take no request for this long, because of large entries, a pause, its disk or a silent majority.
     /// The time must not count against any client.
     Stalled(Nanos),

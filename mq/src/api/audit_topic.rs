@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use tokio::time::sleep;
 use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
-use triune_member::api::Refusal;
+use triune_member::api::{FIRST_GROUP, Refusal};
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection};
@@ -67,7 +67,7 @@ impl KafkaApi {
             return Err(QueueError::OffsetOutOfRange.into());
         }
         // "Nothing new" would keep the reader at a member that is cut off.
-        if page.entries.is_empty() && self.is_cut_off() {
+        if page.entries.is_empty() && !self.bridge.is_following(FIRST_GROUP) {
             return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
         }
 

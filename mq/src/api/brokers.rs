@@ -93,7 +93,8 @@ impl KafkaApi {
         let mut candidates = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
         // The substitute of a member that is cut off changes every second, so that a client tries each member.
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
-        let substitute = if self.is_cut_off() { candidates.nth(turn).unwrap_or(own) } else { own };
+        let is_cut_off = self.global_groups().any(|group| topology.not_following.contains(&group));
+        let substitute = if is_cut_off { candidates.nth(turn).unwrap_or(own) } else { own };
 
         // A leader that was probed is named if it has answered. No probe is made in a group where this member may lag,
         // because the read would fail anyway. There a connection to the leader is enough.

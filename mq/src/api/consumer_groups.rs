@@ -85,7 +85,7 @@ impl KafkaApi {
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
-        } else if self.is_cut_off() {
+        } else if !self.bridge.is_following(group) {
             self.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
@@ -384,15 +384,7 @@ impl KafkaApi {
             ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
             answer => return answer,
         };
-        // A server that has lost contact with the leaders would never see the end of the rebalance. So it checks now
-        // and then whether it is cut off, and then sends the client elsewhere.
-        let mut outcome = std::pin::pin!(self.read_local(wait));
-        while !self.is_cut_off() || self.known_leader(group).is_some() {
-            if let Ok(answer) = timeout(LEADER_WAIT_MAX, &mut outcome).await {
-                return consumer_group_answer(answer);
-            }
-        }
-        ConsumerGroupReply::Code(UNAVAILABLE)
+        consumer_group_answer(self.bridge.while_following(group, self.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {

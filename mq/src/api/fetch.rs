@@ -256,7 +256,7 @@ impl KafkaApi {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
             let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await;
-            let cut_off = if self.is_cut_off() { (0..results.len()).collect() } else { Vec::new() };
+            let cut_off = if self.bridge.is_following(FIRST_GROUP) { Vec::new() } else { (0..results.len()).collect() };
             (results, cut_off)
         };
 
@@ -315,8 +315,11 @@ impl KafkaApi {
         }
 
         let fetch_of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
-        let cut_off =
-            || Vec::from_iter(parts.iter().filter(|it| self.is_cut_off_in(it.group)).flat_map(|it| it.places.clone()));
+        let cut_off = || {
+            Vec::from_iter(
+                parts.iter().filter(|it| !self.bridge.is_following(it.group)).flat_map(|it| it.places.clone()),
+            )
+        };
         match parts.as_slice() {
             [only] => return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), room).await, cut_off()),
             _ if hosted.is_empty() => {}
@@ -371,10 +374,17 @@ impl KafkaApi {
         (in_request_order(parts.iter().flat_map(|part| part.places.clone()).collect(), all), cut_off())
     }
 
-    /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says.
+    /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
+    /// member follows the group's log.
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
         let linearizable = false;
-        self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX).await
+        let read =
+            |fetch| self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX);
+        if self.bridge.is_following(group) {
+            self.bridge.while_following(group, read(fetch)).await
+        } else {
+            read(Fetch { wait: Nanos::ZERO, ..fetch }).await
+        }
     }
 
     async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {

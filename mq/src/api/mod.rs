@@ -7,12 +7,12 @@
 //! Every member serves every global group, and each voter serves its data group. Metadata names the leader only because
 //! that saves a hop. So a client can stay wherever it is, and an election in a global group looks like this:
 //!
-//! | request                   | while there is no leader      | after 10 s without one             |
+//! | request                   | while there is no leader      | once the log is not followed       |
 //! |---------------------------|-------------------------------|------------------------------------|
 //! | Metadata, FindCoordinator | names this member             | names the members in turn          |
 //! | Fetch                     | served from the local replica | an error instead of "nothing new"  |
 //! | Heartbeat                 | answered with success         | an error                           |
-//! | all others                | wait for a leader             | an error                           |
+//! | all others                | wait for a leader             | an error, after at most 10 s       |
 //!
 //! The last column moves clients away from a member that is cut off from the others. A data group is judged alone, in
 //! `replicas.rs`: after 5 s without a leader, its requests that need one fail at once.
@@ -64,14 +64,14 @@ mod users;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
 use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
@@ -79,7 +79,7 @@ use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
-use triune_member::{Bridge, Handle, Topology};
+use triune_member::{Bridge, Handle};
 use triune_storage::Disk;
 use triune_transport::GroupId;
 
@@ -183,8 +183,6 @@ struct KafkaApi {
     share_sessions: share::Sessions,
     /// The queue's groups. Its `data_count` may be out of date: the placement table has the data groups.
     layout: OnceLock<GroupLayout>,
-    /// Whether a global group has had no known leader for [`LEADER_WAIT_MAX`], or this member's disk is full.
-    cut_off: AtomicBool,
     /// The data groups without a known leader, and since when.
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
@@ -220,7 +218,6 @@ impl KafkaApi {
             throttle: Throttle::new(bridge.gauges().max(limits::QUOTA_CLIENTS)),
             share_sessions: share::Sessions::new(bridge.gauges().max(limits::SHARE_SESSION_BYTES)),
             layout: OnceLock::new(),
-            cut_off: AtomicBool::new(false),
             leaderless: Mutex::default(),
             removed: Mutex::default(),
             opened: Instant::now(),
@@ -256,8 +253,7 @@ impl KafkaApi {
     async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
-            () = self.watch_leader() => {}
-            () = self.watch_data_groups() => {}
+            ((), ()) = join(self.learn_layout(), self.watch_data_groups()) => {}
             () = self.watch_quotas() => {}
         }
     }
@@ -274,30 +270,6 @@ impl KafkaApi {
         measure(limits::FETCH_RESPONSE_BYTES, |kafka, max| max - kafka.fetch_responses.available_permits());
         measure(limits::SHARE_SESSION_BYTES, |kafka, _| kafka.share_sessions.bytes());
         measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.throttle.bucket_count());
-    }
-
-    /// Tracks whether this member is cut off.
-    async fn watch_leader(&self) {
-        let mut topology = self.bridge.topology();
-        self.learn_layout().await;
-        let is_led = |topology: &Topology| self.global_groups().all(|group| topology.leader_of(group).is_some());
-        let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
-        let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
-
-        while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
-            // An election ends soon, so the member counts as cut off only after a wait. One that is stuck on a full
-            // disk counts as cut off at once.
-            let _ = timeout(LEADER_WAIT_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await;
-            self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
-
-            // This fails only when the member has ended, and the loop then ends too.
-            let _ = topology.wait_for(serves).await;
-            self.cut_off.store(false, Ordering::Relaxed);
-        }
-    }
-
-    fn is_cut_off(&self) -> bool {
-        self.cut_off.load(Ordering::Relaxed)
     }
 
     /// Logs `op` in the group that [`Self::call`] chooses.

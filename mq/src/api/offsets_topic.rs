@@ -107,7 +107,7 @@ impl KafkaApi {
             return Err(QueueError::OffsetOutOfRange.into());
         }
         // "Nothing new" would keep the reader at a member that is cut off.
-        if page.commits.is_empty() && self.is_cut_off() {
+        if page.commits.is_empty() && !self.bridge.is_following(GroupId(wanted.partition.cast_unsigned())) {
             return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
         }
 

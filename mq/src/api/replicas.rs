@@ -104,17 +104,6 @@ impl KafkaApi {
         !is_data_group(group) || self.bridge.topology().borrow().hosts(group)
     }
 
-    /// Whether this member's replica of the group gets no new records, because there is no leader or its disk is full
-    /// (`stuck`). A consumer that finds nothing new should then look elsewhere.
-    pub(super) fn is_cut_off_in(&self, group: GroupId) -> bool {
-        if !is_data_group(group) {
-            return self.is_cut_off();
-        }
-        let topology = self.bridge.topology();
-        let topology = topology.borrow();
-        self.is_leaderless(group) || topology.stuck.contains(&topology.node)
-    }
-
     /// Whether this is a data group that has been without a known leader for longer than an election takes.
     pub(super) fn is_leaderless(&self, group: GroupId) -> bool {
         is_data_group(group) && self.leaderless.lock().get(&group).is_some_and(|since| since.elapsed() >= ELECTION_MAX)

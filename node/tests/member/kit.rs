@@ -502,6 +502,7 @@ impl Cluster {
             | Output::ShortOfSpace(_)
             | Output::ShortOfMemory(_)
             | Output::Stuck(_)
+            | Output::Following { .. }
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}
             Output::Fatal(fatal) => node.fatal = Some(fatal),

@@ -2,7 +2,7 @@
 
 use triune_cache::{Batch, Budget, Classes, store as cache};
 use triune_consensus::{MachineInput, Role};
-use triune_kv::store::{self as kv, KvReply};
+use triune_kv::store::{self as kv, KvReply, StreamId, WatchRequest};
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Condition, Refusal, Request};
 use triune_member::testing::MemberLimits;
@@ -117,6 +117,57 @@ fn a_leader_whose_disk_hangs_does_not_wait_for_the_copy_of_its_cache() {
     c.run_for(secs(2));
     assert!(!c.held_handovers.take().unwrap().is_empty());
     assert_eq!(groups_led(&c, sick), 0);
+}
+
+/// Opens a watch stream that requires a leader. Returns a check of whether it has ended.
+fn watch_leader(c: &mut Cluster, n: usize, stream: u64) -> impl Fn(&Cluster) -> bool + use<> {
+    c.watch(n, stream, WatchRequest::Open { needs_leader: true });
+    move |c| c.nodes[n].ended.get(&StreamId(stream)) == Some(&Refusal::NoLeader)
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_ends_the_watches_that_require_a_leader() {
+    for protocol in PROTOCOLS {
+        let (mut c, leader) = cluster(protocol, 1);
+        let sick = c.a_follower();
+        let has_ended = watch_leader(&mut c, sick, 1);
+        c.stuck_log = Some(sick);
+        write_for(&mut c, leader, secs(3));
+        assert!(has_ended(&c), "{protocol:?}");
+        let is_refused = watch_leader(&mut c, sick, 2);
+        assert!(is_refused(&c), "{protocol:?}");
+
+        c.release_log();
+        c.run_for(secs(1));
+        let is_refused = watch_leader(&mut c, sick, 3);
+        assert!(!is_refused(&c), "{protocol:?}");
+    }
+}
+
+#[test]
+fn only_the_member_that_is_cut_off_ends_its_watches_within_three_seconds() {
+    for protocol in PROTOCOLS {
+        for offset in [0, 1] {
+            let (mut c, leader) = cluster(protocol, 1);
+            let cut_off = (leader + offset) % 3;
+            let watches = [0, 1, 2].map(|n| watch_leader(&mut c, n, 1));
+            let id = c.nodes[cut_off].id;
+            c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
+            c.run_for(Nanos::from_millis(3_010));
+            assert_eq!(watches.map(|has_ended| has_ended(&c)), [0, 1, 2].map(|n| n == cut_off), "{protocol:?}");
+        }
+    }
+}
+
+#[test]
+fn a_follower_that_is_only_behind_keeps_its_watches() {
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let slow = c.a_follower();
+    let has_ended = watch_leader(&mut c, slow, 1);
+    c.sync_times.insert(slow, Nanos::from_millis(1_500));
+    write_for(&mut c, leader, secs(10));
+    assert_eq!(condition(&mut c, slow), Condition::Slow);
+    assert!(!has_ended(&c));
 }
 
 #[test]

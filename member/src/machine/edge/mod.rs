@@ -40,7 +40,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::config::MemberLimits;
 use super::forward::Forward;
 use super::queues::{
-    Follower, Progress, Read, ReadKind, RoleState, Shortage, ToEdge, ToLane, ToReplica, ToState, Turn,
+    Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToEdge, ToLane, ToReplica, ToState, Turn,
 };
 use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room, Timeline};
 use crate::format::command::{Command, OpenSession};
@@ -88,8 +88,7 @@ pub(super) struct Edge {
     state: Progress,
     /// How full the disks of this member and of group 0's quorum are.
     room: Room,
-    /// Whether this member's disk hangs while the others go on.
-    is_stalled: bool,
+    storage_fault: Option<StorageFault>,
     /// With `ArchiveMode::Required`, the time from which writes are refused.
     writable_until: Nanos,
     /// The peers that are connected, and since when.
@@ -148,7 +147,7 @@ impl Edge {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
             room: Room::default(),
-            is_stalled: false,
+            storage_fault: None,
             writable_until: Nanos::ZERO,
             links: BTreeMap::new(),
             down_since: BTreeMap::new(),
@@ -204,19 +203,15 @@ impl Edge {
             ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
             ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
-            ToEdge::Room(room) => {
-                self.room = room;
-                // This member's disk is so full that it applies nothing, so its clients should go to another member
-                // now. With `Nanos::MAX`, every call counts as expired.
-                if room.drops_behind() {
-                    self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
-                }
-            }
+            ToEdge::Room(room) => self.room = room,
             ToEdge::WritableUntil(time) => self.writable_until = self.writable_until.max(time),
-            ToEdge::Stalled(is_stalled) => {
-                self.is_stalled = is_stalled;
-                if is_stalled {
-                    self.each_busy_lane(|lane| lane.expire_local(turn));
+            ToEdge::StorageFault(fault) => {
+                self.storage_fault = fault;
+                // This member applies nothing, so its clients should go to another member now.
+                match fault {
+                    Some(StorageFault::Full) => self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX)),
+                    Some(StorageFault::Stalled) => self.each_busy_lane(|lane| lane.expire_local(turn)),
+                    None => {}
                 }
             }
             ToEdge::Link { peer, up: true } => {
@@ -470,15 +465,14 @@ impl Edge {
 
     /// Fails if the member takes no further call that would have to wait for its log.
     fn check_can_wait(&self) -> Result<(), Refusal> {
-        if self.is_stalled { Err(Refusal::NoLeader) } else { self.check_can_ask() }
+        if self.storage_fault.is_some() { Err(Refusal::NoLeader) } else { self.check_can_ask() }
     }
 
     /// Fails if the member takes no further question to a leader. A stalled member still passes them on, so a client that
     /// knows no other member keeps its leases.
     fn check_can_ask(&self) -> Result<(), Refusal> {
-        // This member's disk is so full that it applies nothing. Waiting would only delay the client's move to another
-        // member.
-        if self.room.drops_behind() {
+        // A member with a full disk ignores its peers' replicas, and so loses track of the leader.
+        if self.storage_fault == Some(StorageFault::Full) {
             return Err(Refusal::NoLeader);
         }
         if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }

@@ -21,7 +21,7 @@
 //! 2. A slow member hands over each group whose other voters can go on without it. So does a member that has just
 //!    started and won an election.
 //! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
-//! 4. A stalled member refuses the calls that need its log, so that its clients go elsewhere.
+//! 4. A stalled member does not follow the log (`following.rs`), so that its clients go elsewhere.
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
 //! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `ouster.rs`.
 //! 7. Load is not sickness. No wait for a commit is sampled, nor the time that one large entry takes to write or apply.
@@ -42,7 +42,7 @@ use super::{Order, ReplicaSlot};
 use crate::api::{Condition, Health, MemoryLevel, Output};
 use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
-use crate::machine::queues::{STALL_MIN, ToEdge, ToState, Turn};
+use crate::machine::queues::{STALL_MIN, ToState, Turn};
 
 /// What the order machine knows about the speed of all members.
 #[derive(Debug)]
@@ -444,8 +444,8 @@ impl Order {
         let after = self.health.condition;
         if before != after {
             log_change(before, self.health.status(now));
-            turn.queues.edge.push_back(ToEdge::Stalled(after == Condition::Stalled));
         }
+        self.review_following(turn);
         self.review_accusation(now, &voters);
         self.expire_statuses(now);
         self.broadcast_status(turn);

@@ -19,6 +19,7 @@
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
 //! | `ouster` | replaces a leader whose links are too bad for a handover |
 //! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
+//! | `following` | tells the stores and the ports when this member does not follow a log |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
 //! | `sync_times` | how long the entries of a request took to sync |
@@ -27,6 +28,7 @@
 mod clock;
 mod cut;
 mod followers;
+mod following;
 mod handover;
 mod health;
 mod ouster;
@@ -60,6 +62,7 @@ use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
 use cut::Cuts;
 use followers::Followers;
+use following::{FollowState, Following};
 use health::HealthMonitor;
 use ouster::LastVote;
 use peers::Peers;
@@ -91,6 +94,7 @@ pub(super) struct Order {
     placement: Reconciler,
     /// What this member measures about the others while it leads group 0.
     followers: Followers,
+    following: Following,
     /// Limits the rate of the snapshots of data groups.
     pacing: Pacing,
     /// Decides when entries are too old to be kept for lagging followers.
@@ -135,6 +139,7 @@ struct ReplicaSlot {
     /// The replica's last write that is durable.
     synced: IoSeq,
     sync_times: SyncTimes,
+    follow: FollowState,
     /// The commit index when `placement` last found that another member should lead. That member must reach it first.
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
@@ -177,6 +182,7 @@ impl Order {
             factory,
             placement: Reconciler::default(),
             followers: Followers::default(),
+            following: Following::default(),
             pacing: Pacing::default(),
             clocks,
             clock_disagrees: false,
@@ -312,6 +318,7 @@ impl Order {
             written,
             synced: written,
             sync_times: SyncTimes::default(),
+            follow: FollowState::new(&view),
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
             give_way_at: None,
@@ -421,6 +428,7 @@ impl Order {
         // Any frame shows that its sender is alive, so it counts as a heartbeat.
         self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.heard(now, from, effects));
         self.followers.on_frame(turn.now, from);
+        self.following.on_frame(turn.now, from);
         if is_heartbeat(&frame) {
             return;
         }
@@ -581,6 +589,11 @@ impl Order {
                     return self.pacing.delay(group, op);
                 }
             }
+            SnapshotOp::Write { ref meta, .. } => {
+                if let Some(slot) = self.slots.get_mut(&group) {
+                    slot.follow.on_snapshot_chunk(meta.mark.position.index);
+                }
+            }
             SnapshotOp::Drop { .. } if is_data_group(group) => {
                 turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(None)));
             }
@@ -625,6 +638,10 @@ impl Order {
         }
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
+        }
+        // The clients that have waited for this leader must not be sent away until the next review.
+        if leader.is_some() {
+            self.review_following_of(turn, group, self.health.status(turn.now));
         }
         turn.push_group(group, ToGroup::Role(state));
         turn.push_lane(group, ToLane::Role(state));

@@ -107,6 +107,10 @@ impl Space {
         self.review_at = Some(now);
     }
 
+    pub(super) fn drops_behind(&self) -> bool {
+        self.room.drops_behind()
+    }
+
     /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
     /// only lacks the room for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
@@ -157,6 +161,7 @@ impl Order {
         if before != room {
             log_change(before, room);
             turn.queues.edge.push_back(ToEdge::Room(room));
+            self.review_following(turn);
         }
         self.publish_stuck(turn);
 

@@ -53,7 +53,7 @@ impl Replay {
     pub(crate) fn open(&mut self, id: GroupId, groups: u32, rows: Arc<dyn OrderedStore>) -> Result<(), StateError> {
         let stored = StoredState::read(&self.local.stores, id, Arc::clone(&rows))?;
         // Only leaders use the election timeouts.
-        let setup = Setup { group: id, groups, now: NOW, election_min: Nanos::ZERO, election_max: Nanos::ZERO };
+        let setup = Setup { group: id, groups, now: NOW, election_min: Nanos::ZERO };
         self.groups.insert(id, Replayed { group: Group::new(stored, self.local.clone(), &setup), rows });
         Ok(())
     }

@@ -184,7 +184,7 @@ impl KafkaApi {
                 }
             }
 
-            for (_, poll) in search.polls.iter().filter(|(group, _)| self.is_cut_off_in(*group)) {
+            for (_, poll) in search.polls.iter().filter(|(group, _)| !self.bridge.is_following(*group)) {
                 search.found.fail(&poll.partitions, unavailable(Refusal::NoLeader));
             }
             if search.found.partitions.values().any(|slot| slot.error_code != ErrorCode::NONE) {

@@ -115,7 +115,7 @@ fn a_lagging_member_does_not_report_a_valid_offset_as_out_of_range() {
 }
 
 #[test]
-#[ignore = "waits for the 10 s that a member holds requests"]
+#[ignore = "seconds: .ci/long has it"]
 fn a_member_that_is_cut_off_sends_its_clients_elsewhere() {
     let (mut cluster, alone) = start();
     let mut client = connect(&cluster, alone);

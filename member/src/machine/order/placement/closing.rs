@@ -98,6 +98,9 @@ impl Order {
         self.retention.forget(group);
         self.health.writes.forget(group);
         self.health.applies.forget(group);
-        self.slots.remove(&group)
+        let mut slot = self.slots.remove(&group)?;
+        // A later replica of the group starts as one that follows.
+        slot.set_following(turn, group, true);
+        Some(slot)
     }
 }

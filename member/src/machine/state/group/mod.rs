@@ -181,6 +181,7 @@ impl Group {
             }
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
+            ToGroup::Following(is_following) => self.notice(Notice::Following(is_following)),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
             ToGroup::Dropped(id) => {
                 let executed = false;

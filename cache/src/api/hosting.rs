@@ -40,6 +40,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
         }
         Output::ShortOfMemory(is_short) => (Some(Input::ShortOfMemory(is_short)), Some(output)),
         Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
+        Output::Following { group, is_following } => (Some(Input::Following(group, is_following)), Some(output)),
         Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
         _ => (None, Some(output)),
     }

@@ -135,32 +135,37 @@ fn an_owner_without_memory_databases_asks_for_a_lease_only_to_publish() {
 }
 
 #[test]
-fn a_new_owner_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crashed() {
+fn a_crash_of_the_owner_disconnects_the_subscribers_before_the_next_message() {
     let mut cluster = Cluster::new();
-    let [subscriber, publisher] = [0, 2].map(|member| cluster.connect(member));
+    let [first, subscriber, second] = [0, 1, 2].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    cluster.send(first, "PUBLISH ch lost");
     kill_owner(&mut cluster);
-    cluster.elect(1);
-    cluster.check(publisher, "PUBLISH ch x", "");
-    cluster.nodes[0].isolated = false;
-    cluster.step(0, Input::Leader(FIRST, Some(id(1)), cluster.epoch));
-    cluster.deliver();
+    cluster.expect(first, ":1");
+    cluster.check(second, "PUBLISH ch next", "");
+    cluster.elect(2);
     cluster.advance(400);
-    cluster.expect(publisher, ":1");
-    cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
+    cluster.expect(subscriber, "CLOSED");
+    cluster.expect(second, ":0");
 }
 
 #[test]
-fn a_new_owner_publishes_only_after_the_members_have_registered() {
+fn a_subscription_that_no_owner_knows_is_not_confirmed() {
     let mut cluster = Cluster::new();
-    let [subscriber, publisher] = [1, 2].map(|member| cluster.connect(member));
-    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    let subscriber = cluster.connect(1);
     kill_owner(&mut cluster);
-    cluster.check(publisher, "PUBLISH ch x", "");
-    cluster.elect(2);
-    cluster.advance(400);
-    cluster.expect(publisher, ":1");
-    cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
+    cluster.send(subscriber, "SUBSCRIBE ch");
+    cluster.advance(2600);
+    cluster.expect(subscriber, "CLOSED");
+}
+
+#[test]
+fn a_snapshot_disconnects_the_subscribers() {
+    let mut cluster = Cluster::new();
+    let subscriber = cluster.connect(1);
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    cluster.step(1, Input::DurableInstalled);
+    cluster.expect(subscriber, "CLOSED");
 }
 
 #[test]
@@ -233,15 +238,24 @@ fn a_command_that_waits_too_long_for_a_held_durable_key_is_told_to_try_again() {
 }
 
 #[test]
-fn subscribers_learn_of_a_gap_that_spans_a_change_of_owner() {
-    let mut cluster = Cluster::new();
-    let [cut_off, healthy] = [0, 1].map(|member| cluster.connect(member));
-    [cut_off, healthy].into_iter().for_each(|conn| cluster.check(conn, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1"));
-    kill_owner(&mut cluster);
-    cluster.elect(2);
-    cluster.advance(16_000);
-    cluster.expect(cut_off, "CLOSED");
-    cluster.expect(healthy, "");
+fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_commands() {
+    for (is_isolated, outcome) in [(false, LOADING), (true, "CLOSED")] {
+        let mut cluster = Cluster::new();
+        let [subscriber, popper, reader, elsewhere] = [1, 1, 1, 2].map(|member| cluster.connect(member));
+        for conn in [subscriber, elsewhere] {
+            cluster.check(conn, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+        }
+        cluster.check(popper, "BLPOP q 0", "");
+        cluster.check(reader, "XREAD BLOCK 0 STREAMS s 0", "");
+        cluster.nodes[1].isolated = is_isolated;
+        cluster.advance(3000);
+        cluster.step(1, Input::Following(FIRST, false));
+        cluster.advance(200);
+        cluster.expect(subscriber, "CLOSED");
+        cluster.expect(popper, outcome);
+        cluster.expect(reader, LOADING);
+        cluster.expect(elsewhere, "");
+    }
 }
 
 #[test]

@@ -225,6 +225,10 @@ impl World {
         for step in 0..STEPS {
             if step % 150 == 149 {
                 self.cluster.elect(self.rng.index(3).unwrap());
+                // An election disconnects the subscribers, which frees their subscriptions.
+                for client in self.greedy.extract_if(.., |it| matches!(it.habit, Habit::Subscribe | Habit::Listen)) {
+                    self.cluster.step(client.conn.0, Input::Closed(client.conn.1));
+                }
             }
             self.write();
             self.misbehave();

@@ -43,11 +43,17 @@ func main() {
 	durable := redis.NewClient(&redis.Options{Addr: addr, DB: 8})
 	subscriber := memory.Subscribe(ctx, "go")
 	must(subscriber.Receive(ctx))
+	events := subscriber.ChannelWithSubscriptions()
 	for round := 0; ; round++ {
 		value := fmt.Sprint(round)
 		check(keepsValues(durable, value))
-		check(must(memory.Publish(ctx, "go", value).Result()) == 1)
-		for must(subscriber.ReceiveMessage(ctx)).Payload != value {
+		check(must(memory.Publish(ctx, "go", value).Result()) <= 1)
+		for event := range events {
+			if message, isMessage := event.(*redis.Message); !isMessage {
+				check(must(memory.Publish(ctx, "go", value).Result()) == 1)
+			} else if message.Payload == value {
+				break
+			}
 		}
 		if keepsValues(memory, value) {
 			fmt.Println("ok")

@@ -26,10 +26,13 @@ async function main() {
   const [memory, durable, subscriber] = [0, 8, 0].map((db) => new Redis({ host, port, db }));
   const messages = on(subscriber, "message");
   await subscriber.subscribe("js");
+  let value;
+  // After a reconnect, the reply to PING follows that to the library's own SUBSCRIBE.
+  subscriber.on("ready", () => subscriber.ping().then(() => memory.publish("js", value)));
   for (let round = 0; ; round++) {
-    const value = String(round);
+    value = String(round);
     assert(await keepsValues(durable, value));
-    assert.equal(await memory.publish("js", value), 1);
+    assert((await memory.publish("js", value)) <= 1);
     while ((await messages.next()).value[1] !== value);
     console.log((await keepsValues(memory, value)) ? "ok" : "lost");
   }

@@ -27,11 +27,11 @@ with redis.Redis("127.0.0.1", port, 8, protocol=3, cache_config=CacheConfig()) a
 memory, durable = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))
 subscriber = memory.pubsub()
 subscriber.subscribe("py")
-messages = subscriber.listen()
-assert next(messages)["type"] == "subscribe"
+assert next(subscriber.listen())["type"] == "subscribe"
 for value in (b"%d" % number for number in itertools.count()):
     assert keeps_values(durable, value)
-    assert memory.publish("py", value) == 1
-    while next(messages)["data"] != value:
-        pass
+    assert memory.publish("py", value) <= 1
+    while (message := subscriber.get_message(timeout=1)) is None or message["data"] != value:
+        if message and message["type"] == "subscribe":
+            assert memory.publish("py", value) == 1
     print("ok" if keeps_values(memory, value) else "lost")

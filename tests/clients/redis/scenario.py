@@ -4,7 +4,8 @@ Starts three members, connects the clients to a follower and kills the leader. `
 
 A client program takes the standalone port and the cluster port. It checks its library's cluster mode once. Then it
 repeats a round of commands in databases 0 and 8 and prints a line for each round: "ok", or "lost" if a value of
-database 0 was missing. It exits at the first call that fails.
+database 0 was missing. It exits at the first call that fails. The leader's crash disconnects the subscribers, so a
+client repeats its message when its library has subscribed again.
 """
 
 import os

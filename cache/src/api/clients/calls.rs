@@ -137,17 +137,22 @@ impl Clients {
         Ok(replies)
     }
 
-    /// Withholds the connection's output until each owner has this member's earlier messages, such as a new
-    /// subscription. An owner that cannot be reached is no error: this member sends its whole state when it next
-    /// connects to one.
+    /// Like [`Self::reach_owners`], but an owner that cannot be reached is no error: this member sends its whole state
+    /// when it next connects to one.
     pub(super) fn await_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        conn.pending.withholds_output = true;
-        let barrier =
-            |clients: &mut Self, conn: &mut Connection| clients.ask_owner(conn, Action::Barrier, Batch::default());
-        match self.ask_each(conn, Class::Memory, self.router.groups(), barrier) {
+        match self.reach_owners(conn) {
             Err(Stop::Wait) => Err(Stop::Wait),
             _ => Ok(()),
         }
+    }
+
+    /// Withholds the connection's output until each owner has this member's earlier messages, such as a new subscription.
+    pub(super) fn reach_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        conn.pending.withholds_output = true;
+        let barrier =
+            |clients: &mut Self, conn: &mut Connection| clients.ask_owner(conn, Action::Barrier, Batch::default());
+        self.ask_each(conn, Class::Memory, self.router.groups(), barrier)?;
+        Ok(())
     }
 
     pub(super) fn has_leader(&self, group: GroupId) -> bool {
@@ -289,7 +294,7 @@ impl Clients {
                 clients.close_in_doubt(conn);
             }
         });
-        self.close_subscribers();
+        self.on_publication_gap();
     }
 
     /// Forgets the connection's call, and returns the state that the connection was in.
@@ -359,16 +364,22 @@ impl Clients {
         let silence = self.router.owner_silence(conn.pending.group).min(waited);
         let limit = if optional { OPTIONAL_WAIT } else { wait_limit(conn) };
         let overdue = waited > limit;
+        // A blocking command has no time limit, but ends when its element could no longer reach this member.
+        let must_unblock = conn.pending.is_blocking() && !self.router.is_following(conn.pending.group);
 
         let refuse = match conn.progress {
             Progress::Ready => false,
             _ if optional => overdue,
+            _ if must_unblock && in_doubt => return self.close_in_doubt(conn),
             Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && waited > DOUBT_WAIT => {
                 return self.close_in_doubt(conn);
             }
-            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => overdue && !in_doubt,
+            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => must_unblock || (overdue && !in_doubt),
             Progress::AtOwner(sent) if silence > DOUBT_WAIT && sent.writes => return self.close_in_doubt(conn),
-            Progress::AtOwner(sent) if overdue && !in_doubt && !conn.pending.is_blocking() => {
+            Progress::AtOwner(sent) if must_unblock && sent.writes && silence >= SUSPECT_AFTER => {
+                return self.close_in_doubt(conn);
+            }
+            Progress::AtOwner(sent) if must_unblock || (overdue && !in_doubt && !conn.pending.is_blocking()) => {
                 // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
                 if !conn.pending.overdue {
                     conn.pending.overdue = true;
@@ -377,9 +388,10 @@ impl Clients {
                 // A read has no effect, so it can be refused without the answer of a silent owner.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
+            Progress::InLog(sent) if must_unblock && sent.writes => return self.close_in_doubt(conn),
             // The log has a time limit of its own.
-            Progress::AtOwner(_) | Progress::InLog(_) => false,
-            Progress::AwaitsElement(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
+            Progress::InLog(_) | Progress::AwaitsElement(_) => must_unblock,
+            Progress::AtOwner(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
         };
         if refuse {
             conn.pending.overdue = true;

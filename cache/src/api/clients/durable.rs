@@ -84,8 +84,10 @@ impl Clients {
         self.tracking.on_durable_changes(keys);
     }
 
-    /// Tells trackers and blocked commands that a snapshot may have changed any durable key.
+    /// Tells trackers and blocked commands that a snapshot may have changed any durable key. The entries that it replaces
+    /// may have had messages and keyspace notifications.
     pub(crate) fn on_durable_installed(&mut self) {
+        self.on_publication_gap();
         self.tracking.on_changes(Changes { all: true, ..Changes::default() });
         self.on_durable_ready(None);
     }

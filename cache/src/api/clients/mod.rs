@@ -86,8 +86,10 @@ pub(crate) struct Clients {
     pause: Option<Pause>,
 
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
-    /// The last tick at which no subscriber could miss a message.
-    contact_at: Nanos,
+    /// For each group that is between two owners, the number of the one whose publications have all arrived.
+    ended_owners: BTreeMap<GroupId, u64>,
+    /// Whether this member followed all groups at the last check.
+    was_following: bool,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
     /// Near copies: replies to frequent reads, which the owners have lent to this member.
@@ -120,7 +122,8 @@ impl Clients {
             durable_waiters: Waiters::default(),
             pause: None,
             subscribers: BTreeMap::new(),
-            contact_at: now,
+            ended_owners: BTreeMap::new(),
+            was_following: true,
             announced_master: None,
             copies: Copies::default(),
             tracking: Tracking::default(),
@@ -235,6 +238,7 @@ impl Clients {
             }),
             ToClients::Scripts(notice) => self.on_script_notice(group, notice),
             ToClients::Publication(publication) => self.deliver(&publication),
+            ToClients::Boundary(boundary) => self.on_boundary(group, boundary),
             ToClients::Assignment(assignment) => self.on_assignment(assignment),
             ToClients::NearCopy(copy) => self.copies.insert(copy, self.router.settings.drift_ppm),
             ToClients::Recall(recall) => {
@@ -298,9 +302,25 @@ impl Clients {
     pub(crate) fn tick(&mut self) {
         self.copies.tick(self.router.time.now);
         self.figures.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
+        self.check_following();
         self.tick_trackers();
         self.announce_master();
         self.for_each_call(Self::check_deadline);
+    }
+
+    /// Ends subscriptions and client-side caches while this member does not follow a group. [`Self::check_deadline`]
+    /// ends the blocking commands.
+    pub(crate) fn check_following(&mut self) {
+        let is_following = self.router.groups().all(|group| self.router.is_following(group));
+        // Clients also drop their caches at the end. Meanwhile they may have cached values that they read through other
+        // members, and this member has missed the changes of those.
+        if is_following != self.was_following {
+            self.was_following = is_following;
+            self.tracking.invalidate_everything();
+        }
+        if !is_following {
+            self.close_subscribers(|_| true);
+        }
     }
 
     pub(crate) fn capacities_used(&self) -> Capacities {

@@ -5,7 +5,10 @@
 //!
 //! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
 //! confirmation therefore reaches the subscriber.
+//!
+//! As in Redis, an open connection means that no message was missed. Wherever one may be, the connection is closed.
 
+use std::collections::BTreeSet;
 use std::mem;
 
 use bytes::Bytes;
@@ -16,10 +19,11 @@ use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
 use crate::Writer;
 use crate::memory::messages::{
-    ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching, publications,
+    Boundary, BoundaryKind, ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching,
+    publications,
 };
 use crate::memory::owner::Effect;
-use crate::memory::router::{CLOSE_AFTER, Node};
+use crate::memory::router::Node;
 use crate::model::keyspace;
 
 impl Clients {
@@ -31,7 +35,7 @@ impl Clients {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not confirm twice. `await_owners` sets
+        // The handler runs again after each owner's answer, and must not confirm twice. `reach_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
@@ -51,7 +55,15 @@ impl Clients {
         if conn.multi.is_some() {
             return Ok(());
         }
-        self.await_owners(conn)
+        match self.reach_owners(conn) {
+            Err(Stop::Wait) => Err(Stop::Wait),
+            // An owner may publish without knowing of the subscription. Few clients would retry after an error.
+            Err(Stop::Error(_)) if !command.ends_with("unsubscribe") && !names.iter().all(|name| is_local(name)) => {
+                self.close(conn, Flow::Abort);
+                Err(Stop::Wait)
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn unsubscribe_all(&mut self, conn: &mut Connection) {
@@ -129,26 +141,35 @@ impl Clients {
         }
     }
 
-    /// Closes the subscribers after a long silence of group 0's owner. The other members may have a new owner, which
-    /// knows nothing of them, and so they would miss messages without noticing.
-    pub(crate) fn check_contact(&mut self) {
-        if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
-            self.close_subscribers();
-        }
-        // An idle owner on this member has a lease only if it asks for one.
-        if self.router.time.now.since(self.contact_at).0 >= CLOSE_AFTER.0 / 2 {
-            self.router.with_owner(FIRST, |owner, _| owner.is_used = true);
-        }
-        let first = &self.router.by_group[FIRST];
-        if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
-            self.contact_at = self.router.time.now;
-        } else if let Some(uplink) = first.uplink.as_ref().filter(|uplink| uplink.connected) {
-            self.contact_at = self.contact_at.max(uplink.link.heard_at);
+    /// Checks that the publications of one owner continue those of the previous one.
+    pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
+        match (boundary.kind(), self.ended_owners.remove(&group)) {
+            (BoundaryKind::End, _) => {
+                self.ended_owners.insert(group, boundary.owner_number);
+            }
+            (BoundaryKind::Start, Some(previous)) if previous + 1 == boundary.owner_number => {}
+            // The previous owner's subscribers are closed already. All others have subscribed at this one.
+            (BoundaryKind::Start | BoundaryKind::LateStart, None) => {}
+            _ => self.on_publication_gap(),
         }
     }
 
-    pub(super) fn close_subscribers(&mut self) {
-        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
+    /// Closes the subscribers at the end of a term, unless all publications of its owner have arrived.
+    pub(crate) fn on_owner_ended(&mut self, group: GroupId) {
+        if !self.ended_owners.contains_key(&group) {
+            self.on_publication_gap();
+        }
+    }
+
+    /// Closes the subscribers, because a message from an owner or from the log may be lost.
+    pub(super) fn on_publication_gap(&mut self) {
+        self.close_subscribers(|name| !is_local(name));
+    }
+
+    /// Closes the subscribers of the channels and patterns whose names are selected.
+    pub(super) fn close_subscribers(&mut self, is_selected: fn(&[u8]) -> bool) {
+        let selected = self.subscribers.iter().filter(|((_, name), _)| is_selected(name));
+        for id in selected.flat_map(|(_, ids)| ids).copied().collect::<BTreeSet<_>>() {
             self.with_connection(id, |clients, conn| clients.close(conn, Flow::Finish));
         }
     }
@@ -181,6 +202,12 @@ impl Clients {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
         self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
     }
+}
+
+/// Whether this member produces the channel's messages itself, for Sentinel's clients or for tracking. They are needed
+/// most when an owner fails.
+fn is_local(channel: &[u8]) -> bool {
+    matches!(channel, b"+switch-master" | b"+replica-reconf-done" | b"+slave-reconf-done" | b"__redis__:invalidate")
 }
 
 fn confirm(conn: &mut Connection, command: &str, kind: Kind, name: Option<&[u8]>) {

@@ -20,6 +20,8 @@ use crate::{ChangedKeys, ReadyKey};
 pub enum Input {
     /// The group's leader, as far as this member knows, and the term.
     Leader(GroupId, Option<NodeId>, u64),
+    /// This member has stopped following the group's log, or follows it again.
+    Following(GroupId, bool),
     /// This member leads the group in this term, as an earlier `Leader` has said, and has now applied all entries of
     /// earlier terms. It may begin to serve.
     Begin(GroupId, u64),

@@ -113,6 +113,7 @@ impl Server {
     fn knows_group_of(&self, input: &Input) -> bool {
         let group = match input {
             Input::Leader(group, ..)
+            | Input::Following(group, _)
             | Input::Begin(group, _)
             | Input::Ownership(group, _)
             | Input::DurableReleased(group) => *group,
@@ -129,6 +130,10 @@ impl Server {
         let router = &mut self.clients.router;
         match input {
             Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
+            Input::Following(group, is_following) => {
+                router.by_group[group].is_log_interrupted = !is_following;
+                self.clients.check_following();
+            }
             Input::Begin(group, epoch) => {
                 if epoch == router.by_group[group].epoch {
                     router.with_owner(group, Owner::begin);
@@ -313,7 +318,6 @@ impl Server {
         if now >= self.next_tick {
             self.next_tick = now.after(TICK);
             self.clients.router.evict_for_shortage();
-            self.clients.check_contact();
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;
             router.for_each_owner(|owner, _| owner.allow_lease_request());

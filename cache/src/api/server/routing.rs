@@ -210,6 +210,8 @@ impl Server {
 
     /// Ends this member's owner or link in the group, and retries the jobs that it has left unanswered.
     fn end_term(&mut self, group: GroupId, reason: &str) {
+        let state = &self.clients.router.by_group[group];
+        let had_owner = state.owner.is_some() || state.uplink.is_some();
         // The values are retained first, while the owner and its links still show which replies may be lost.
         self.transfers.end_succession(&mut self.clients.router, group);
         if let Some(owner) = self.clients.router.by_group[group].owner.take() {
@@ -218,6 +220,9 @@ impl Server {
             }
         }
         self.clients.router.drop_links(group);
+        if had_owner {
+            self.clients.on_owner_ended(group);
+        }
         self.clients.router.share_memory();
         self.clients.retry_jobs(group);
     }

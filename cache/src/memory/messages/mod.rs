@@ -22,7 +22,7 @@ pub use self::embedder::{
     Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, LogTimes, Member,
     MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
-pub(crate) use self::pubsub::{Interest, Kind, Topic, matching, publications};
+pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
@@ -42,5 +42,7 @@ pub(crate) const TICK: Nanos = Nanos::from_millis(100);
 pub(crate) const OUTPUT_PAUSE_BYTES: usize = 64 << 10;
 /// The silence after which the other end of a link is presumed unreachable.
 pub(crate) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
+/// The silence after which a link times out, and the owner frees what it keeps for the member.
+pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
 /// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the owner.
 pub(crate) const LINK_BYTES_MAX: usize = 4 << 20;

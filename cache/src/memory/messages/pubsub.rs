@@ -33,6 +33,27 @@ pub(crate) struct Interest {
     pub(crate) count: u32,
 }
 
+/// A marker among an owner's publications, by which a member finds out whether it has missed any.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Boundary {
+    #[prost(enumeration = "BoundaryKind", tag = "1")]
+    pub(crate) kind: i32,
+    #[prost(uint64, tag = "2")]
+    pub(crate) owner_number: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(crate) enum BoundaryKind {
+    /// Publications may be missing here.
+    Gap = 0,
+    /// All publications of this owner follow.
+    Start = 1,
+    /// Only the publications from now on follow, because the member has registered too late for the others.
+    LateStart = 2,
+    /// This owner publishes nothing more.
+    End = 3,
+}
+
 /// The entries that a message matches: first its channel, then the patterns.
 pub(crate) fn matching<'a, T>(
     topics: &'a BTreeMap<Topic, T>,

@@ -14,7 +14,7 @@ use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
 use super::copies::{Changes, NearCopyRequest, Recall};
-use super::pubsub::Interest;
+use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Notice, Report};
 use crate::model::partition::Chunk;
 use crate::{Batch, Command, Parser, Stats};
@@ -24,7 +24,7 @@ use crate::{Batch, Command, Parser, Stats};
 pub(crate) struct Envelope {
     #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34")]
     pub(crate) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 39, 40")]
+    #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 36, 37, 38, 39, 40")]
     pub(crate) to_clients: Option<ToClients>,
 }
 
@@ -65,6 +65,8 @@ pub(crate) enum ToClients {
     Reply(Reply),
     #[prost(message, tag = "9")]
     Publication(Publication),
+    #[prost(message, tag = "10")]
+    Boundary(Boundary),
     #[prost(message, tag = "21")]
     Assignment(Assignment),
     #[prost(message, tag = "35")]
@@ -276,7 +278,10 @@ impl ToClients {
     /// Whether any number of such messages can wait in a link. Replies cannot, because a connection has only one job at
     /// a time.
     pub(crate) fn can_pile_up(&self) -> bool {
-        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::NearCopy(_) | Self::ClientList(_))
+        matches!(
+            self,
+            Self::Publication(_) | Self::Boundary(_) | Self::Changes(_) | Self::NearCopy(_) | Self::ClientList(_)
+        )
     }
 }
 

@@ -80,8 +80,7 @@ impl Owner {
     /// Publishes the keyspace notifications that commands have caused.
     pub(super) fn publish_notices(&mut self) {
         for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
-            let nodes = self.interests.audience(&publication).0.into_iter();
-            self.unconfirmed.extend(nodes.map(|node| (node, ToClients::Publication(publication.clone()))));
+            self.publish(publication);
         }
     }
 

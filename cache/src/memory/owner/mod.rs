@@ -36,6 +36,7 @@ mod interests;
 mod invariants;
 mod key_locks;
 mod memory;
+mod publishing;
 mod read_through;
 mod rounds;
 mod scripts;
@@ -57,14 +58,15 @@ pub use self::effect::{Effect, LeaseKind};
 use self::interests::Interests;
 use self::key_locks::KeyLocks;
 use self::memory::Backlogs;
+use self::publishing::Publishing;
 use self::read_through::ReadThrough;
 pub use self::rounds::{Question, Round, ScriptHost};
 use self::scripts::Scripts;
 pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
 use self::transfer::{TransferState, set_up};
 use crate::memory::messages::{
-    Action, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status, ToClients, ToOwner,
-    TxnId, for_each_command,
+    Action, CLOSE_AFTER, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
+    ToClients, ToOwner, TxnId, for_each_command,
 };
 use crate::model::partition::SlotMap;
 use crate::model::waiters::{WaitQueue, Waiters, queues_of};
@@ -111,6 +113,7 @@ pub(crate) struct Owner {
     client_lists: ClientListQueries,
 
     interests: Interests,
+    publishing: Publishing,
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
     absent: BTreeSet<NodeId>,
     elected_at: Nanos,
@@ -180,6 +183,7 @@ impl Owner {
             scripts: Scripts::new(settings, group, epoch),
             client_lists: ClientListQueries::default(),
             interests: Interests::default(),
+            publishing: Publishing::new(settings.node, &others),
             absent: others,
             elected_at: now,
             congested: false,
@@ -207,12 +211,18 @@ impl Owner {
     pub(crate) fn end(mut self, reason: &str) -> Vec<(NodeId, ToClients)> {
         debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "the cache owner ends");
         self.cancel(..);
+        self.end_publishing();
         self.outbox
     }
 
     /// Whether commands may run and replies may leave. A near copy that may be stale stops the owner like a missing
     /// lease. Without a memory database it shows no such key, and so need not wait for an earlier owner's copies.
     pub(crate) fn serves(&self, time: &Reading) -> bool {
+        self.transfer.stage == Stage::Serving && self.may_reply(time)
+    }
+
+    /// Like [`Self::serves`], but a frozen owner still sends the results of the commands that have run.
+    fn may_reply(&self, time: &Reading) -> bool {
         self.has_lease(time) && (self.coherence.directory.is_coherent() || !self.has_memory_databases())
     }
 
@@ -220,9 +230,9 @@ impl Owner {
         self.transfer.layout.classes() != Classes::ALL_DURABLE
     }
 
-    pub(crate) fn has_lease(&self, time: &Reading) -> bool {
+    fn has_lease(&self, time: &Reading) -> bool {
         self.begun
-            && self.transfer.stage == Stage::Serving
+            && self.transfer.stage != Stage::Starting
             && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
@@ -279,6 +289,7 @@ impl Owner {
                     if was_absent {
                         self.retry_deferred();
                     }
+                    self.publishing.register(from);
                     self.add_to_client_lists(from);
                     self.reply_now((from, job.call), Reply::default());
                 }
@@ -326,6 +337,7 @@ impl Owner {
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
         self.interests.remove_member(node);
+        self.publishing.forget(node);
         self.set_has_trackers(node, false);
         self.forget_scripts(node);
         self.remove_from_client_lists(node);
@@ -342,6 +354,9 @@ impl Owner {
         }
         if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
             self.absent.clear();
+        }
+        if time.now.since(self.elected_at) >= CLOSE_AFTER {
+            self.publishing.drop_backlog();
         }
 
         while let Some(caller) = self.waiters.pop_due(time.now) {
@@ -370,6 +385,7 @@ impl Owner {
     /// Runs what can run, and returns the messages that may leave.
     pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
+        self.start_publishing();
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
         self.request_lease(effects);
 
@@ -400,9 +416,12 @@ impl Owner {
 
         self.outbox.append(&mut self.coherence.directory.outbox);
         let has_unconfirmed = !self.unconfirmed.is_empty() || self.coherence.has_changes();
-        if has_unconfirmed && self.serves(&clock.read()) {
+        if has_unconfirmed && self.may_reply(&clock.read()) {
             self.coherence.send_changes(&mut self.outbox);
             self.outbox.append(&mut self.unconfirmed);
+        }
+        if self.is_quiesced() {
+            self.end_publishing();
         }
         mem::take(&mut self.outbox)
     }
@@ -629,9 +648,7 @@ impl Owner {
                 let channel = Bytes::copy_from_slice(channel);
                 let payload = Bytes::copy_from_slice(payload);
                 let publication = Publication { sharded: name == "spublish", channel, payload };
-                let (nodes, count) = self.interests.audience(&publication);
-                self.unconfirmed
-                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
+                let count = self.publish(publication);
                 out.count(count);
             }
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {

@@ -28,13 +28,13 @@ use super::rounds::{Engine, FAILURES_MAX, Failure, Latecomers, Round, Store, Tas
 use super::txn_scripts::ScriptedTxn;
 use super::{Attempt, Caller, Owner};
 use crate::memory::messages::{
-    DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients, for_each_command,
+    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, for_each_command,
 };
 use crate::model::error::LOADING;
 use crate::model::hash::Hasher;
 use crate::model::script::{Control, KILLED};
 use crate::store::durable::RequestLimit;
-use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
+use crate::{Batch, Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
 
 #[derive(Debug)]
 pub(super) struct Scripts {
@@ -141,6 +141,10 @@ impl Scripts {
     pub(super) const fn is_idle(&self) -> bool {
         let has_round = self.running.is_some() || !self.gathered.is_empty();
         !has_round && self.committing.is_none() && self.txn.is_none() && !self.has_ended
+    }
+
+    pub(super) fn is_committing_publications(&self) -> bool {
+        self.committing.as_ref().is_some_and(|(_, tasks)| has_publications(tasks))
     }
 
     /// Whether a deferred job waits for a round, and not for a key lock.
@@ -308,6 +312,14 @@ impl Owner {
                 return (notice, Some(self.end_txn_scripts(*workspace, tasks)));
             }
             Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
+                // Nobody would deliver the messages. The round has changed nothing, so the next owner runs it again.
+                (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
+                    self.defer_tasks(tasks);
+                    if let DurableRequest::Write(Batch { speculation: Some(speculation), .. }) = commit {
+                        let request = DurableRequest::GiveBack(speculation.loan);
+                        return (notice, Some(Effect::Durable(call, self.group, request)));
+                    }
+                }
                 (Some(commit), _) => {
                     self.scripts.committing = Some((call, tasks));
                     return (notice, Some(Effect::Durable(call, self.group, commit)));
@@ -342,7 +354,13 @@ impl Owner {
                 self.finish_tasks(tasks);
             }
             DurableResult::Refused(error) => self.refuse_round(tasks, &Reply::refused(error)),
-            _ => self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt)),
+            _ => {
+                // If the commit was applied, a retry finds the reply in its receipt, but not the messages.
+                for publication in tasks.iter().flat_map(|task| &task.publications) {
+                    self.publish_gap(publication);
+                }
+                self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt));
+            }
         }
     }
 
@@ -463,9 +481,7 @@ impl Owner {
         let mut unfinished = Vec::new();
         for Task { arrived, node, job, reply, publications, .. } in tasks {
             for publication in publications {
-                let (nodes, _) = self.interests.audience(&publication);
-                self.unconfirmed
-                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
+                self.publish(publication);
             }
             match reply {
                 // The link of the job's member has closed, so nobody waits for the reply.
@@ -525,6 +541,10 @@ impl Owner {
 /// during the round, and such a job must get no reply.
 fn adopt_calls(tasks: &mut [Task], callers: &[Caller]) {
     tasks.iter_mut().zip(callers).for_each(|(task, caller)| task.job.call = caller.1);
+}
+
+fn has_publications(tasks: &[Task]) -> bool {
+    tasks.iter().any(|task| !task.publications.is_empty())
 }
 
 fn class_of(job: &Job) -> Class {

@@ -33,7 +33,6 @@ pub(crate) use self::link::Frame;
 use self::link::Link;
 pub(crate) use self::members::Node;
 pub(crate) use self::memory::EVICTED_PART;
-pub(crate) use self::routes::CLOSE_AFTER;
 use crate::memory::messages::{DurableRequest, FIRST, Member, Reading, Settings, ToOwner};
 use crate::memory::owner::{Effect, Owner};
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership, Phase};
@@ -75,6 +74,8 @@ pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
     /// The last term that had a known leader. 0 until this member has heard of one.
     pub(crate) epoch: u64,
+    /// Whether this member has stopped following the group's log.
+    pub(crate) is_log_interrupted: bool,
     /// At most one of `uplink` and `owner` is set.
     pub(crate) uplink: Option<Uplink>,
     pub(crate) owner: Option<Owner>,

@@ -13,7 +13,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
 use super::{GroupState, Router, Uplink};
-use crate::memory::messages::{Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
+use crate::memory::messages::{CLOSE_AFTER, Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
 use crate::memory::owner::Effect;
 
 impl Router {
@@ -34,16 +34,19 @@ impl Router {
         self.by_group[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
     }
 
-    /// Whether this member would have heard of the group's recent changes: its own owner has the lease, or the owner
-    /// elsewhere has answered lately.
-    pub(crate) fn has_contact(&self, group: GroupId) -> bool {
-        match &self.by_group[group] {
-            GroupState { owner: Some(owner), .. } => owner.has_lease(&self.time),
-            GroupState { uplink: Some(Uplink { connected: true, .. }), .. } => {
-                self.owner_silence(group) < SUSPECT_AFTER
-            }
-            _ => false,
-        }
+    /// Whether the group's changes reach this member: it follows the log, and its link to the owner has not timed out.
+    pub(crate) fn is_following(&self, group: GroupId) -> bool {
+        !self.by_group[group].is_log_interrupted && self.owner_silence(group) < CLOSE_AFTER
+    }
+
+    /// Whether the group's owner has sent its last publication, and each responsive member has what its clients need.
+    pub(crate) fn is_drained(&self, group: GroupId) -> bool {
+        let GroupState { owner: Some(owner), downlinks, .. } = &self.by_group[group] else { return true };
+        let mut responsive = downlinks.iter().filter(|(_, link)| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let is_behind = |(node, link): (&NodeId, &Link)| {
+            (link.publication_bytes > 0 && owner.has_subscribers_at(*node)) || link.unconfirmed_calls().next().is_some()
+        };
+        owner.has_sent_all_publications() && !responsive.any(is_behind)
     }
 
     /// Sends a message to the group's owner, here or elsewhere. Without an owner it is dropped.
@@ -65,6 +68,10 @@ impl Router {
         if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(group, node, "too many messages wait for it");
         } else {
+            // A handover waits for the acknowledgement.
+            if matches!(message, ToClients::Boundary(_)) {
+                link.probe();
+            }
             link.send(&Envelope { to_owner: None, to_clients: Some(message) });
         }
         self.pace_owner(group);
@@ -188,9 +195,6 @@ impl Router {
         }
     }
 }
-
-/// The silence after which the owner frees what it keeps for a member.
-pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
 
 /// With more publications waiting in a link, the owner closes it.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;

@@ -5,8 +5,10 @@
 //! once no transaction has keys locked. `Transfers::advance` takes these steps after each event.
 //!
 //! ```text
-//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ Effect::HandedOver
+//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ drain ─ Effect::HandedOver
 //! ```
+//! To *drain* is to wait until the members have the owner's last publications and replies, so that their clients stay connected.
+//!
 //! The successor keeps the values, as *retained* values, until it leads. A frozen owner never serves again: if the
 //! transfer of the leadership fails, it asks for another.
 
@@ -26,6 +28,8 @@ pub(super) struct Handover {
     /// The members that may take the values. The first is being tried.
     candidates: Vec<NodeId>,
     requested_at: Nanos,
+    /// When the successor had all values.
+    copied_at: Option<Nanos>,
     pub(super) sender: Option<Sender>,
 }
 
@@ -96,7 +100,7 @@ impl Transfers {
                 "copying the cache to a successor, because the leadership is to be transferred"
             );
             self.successions[group].handover =
-                Some(Handover { candidates, requested_at: router.time.now, sender: None });
+                Some(Handover { candidates, requested_at: router.time.now, copied_at: None, sender: None });
         } else {
             router.effects.push(Effect::HandedOver(group, epoch, candidates.first().copied()));
         }
@@ -127,7 +131,12 @@ impl Transfers {
             None => Some("no candidate is left"),
             Some(node) => match self.copy_to_successor(router, group, node, &mut handover.sender) {
                 Copying::GoesOn => None,
-                Copying::Complete => Some("the successor has all values"),
+                Copying::Complete if router.is_drained(group) => Some("the successor has all values"),
+                Copying::Complete => {
+                    let copied_at = *handover.copied_at.get_or_insert(now);
+                    (now.since(copied_at) >= DRAIN_TIMEOUT)
+                        .then_some("the last publications were not delivered in time")
+                }
                 Copying::NoValues => Some("this owner never had values"),
                 Copying::BusyScript => Some("a busy script has the values"),
             },
@@ -208,3 +217,5 @@ impl Transfers {
 
 /// How long a handover waits for a move or an inheritance.
 const PATIENCE: Nanos = Nanos::from_secs(20);
+/// The longest wait for the last publications. The owner serves nobody meanwhile.
+const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(1);

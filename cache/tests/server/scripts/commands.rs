@@ -5,7 +5,7 @@ use std::sync::Arc;
 use triune_cache::Mode;
 use triune_cache::acl::{Grant, Rules};
 use triune_cache::testing::acl::User;
-use triune_cache::testing::server::{Effect, Input};
+use triune_cache::testing::server::{DurableResult, Effect, Input};
 use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
@@ -20,6 +20,21 @@ const LIBRARY: &str =
 const WRITES_AND_LOOPS: &str = "redis.call('set', 'k', 'partial') redis.log(0, '') while true do end";
 /// Each member with a database: both classes, at the owner and through another member.
 const PLACES: [(usize, u8); 4] = [(0, 0), (1, 0), (0, 9), (1, 9)];
+
+#[test]
+fn a_commit_with_an_unknown_outcome_disconnects_the_subscribers_of_its_messages() {
+    let mut world = World::new();
+    let conn = world.connect(1, 9);
+    let subscriber = world.connect(2, 0);
+    world.check(subscriber, "SUBSCRIBE c", "*3 $9 subscribe $1 c :1");
+    world.send(conn, &["EVAL", "redis.call('PUBLISH', 'c', 'x') return redis.call('INCR', 'n')", "0"]);
+    world.carry_out(0, &mut |_| ());
+    let Some((0, Effect::Durable(call, _, commit))) = world.cluster.effects.pop() else { panic!("no commit") };
+    world.log.serve(commit, world.cluster.now);
+    world.cluster.step(0, Input::Durable(call, DurableResult::Unknown));
+    assert_eq!(world.output(conn), ":1");
+    assert_eq!(world.output(subscriber), "CLOSED");
+}
 
 #[test]
 fn a_script_in_a_transaction_runs_in_order_and_obeys_watch() {

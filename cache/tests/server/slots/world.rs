@@ -512,10 +512,10 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),
         DurableRequest::Stats => DurableResult::Stats(Box::new(durable.keyspace().stats())),
         DurableRequest::Step(step) => DurableResult::Step(durable.step(step.clone(), stamp, is_own)),
-        DurableRequest::Borrow(_) | DurableRequest::GiveBack(_) | DurableRequest::Catalog { .. } => {
+        DurableRequest::Borrow(_) | DurableRequest::Catalog { .. } => {
             unreachable!("only a round asks for this")
         }
-        DurableRequest::CatchUp => DurableResult::Step(StepResult::Done),
+        DurableRequest::CatchUp | DurableRequest::GiveBack(_) => DurableResult::Step(StepResult::Done),
     }
 }
 

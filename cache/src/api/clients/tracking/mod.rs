@@ -48,8 +48,6 @@ pub(crate) struct Tracking {
     outbox: Vec<(TrackerId, Invalidation)>,
     /// Whether the owners were last told to send their changes.
     is_following: bool,
-    /// The last tick at which every owner was in contact. `None` once the clients have been told of the silence.
-    contact_at: Option<Nanos>,
 }
 
 #[derive(Debug, Default)]
@@ -189,6 +187,10 @@ impl Tracking {
         }
     }
 
+    pub(super) fn invalidate_everything(&mut self) {
+        self.invalidate_all(None, |_| true);
+    }
+
     /// `tracker_of` returns the tracker that a connection names.
     pub(crate) fn check_invariants(&self, tracker_of: impl Fn(ConnectionId) -> Option<TrackerId>) {
         for (id, tracker) in &self.trackers {
@@ -291,23 +293,6 @@ impl Clients {
         self.tracking.expire_parked(now);
         self.tracking.send_overdue();
         self.follow_changes();
-
-        // Clients drop their caches when a silence has become long, and again when it ends.
-        let has_contact = self.tracking.is_empty() || self.router.groups().all(|group| self.router.has_contact(group));
-        let is_new_gap = match self.tracking.contact_at {
-            // The silence has ended. Meanwhile, clients may have cached values that they read through other members,
-            // and this member has missed the changes of those.
-            None => has_contact,
-            Some(at) => !has_contact && now.since(at) >= SILENCE_MAX,
-        };
-        if has_contact {
-            self.tracking.contact_at = Some(now);
-        } else if is_new_gap {
-            self.tracking.contact_at = None;
-        }
-        if is_new_gap {
-            self.tracking.invalidate_all(None, |_| true);
-        }
     }
 
     /// Shrinks the table to its limits, and writes all queued invalidations to their connections.
@@ -330,7 +315,6 @@ impl Clients {
             return;
         }
         self.tracking.is_following = is_needed;
-        self.tracking.contact_at = Some(self.router.time.now);
         for group in self.router.groups() {
             self.router.send_to_owner(group, ToOwner::Follow(is_needed));
         }
@@ -404,6 +388,3 @@ fn write_broken_redirect(conn: &mut Connection, target: ConnectionId) {
 
 /// Above this size, the invalidations that wait for one reply are replaced by one for all keys.
 const DEFERRED_BYTES_MAX: usize = 256 << 10;
-/// The silence of an owner after which clients drop their caches. It is longer than an election, which does not
-/// interrupt the changes of durable keys.
-const SILENCE_MAX: Nanos = Nanos::from_secs(2);

@@ -108,6 +108,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&chains::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
         summary.counters.require(&scripts::SOMETIMES).unwrap();
+        summary.counters.require(&world::OF_LISTENERS).unwrap();
         summary.counters.require(&world::OF_ROUNDS).unwrap();
         summary.counters.require(&orders::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();

@@ -140,6 +140,32 @@ fn an_entry_that_takes_seconds_on_the_leaders_links_causes_no_election() {
     assert_eq!(leader_changes(), before);
 }
 
+#[test]
+fn a_follower_whose_disk_hangs_tells_the_clients_that_wait_there() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
+    cluster.start_founders();
+    let leader = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let sick = (leader + 1) % 3;
+    let [mut writer, mut tracker, mut subscriber, mut worker] =
+        [leader, sick, sick, sick].map(|at| Redis::connect(&cluster.redis_addrs()[at]));
+    let mut consumer = Client::connect(&cluster.kafka_addrs()[sick]);
+    consumer.create("t");
+    subscriber.call("SUBSCRIBE news");
+    worker.send("BLPOP jobs 0\r\n");
+    tracker.await_blocked(1);
+    tracker.call("HELLO 3;CLIENT TRACKING ON;GET price");
+
+    std::fs::write(cluster.data(sick).join(DELAY_FILE), "600000").unwrap();
+    assert_eq!(writer.call("SET other 1"), "+OK");
+    assert_eq!(consumer.fetch("t", 0, i32::MAX), Err(ErrorCode::NOT_LEADER_OR_FOLLOWER));
+    assert_eq!(tracker.reply(), ">2 $10 invalidate _");
+    assert_eq!(subscriber.reply(), "CLOSED");
+    // An attempt that was still in the log has an unknown outcome.
+    let reply = worker.reply();
+    assert!(reply.starts_with("-LOADING") || reply == "CLOSED", "{reply}");
+    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+}
+
 fn run(protocol: &'static str, sickness: Sickness) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
     for flag in ["--protocol", protocol, "--groups=3", BOTH_CLASSES] {

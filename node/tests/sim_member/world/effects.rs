@@ -13,6 +13,7 @@ use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
 use triune_transport::{GroupId, Nanos};
 
+use super::listeners::LEADER_STREAM;
 use super::{Ev, OF_MOVES, World};
 use crate::clients::{Kind, event_of};
 use crate::clocks::Clocks;
@@ -191,6 +192,7 @@ impl World {
                     let input = MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes }));
                     self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
                 }
+                Some(kv::Event::End { stream: LEADER_STREAM, .. }) => self.listeners.has_watch_ended = true,
                 // It drains, or its member was removed.
                 Some(kv::Event::End { refusal: Refusal::Stopped, .. }) if self.allowed_tasks.changes => {}
                 other => return Err(format!("a watch ended: {other:?}")),
@@ -257,6 +259,9 @@ impl World {
                 self.clocks.observe(self.now, &self.nodes, n, is_first)?;
             }
             Output::Replicas { .. } | Output::Disconnected(_) | Output::Slow(_) => {}
+            Output::Following { group, is_following } => {
+                self.trace.event(self.now, self.nodes[n].id, "following", &(group, is_following));
+            }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}

@@ -13,6 +13,7 @@
 //! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
 //! 11. Each cut of the archive is one instant, and can be restored.
 //! 12. A cluster that starts from a cut has whole transactions.
+//! 13. A client that may have missed a change is told.
 
 mod archive;
 mod calls;
@@ -20,6 +21,7 @@ mod coordinators;
 mod effects;
 mod false_hints;
 mod faults;
+mod listeners;
 mod machines;
 mod moves;
 mod operators;
@@ -45,6 +47,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::archive::Archiver;
 pub use self::archive::OF_ARCHIVE;
+use self::listeners::Listeners;
+pub use self::listeners::OF_LISTENERS;
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
 pub use self::restored::OF_RESTORES;
@@ -182,6 +186,7 @@ enum Ev {
     Client(u64),
     CacheClient,
     RedisClient,
+    Listener,
     ScriptClient,
     SpanningClient,
     Coordinator(u64),
@@ -231,6 +236,7 @@ struct World {
     server_calls: BTreeMap<RequestId, ServerCall>,
     rounds: Rounds,
     redis: RedisClients,
+    listeners: Listeners,
     scripts: ScriptClients,
     /// Set if this seed spreads cache slots over the groups.
     spanning: Option<SpanningClients>,
@@ -365,6 +371,7 @@ impl World {
             server_calls: BTreeMap::new(),
             rounds: Rounds::default(),
             redis: RedisClients::default(),
+            listeners: Listeners::default(),
             scripts: ScriptClients::new(&rng),
             queue: QueueClients::new(&rng, awaits_data),
             cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
@@ -416,9 +423,15 @@ impl World {
             self.events.push(Nanos::ZERO, Ev::Mover);
         }
         if !restores {
-            for event in
-                [Ev::CacheClient, Ev::RedisClient, Ev::ScriptClient, Ev::PipelineClient, Ev::TierClient, Ev::Damage]
-            {
+            for event in [
+                Ev::CacheClient,
+                Ev::RedisClient,
+                Ev::Listener,
+                Ev::ScriptClient,
+                Ev::PipelineClient,
+                Ev::TierClient,
+                Ev::Damage,
+            ] {
                 self.events.push(Nanos::ZERO, event);
             }
         }
@@ -516,6 +529,7 @@ impl World {
             Ev::Client(client) => self.ask(client)?,
             Ev::CacheClient => self.ask_cache()?,
             Ev::RedisClient => self.ask_redis(),
+            Ev::Listener => self.ask_listeners(),
             Ev::ScriptClient => self.ask_scripts(),
             Ev::SpanningClient => self.ask_spanning()?,
             Ev::Coordinator(token) => self.step_coordinator(token)?,

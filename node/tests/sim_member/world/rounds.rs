@@ -228,8 +228,9 @@ impl ScriptHost for Host {
         self.wait(Wait::Durable(group, Box::new(request))).unwrap_or(DurableResult::Unknown)
     }
 
-    fn ask(&mut self, question: Question) -> Vec<u8> {
-        unreachable!("no script asks {question:?}")
+    /// Only `PUBLISH` asks, and no script uses its number of receivers.
+    fn ask(&mut self, _: Question) -> Vec<u8> {
+        b":0\r\n".to_vec()
     }
 
     fn log(&mut self, _: u8, line: &str) {

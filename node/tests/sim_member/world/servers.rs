@@ -61,6 +61,7 @@ impl World {
         self.stop_rounds(n);
         self.server_calls.retain(|_, (member, ..)| *member != n);
         self.redis.closed(|(member, _)| *member == n, &mut self.counters);
+        self.listeners.closed(|(member, _)| *member == n, &mut self.counters);
         self.scripts.closed(|(member, _)| *member == n, &mut self.counters);
         self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
@@ -90,6 +91,7 @@ impl World {
             Output::Reply { id, header, result, .. } if self.spanning.as_ref().is_some_and(|it| it.waits_for(id)) => {
                 self.coordinator_answered(id, result.map(|reply| (header, reply)))
             }
+            Output::Reply { id, .. } if self.listeners.transfer == Some(id) => self.listeners.transfer = None,
             Output::Lease { .. } => {
                 self.tell_server(n, Input::Wake);
                 return Some(output);
@@ -148,6 +150,7 @@ impl World {
 
     pub(super) fn close_connection(&mut self, (n, id): Socket) {
         self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
+        self.listeners.closed(|socket| *socket == (n, id), &mut self.counters);
         self.scripts.closed(|socket| *socket == (n, id), &mut self.counters);
         self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
         self.tell_server(n, Input::Closed(id));
@@ -230,7 +233,8 @@ impl World {
         self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
         self.scripts.receive((n, id), &bytes, &mut self.counters)?;
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
-        match if is_answered.transpose()? == Some(true) { Flow::Finish } else { flow } {
+        let is_done = self.listeners.receive((n, id), &bytes, self.now, &mut self.counters)?;
+        match if is_answered.transpose()? == Some(true) || is_done { Flow::Finish } else { flow } {
             Flow::Open | Flow::Pause => {}
             Flow::Resume => self.post(n, Message::Bytes(id, String::new())),
             Flow::Finish | Flow::Abort => self.close_connection((n, id)),

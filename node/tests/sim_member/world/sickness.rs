@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Whether every voter that the members `all` know of, in any group, is one of them.
-    fn hosts_all_voters(&self, all: &[usize]) -> bool {
+    pub(super) fn hosts_all_voters(&self, all: &[usize]) -> bool {
         let is_hosted = |disk: NodeId| all.iter().any(|n| self.nodes[*n].id == disk);
         all.iter().flat_map(|n| &self.nodes[*n].member).all(|member| {
             let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Waits until each member has caught up in each group. One that still needs a snapshot would be a second sick member.
-    fn await_all_services(&mut self, all: &[usize]) -> Result<(), String> {
+    pub(super) fn await_all_services(&mut self, all: &[usize]) -> Result<(), String> {
         let calls = self.services_of(all.iter().copied());
         let end = self.now.after(CATCH_UP_MAX);
         while let Some((n, service)) = calls.iter().find(|call| !self.checkups.served_at.contains_key(call)) {
@@ -200,7 +200,7 @@ impl World {
 }
 
 /// The members' average delays fall to a quarter in this time.
-const CALM_FOR: Nanos = Nanos::from_secs(6);
+pub(super) const CALM_FOR: Nanos = Nanos::from_secs(6);
 const CATCH_UP_MAX: Nanos = Nanos::from_secs(30);
 const SICK_FOR: Nanos = Nanos::from_secs(8);
 const ROUND: Nanos = Nanos::from_millis(200);

@@ -74,6 +74,8 @@ impl World {
             self.fill_one_disk(&all)?;
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
             self.sicken_one_member(&all)?;
+        } else if self.voters().len() >= 3 && self.rng.coin() {
+            self.check_listeners(&all)?;
         }
         if self.voters().len() >= 3 && self.rng.coin() {
             self.feign_crash_of_leader(&all)?;
@@ -90,6 +92,7 @@ impl World {
             Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
         })?;
         self.expect("every script is answered", Nanos::from_secs(30), |w| Ok(w.scripts.has_read_last()))?;
+        self.await_messages()?;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every tiered record leaves the disks", Nanos::from_secs(60), |w| Ok(w.tier.has_finished))?;

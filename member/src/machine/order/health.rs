@@ -58,7 +58,7 @@ pub(super) struct HealthMonitor {
     pub(super) writes: Backlog,
     /// The entries that the state machine has got and not applied, by their indexes.
     pub(super) applies: Backlog,
-    large_write: LargeWrite,
+    large_writes: Vec<LargeWrite>,
     /// When the state machine was last in the middle of a long entry.
     pub(super) long_entry_at: Nanos,
     /// The average wait for `writes` and `applies`.
@@ -138,7 +138,7 @@ struct Outstanding {
 }
 
 /// The time that a healthy disk may need for a large entry. All groups share the log, so it delays all their writes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct LargeWrite {
     allowance: Nanos,
     /// The allowance ends once all writes from before this time are durable.
@@ -159,7 +159,7 @@ impl HealthMonitor {
             resumed_at: now,
             writes: Backlog::default(),
             applies: Backlog::default(),
-            large_write: LargeWrite::default(),
+            large_writes: Vec::new(),
             long_entry_at: Nanos::ZERO,
             local: Average::default(),
             busiest: None,
@@ -269,10 +269,8 @@ impl HealthMonitor {
     /// The log has begun a write whose largest entry has this size.
     pub(super) fn allow_for_entry(&mut self, now: Nanos, bytes: usize) {
         let allowance = Nanos::from_millis(bytes as u64 * 1_000 / WRITE_BYTES_PER_S_MIN);
-        // Small entries must not keep the allowance of an earlier one alive.
         if allowance >= TICK {
-            self.large_write.allowance = self.large_write.allowance.max(allowance);
-            self.large_write.due_at = self.large_write.due_at.max(now.after(allowance));
+            self.large_writes.push(LargeWrite { allowance, due_at: now.after(allowance) });
         }
     }
 
@@ -285,9 +283,8 @@ impl HealthMonitor {
         let unit = self.unit;
         self.peers.retain(|node, peer| peer.report.is_some() || voters.contains(node) || !peer.is_gone(now, unit));
 
-        if now.since(self.writes.lag(now)) > self.large_write.due_at {
-            self.large_write = LargeWrite::default();
-        }
+        let durable_before = now.since(self.writes.lag(now));
+        self.large_writes.retain(|write| write.due_at >= durable_before);
         let wait = self.without_large_entries(now, Backlog::wait);
         let lag = self.without_large_entries(now, Backlog::lag);
         // No sample exceeds `unit`, so that the average recovers in a fixed time.
@@ -321,7 +318,8 @@ impl HealthMonitor {
 
     /// The higher `measure` of the two backlogs, without the part that large entries explain (rule 7).
     fn without_large_entries(&self, now: Nanos, measure: fn(&Backlog, Nanos) -> Nanos) -> Nanos {
-        let writes = measure(&self.writes, now).since(self.large_write.allowance);
+        let allowance = self.large_writes.iter().map(|write| write.allowance).max().unwrap_or_default();
+        let writes = measure(&self.writes, now).since(allowance);
         let applies = measure(&self.applies, now).min(now.since(self.long_entry_at));
         writes.max(applies)
     }
@@ -804,6 +802,19 @@ mod tests {
         assert!(!is_slow_within(&mut monitor, 5));
         monitor.writes.begin(monitor.ticked_at, FIRST_GROUP, 2);
         assert!(is_slow_within(&mut monitor, 1));
+    }
+
+    #[test]
+    fn smaller_entries_do_not_prolong_the_allowance_of_a_large_one() {
+        let mut monitor = writing_a_large_entry();
+        for write in 1..=2 {
+            assert!(!is_slow_within(&mut monitor, 3));
+            let now = monitor.ticked_at;
+            monitor.writes.complete(now, FIRST_GROUP, write);
+            monitor.writes.begin(now, FIRST_GROUP, write + 1);
+            monitor.allow_for_entry(now, 4 << 20);
+        }
+        assert!(is_slow_within(&mut monitor, 3));
     }
 
     #[test]

@@ -235,8 +235,8 @@ impl Member {
         match part {
             _ if self.fatal.is_some() => {}
             Part::Order => {
-                if self.state.is_mid_entry() {
-                    self.order.on_long_entry(now);
+                if let Some((group, index)) = self.state.paused_entry() {
+                    self.order.on_long_entry(now, group, index);
                 }
                 self.order.idle(turn);
             }

@@ -242,7 +242,7 @@ fn a_leader_whose_entries_take_seconds_to_commit_is_not_slow() {
 }
 
 #[test]
-fn a_leader_that_takes_much_longer_for_one_entry_than_its_followers_keeps_leading() {
+fn a_leader_may_take_seconds_longer_for_one_entry_than_its_followers_but_not_forever() {
     let mut limits = Limits::default();
     limits.stores.cache.turn_budget = Budget(4_000);
     let mut c = Cluster::with(3, limits, 10_000);
@@ -253,9 +253,11 @@ fn a_leader_that_takes_much_longer_for_one_entry_than_its_followers_keeps_leadin
     let batch =
         Batch { db: 8, commands: "SETRANGE k 1000000 x\n".into(), revision: Batch::REVISION, ..Batch::default() };
     c.ask(leader, Call::write(cache::Op::Batch(batch)));
-    c.run_for(secs(8));
+    c.run_for(secs(4));
     assert!(c.member(leader).is_mid_entry());
     assert_eq!(terms(&c), before);
+    c.run_for(secs(3));
+    assert!(c.leader().is_some_and(|successor| successor != leader));
 }
 
 #[test]

@@ -25,21 +25,22 @@
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
 //! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `ouster.rs`.
 //! 7. Load is not sickness. No wait for a commit is sampled, nor the time that one large entry takes to write or apply.
-//!    The leader does that work first, so its peers would seem faster.
+//!    The leader does that work first, so its peers would seem faster. An entry counts again once it has taken several
+//!    times as long to apply as at a quorum.
 //!
 //! The *order machine* runs the replicas and calls this file. A member is named by its *disk* ID.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_consensus::{AdminOp, Input};
+use triune_consensus::{AdminOp, Index, Input};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::handover::UNTRACKED;
 use super::ouster::Accusation;
 use super::peers::Peers;
 use super::{Order, ReplicaSlot};
-use crate::api::{Condition, Health, MemoryLevel, Output};
+use crate::api::{Condition, Health, MemoryLevel, Output, ReplicaProgress};
 use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
 use crate::machine::queues::{STALL_MIN, ToState, Turn};
@@ -59,8 +60,10 @@ pub(super) struct HealthMonitor {
     /// The entries that the state machine has got and not applied, by their indexes.
     pub(super) applies: Backlog,
     large_writes: Vec<LargeWrite>,
-    /// When the state machine was last in the middle of a long entry.
-    pub(super) long_entry_at: Nanos,
+    /// The latest entry that has taken more than one turn to apply.
+    long_entry: Option<LongEntry>,
+    /// When the state machine was last in the middle of a long entry that was not overdue.
+    long_entry_at: Nanos,
     /// The average wait for `writes` and `applies`.
     local: Average,
     /// The data group that has last waited longest. `None` once `local` is low again.
@@ -145,6 +148,17 @@ struct LargeWrite {
     due_at: Nanos,
 }
 
+#[derive(Debug)]
+struct LongEntry {
+    group: GroupId,
+    index: Index,
+    started_at: Nanos,
+    /// The peers that have reported it as applied.
+    applied_by: BTreeSet<NodeId>,
+    /// When it is overdue. `None` until those peers are a quorum.
+    due_at: Option<Nanos>,
+}
+
 /// An exponential moving average of one sample for each tick.
 #[derive(Clone, Copy, Debug, Default)]
 struct Average(Nanos);
@@ -160,6 +174,7 @@ impl HealthMonitor {
             writes: Backlog::default(),
             applies: Backlog::default(),
             large_writes: Vec::new(),
+            long_entry: None,
             long_entry_at: Nanos::ZERO,
             local: Average::default(),
             busiest: None,
@@ -271,6 +286,15 @@ impl HealthMonitor {
         let allowance = Nanos::from_millis(bytes as u64 * 1_000 / WRITE_BYTES_PER_S_MIN);
         if allowance >= TICK {
             self.large_writes.push(LargeWrite { allowance, due_at: now.after(allowance) });
+        }
+    }
+
+    /// The state machine is in the middle of this entry.
+    pub(super) fn on_long_entry(&mut self, now: Nanos, group: GroupId, index: Index) {
+        self.long_entry.take_if(|entry| entry.group != group || entry.index != index);
+        let new = LongEntry { group, index, started_at: now, applied_by: BTreeSet::new(), due_at: None };
+        if self.long_entry.get_or_insert(new).due_at.is_none_or(|due_at| now <= due_at) {
+            self.long_entry_at = now;
         }
     }
 
@@ -504,6 +528,19 @@ impl Order {
         }
     }
 
+    /// Compares a peer's progress with this member's long entry (rule 7).
+    pub(super) fn on_peer_progress(&mut self, now: Nanos, from: NodeId, replicas: &[ReplicaProgress]) {
+        let Some(entry) = self.health.long_entry.as_mut().filter(|entry| entry.due_at.is_none()) else { return };
+        let Some(slot) = self.slots.get(&entry.group) else { return };
+        if replicas.iter().any(|replica| replica.group == entry.group.0 && replica.applied >= entry.index.0) {
+            entry.applied_by.insert(from);
+        }
+        let has_applied = |voter| slot.aliases.disk_of(voter).is_some_and(|disk| entry.applied_by.contains(&disk));
+        if slot.replica.view().config.is_commit_quorum(has_applied) {
+            entry.on_applied_by_quorum(now, self.health.unit);
+        }
+    }
+
     fn give_way_everywhere(&mut self, turn: &mut Turn<'_>) {
         let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
         for group in Vec::from_iter(led) {
@@ -669,6 +706,14 @@ impl Backlog {
     }
 }
 
+impl LongEntry {
+    fn on_applied_by_quorum(&mut self, now: Nanos, unit: Nanos) {
+        // The quorum may have begun earlier than this member, so a very short time proves nothing.
+        let quorum_time = now.since(self.started_at).max(unit);
+        self.due_at = Some(self.started_at.after(Nanos(SLOW_FACTOR * quorum_time.0)));
+    }
+}
+
 impl Average {
     /// Adds the same sample for each of `ticks`.
     fn add(&mut self, sample: Nanos, ticks: u64) {
@@ -815,6 +860,21 @@ mod tests {
             monitor.allow_for_entry(now, 4 << 20);
         }
         assert!(is_slow_within(&mut monitor, 3));
+    }
+
+    #[test]
+    fn a_long_entry_counts_once_it_has_taken_four_times_as_long_as_at_a_quorum() {
+        let secs = Nanos::from_secs;
+        let mut monitor = HealthMonitor::new(NodeId(1), Nanos::ZERO, secs(1));
+        monitor.applies.begin(Nanos::ZERO, FIRST_GROUP, 1);
+        for second in 0..=25 {
+            let now = secs(second);
+            monitor.on_long_entry(now, FIRST_GROUP, Index(1));
+            if second == 5 {
+                monitor.long_entry.as_mut().unwrap().on_applied_by_quorum(now, secs(1));
+            }
+            assert_eq!(monitor.without_large_entries(now, Backlog::wait), now.since(secs(20)));
+        }
     }
 
     #[test]

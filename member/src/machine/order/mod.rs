@@ -266,8 +266,8 @@ impl Order {
     }
 
     /// Notes that the state machine is in the middle of a long entry.
-    pub(super) const fn on_long_entry(&mut self, now: Nanos) {
-        self.health.long_entry_at = now;
+    pub(super) fn on_long_entry(&mut self, now: Nanos, group: GroupId, index: Index) {
+        self.health.on_long_entry(now, group, index);
     }
 
     /// Drops the entries that were kept for long enough, and removes them from the disk. It needs no deadline, because

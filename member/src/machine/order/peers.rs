@@ -6,7 +6,7 @@
 //! | availability | `space.rs`, and every choice of a leader |
 //! | spare disk space | the planner |
 //! | clocks | `clock.rs` |
-//! | the progress of the replicas | the APIs, as [`Output::Replicas`] |
+//! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
 //!
 //! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability changes.
 //! 2. It needs no disk, and travels with the heartbeats, so neither a slow disk nor bulk data delays it.
@@ -99,6 +99,7 @@ impl Order {
             turn.queues.edge.push_back(ToEdge::SpareBytes(from, bytes));
         }
         if !replicas.is_empty() {
+            self.on_peer_progress(turn.now, from, &replicas);
             turn.output(Output::Replicas { member: from, replicas });
         }
         self.on_health_report(turn, from, health);

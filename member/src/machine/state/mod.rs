@@ -26,6 +26,7 @@ mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use triune_consensus::Index;
 use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
@@ -232,6 +233,11 @@ impl State {
 
     pub(super) const fn is_mid_entry(&self) -> bool {
         self.paused.is_some()
+    }
+
+    /// The entry that is half applied.
+    pub(super) fn paused_entry(&self) -> Option<(GroupId, Index)> {
+        self.paused.map(|id| (id, self.group(id).mark.position.index.next()))
     }
 
     /// Stops the member. The first reason counts.

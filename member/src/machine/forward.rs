@@ -373,6 +373,7 @@ mod tests {
                     is_starting: true,
                     has_leader: true,
                 }],
+                stand_in_disks: Vec::new(),
             }),
             Forward::Version(ClusterVersion::CLUSTER_NAME),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),

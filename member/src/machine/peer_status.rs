@@ -27,6 +27,9 @@ pub(crate) struct PeerStatus {
     /// All of the sender's replicas, or none: there can be hundreds, so an unchanged list is sent only once a second.
     #[prost(message, repeated, tag = "7")]
     pub(crate) replicas: Vec<ReplicaProgress>,
+    /// The sender's peers that could stand in for the receiver in a quorum. Empty if the receiver has enough memory.
+    #[prost(fixed64, repeated, tag = "8")]
+    pub(crate) stand_in_disks: Vec<u64>,
 }
 
 /// Whether a member can take writes and leaderships. A change is sent immediately.
@@ -80,6 +83,12 @@ impl Availability {
     /// Whether the member drops behind for lack of disk space or memory.
     pub(crate) fn is_stuck(&self) -> bool {
         self.disk() == DiskLevel::Stuck || self.memory() == MemoryLevel::Stuck
+    }
+
+    /// Whether the member can stand in for one whose memory is at `level`.
+    pub(crate) fn can_stand_in(&self, level: MemoryLevel) -> bool {
+        // Catching up could kill a member that has dropped behind. Peers that are short can commit deletions without it.
+        !self.is_stuck() && (level == MemoryLevel::Stuck || self.memory() == MemoryLevel::Ample)
     }
 }
 

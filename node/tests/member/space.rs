@@ -9,7 +9,7 @@ use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
 use triune_mq::{Append, Batch, NewTopic, Record, TopicChange};
 use triune_storage::DiskSpace;
-use triune_transport::{Channel, Nanos};
+use triune_transport::{Channel, Nanos, NodeId};
 
 use super::kit::*;
 use crate::typed::{Reply, WithKv as _};
@@ -225,6 +225,52 @@ fn a_follower_that_is_short_of_memory_stops_new_data_while_the_quorum_needs_it()
     c.run_for(SECOND);
     assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoMemory));
     c.call(leader, Call::Probe { group: 0 }).unwrap();
+}
+
+#[test]
+fn a_follower_that_is_short_of_memory_stops_nothing_if_only_its_own_links_fail() {
+    for mib in [65, 90] {
+        let mut c = cluster(1, MemberLimits::default());
+        let leader = c.leader().unwrap();
+        let short = c.a_follower();
+        set_memory_mib(&mut c, short, mib);
+        for silent in [3 - leader - short, leader] {
+            c.cut.insert((c.nodes[silent].id, c.nodes[short].id));
+            c.run_for(Nanos::from_secs(4));
+            assert_eq!(c.call(leader, put("k", "v")).err(), None, "{mib} MiB");
+        }
+    }
+}
+
+#[test]
+fn a_follower_that_has_dropped_behind_stays_there_if_a_link_breaks() {
+    let mut c = cluster(1, MemberLimits::default());
+    let leader = c.leader().unwrap();
+    let short = c.a_follower();
+    set_memory_mib(&mut c, short, 90);
+    let position = c.member(short).position();
+    c.call(leader, put("k", "v")).unwrap();
+    set_memory_mib(&mut c, leader, 65);
+
+    let [at, peer] = [short, 3 - leader - short].map(|n| c.nodes[n].id);
+    c.link(at, peer, false);
+    c.link(at, peer, true);
+    c.run_for(Nanos::from_secs(3));
+    assert_eq!(c.member(short).position(), position);
+}
+
+#[test]
+fn no_quorum_needs_a_learner_that_is_short_of_memory() {
+    let mut c = cluster(1, MemberLimits::default());
+    c.call(0, Call::MemberAdd { peer_addr: "m4:2380".into(), name: "m4".into(), learner: true }).unwrap();
+    c.call(0, Call::Join { name: "m4".into(), disk: NodeId(40), peer_addr: "m4:2380".into() }).unwrap();
+    let learner = c.add_blank("m4", 40);
+    c.run_for(Nanos::from_secs(5));
+    for n in [0, 1, learner] {
+        set_memory_mib(&mut c, n, 65);
+    }
+    let Ok(Reply::Status(status)) = c.call(learner, Call::Status) else { panic!("no status") };
+    assert_eq!(status.room.own_memory, MemoryLevel::Short);
 }
 
 #[test]

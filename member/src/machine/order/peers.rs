@@ -4,6 +4,7 @@
 //! |---|---|
 //! | health | `health.rs` and `ouster.rs` |
 //! | availability | `space.rs`, and every choice of a leader |
+//! | stand-ins | `space.rs` |
 //! | spare disk space | the planner |
 //! | clocks | `clock.rs` |
 //! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Order, ReplicaSlot};
-use crate::api::{DiskLevel, FIRST_GROUP, Output, ReplicaProgress};
+use crate::api::{DiskLevel, FIRST_GROUP, MemoryLevel, Output, ReplicaProgress};
 use crate::machine::forward::Forward;
 use crate::machine::peer_status::{Availability, PeerStatus};
 use crate::machine::queues::{ToClock, ToEdge, Turn};
@@ -38,6 +39,7 @@ pub(super) struct Peers {
 struct Received {
     availability: Availability,
     spare_bytes: Option<u64>,
+    stand_in_disks: Vec<u64>,
     at: Nanos,
 }
 
@@ -49,6 +51,24 @@ impl Peers {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, Availability)> {
         self.received.iter().map(|(peer, received)| (*peer, received.availability))
+    }
+
+    /// Whether `peer` can stand in for this member, whose memory is at `level`.
+    pub(super) fn can_stand_in(&self, peer: NodeId, level: MemoryLevel) -> bool {
+        match self.get(peer) {
+            Some(availability) => availability.can_stand_in(level),
+            // The fault may be in this member's own links, so a silent peer counts unless another misses it too.
+            None => self.received.values().all(|witness| witness.stand_in_disks.contains(&peer.0)),
+        }
+    }
+
+    fn stand_ins_for(&self, receiver: NodeId) -> Vec<u64> {
+        // A receiver that has not reported on this link yet may have dropped behind.
+        let level = self.get(receiver).map_or(MemoryLevel::Stuck, |availability| availability.memory());
+        if level == MemoryLevel::Ample {
+            return Vec::new();
+        }
+        self.iter().filter(|(_, availability)| availability.can_stand_in(level)).map(|(peer, _)| peer.0).collect()
     }
 
     pub(super) fn on_caught_up(&mut self, group: GroupId) {
@@ -88,8 +108,9 @@ impl Order {
 
     pub(super) fn on_peer_status(&mut self, turn: &mut Turn<'_>, from: NodeId, status: PeerStatus) {
         let clocks = status.clocks();
-        let PeerStatus { health, availability, spare_bytes, replicas, .. } = status;
-        let previous = self.peers.received.insert(from, Received { availability, spare_bytes, at: turn.now });
+        let PeerStatus { health, availability, spare_bytes, replicas, stand_in_disks, .. } = status;
+        let received = Received { availability, spare_bytes, stand_in_disks, at: turn.now };
+        let previous = self.peers.received.insert(from, received);
         if previous.as_ref().is_none_or(|previous| previous.availability != availability) {
             self.space.review_at = Some(turn.now);
         }
@@ -158,6 +179,7 @@ impl Order {
             log_ms: clocks.time.map(|time| time.log_ms),
             day_offset_ms: clocks.time.map_or(0, |time| time.day_offset_ms),
             replicas: Vec::new(),
+            stand_in_disks: self.peers.stand_ins_for(peer),
         }
     }
 

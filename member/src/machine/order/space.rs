@@ -230,17 +230,15 @@ impl Order {
         }
     }
 
-    /// Whether this member leads the group, or the peers that can stand in for it are no quorum.
+    /// Whether this member leads the group, or votes in it while the peers that can stand in for it are no quorum.
     fn is_needed_in(&self, slot: &ReplicaSlot) -> bool {
         let config = slot.replica.view().config;
-        // Catching up could kill a member that has dropped behind. Peers that are short can commit deletions without it.
-        let is_behind = self.space.room.own_memory == MemoryLevel::Stuck;
         let can_stand_in = |replica| {
-            let peer = slot.aliases.disk_of(replica).and_then(|disk| self.peers.get(disk));
-            peer.is_some_and(|peer| !peer.is_stuck() && (is_behind || peer.memory() == MemoryLevel::Ample))
+            let peer = slot.aliases.disk_of(replica).filter(|disk| *disk != self.node);
+            peer.is_some_and(|peer| self.peers.can_stand_in(peer, self.space.room.own_memory))
         };
-        // A new replica does not know the voters yet.
-        slot.role.leads() || (!config.voters.is_empty() && !config.is_commit_quorum(can_stand_in))
+        let votes = config.is_voter(slot.aliases.own().unwrap_or(self.node));
+        slot.role.leads() || (votes && !config.is_commit_quorum(can_stand_in))
     }
 
     fn shortage_of(&self, slot: &ReplicaSlot) -> Shortage {

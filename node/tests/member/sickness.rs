@@ -411,18 +411,21 @@ fn restart_proxy(c: &mut Cluster, n: usize, outage: Nanos) {
 #[test]
 fn a_proxy_that_restarts_causes_no_election_in_a_group_with_memory_databases() {
     for protocol in PROTOCOLS {
-        for outage_ms in [400, 600] {
+        let outages_ms: &[u64] = if protocol == ProtocolKind::Paxos { &[400, 600] } else { &[400, 600, 850] };
+        for &outage_ms in outages_ms {
             let (mut c, leader) = cluster(protocol, 1);
+            let before = terms(&c);
             // The outage begins shortly before a sample of the links, so that most samples fall into it.
             c.run_for(Nanos::from_millis(240));
             restart_proxy(&mut c, leader, Nanos::from_millis(outage_ms));
+            assert_eq!(terms(&c), before, "{protocol:?}, {outage_ms} ms");
             // The leader may seem slow now, and hand over. That is quick, and takes the keys along.
             c.run_for(Nanos::from_millis(500));
             let holder = c.last_successor.unwrap_or(c.nodes[leader].id);
             assert_eq!(c.leader().map(|n| c.nodes[n].id), Some(holder), "{protocol:?}, {outage_ms} ms");
-            let before = terms(&c);
+            let expected = if c.last_successor.is_some() { terms(&c) } else { before };
             c.run_for(secs(3));
-            assert_eq!(terms(&c), before, "{protocol:?}, {outage_ms} ms");
+            assert_eq!(terms(&c), expected, "{protocol:?}, {outage_ms} ms");
         }
     }
 }

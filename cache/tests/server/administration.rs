@@ -21,6 +21,18 @@ fn listed(reply: &str) -> Vec<u64> {
 }
 
 #[test]
+fn a_member_that_does_not_know_the_classes_yet_sets_no_eviction_policy() {
+    let mut cluster = Cluster::new();
+    cluster.nodes[1] = Node::start_without_log(1, cluster.now, Settings::default());
+    let conn = cluster.connect(1);
+    cluster.check(conn, "SELECT 8", "+OK");
+    cluster.check(conn, "CONFIG SET maxmemory-policy allkeys-lru", "");
+    cluster.advance(5_000);
+    assert!(cluster.output(conn).starts_with("-LOADING"));
+    assert!(call(&mut cluster, conn, "CONFIG GET cache-durable-policy").ends_with("noeviction"));
+}
+
+#[test]
 fn config_set_reaches_every_member_and_outlives_the_owner() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);

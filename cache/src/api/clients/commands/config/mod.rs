@@ -20,7 +20,7 @@ use crate::glob_match;
 use crate::memory::messages::{Assignment, Settings, ToClients, ToOwner};
 use crate::memory::owner::Effect;
 use crate::memory::router::Router;
-use crate::model::error::printable;
+use crate::model::error::{LOADING, printable};
 
 /// The values that `CONFIG SET` has given, by the parameter's first name.
 #[derive(Debug, Default)]
@@ -96,6 +96,7 @@ impl Clients {
         // The handler runs again after each owner's answer, and must not assign twice. `await_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if conn.multi.is_some() || !conn.pending.withholds_output {
+            self.await_classes(conn, operands)?;
             for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
                 let next = self.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
                 self.on_assignment(Assignment {
@@ -112,6 +113,17 @@ impl Clients {
         }
         conn.reply().ok();
         Ok(())
+    }
+
+    /// Holds a `CONFIG SET` that depends on the selected database's class, until this member knows the classes.
+    /// Otherwise a policy that is meant for a memory database could evict durable keys.
+    fn await_classes(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+        let mut parameters = operands.iter().step_by(2).filter_map(|name| Parameter::find(&keyword(name)));
+        if !self.router.awaits_first_owner() || !parameters.any(Parameter::depends_on_class) {
+            return Ok(());
+        }
+        // Inside a transaction no handler waits.
+        if conn.multi.is_some() { Err(LOADING.into()) } else { self.require_leader(conn) }
     }
 }
 

@@ -35,6 +35,10 @@ impl Parameter {
         self.names().next().unwrap_or_default()
     }
 
+    pub(super) const fn depends_on_class(&self) -> bool {
+        matches!(self.1, Access::ByClass { .. })
+    }
+
     /// Returns the parameter that this one means for the connection.
     pub(super) fn resolve(&self, conn: &Connection) -> &Self {
         match (&self.1, conn.class()) {

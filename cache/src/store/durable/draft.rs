@@ -7,7 +7,8 @@
 //! 2. A key's version is noted before the first command on it, so it is the replica's and not the trial's.
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
-//! 4. No command is refused for its work. A library's script often handles a whole backlog, so every retry would fail too.
+//! 4. No script is refused for its work. A library's script often handles a whole backlog, so every retry would fail too.
+//!    The other writes of its `MULTI` have the usual limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -68,6 +69,8 @@ struct Request {
     limit: RequestLimit,
     earlier_written_bytes: usize,
     earlier_trial_bytes: u64,
+    /// The estimate of the client's writes outside scripts.
+    plain_work: u64,
 }
 
 /// Why a [`Draft`] cannot go on. It must be dropped.
@@ -173,8 +176,12 @@ impl Draft {
 
     /// Begins a script or a `MULTI`. What earlier ones have written does not count towards its limit.
     pub(crate) const fn begin_request(&mut self, limit: RequestLimit) {
-        self.request =
-            Request { limit, earlier_written_bytes: self.commands.len(), earlier_trial_bytes: self.trial_bytes };
+        self.request = Request {
+            limit,
+            earlier_written_bytes: self.commands.len(),
+            earlier_trial_bytes: self.trial_bytes,
+            plain_work: 0,
+        };
     }
 
     /// Passes a string to `read`, and makes the commit depend on its key.
@@ -247,8 +254,8 @@ impl Draft {
 
     fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.note_reads(keyspace, call);
-        let cost = cost_of(keyspace, call, Batch::REVISION).total();
-        self.check_short(cost)?;
+        let estimate = cost_of(keyspace, call, Batch::REVISION);
+        self.check_short(estimate.total())?;
         if call.command.is_write() {
             let mut seeds = self.seeds;
             // The `SELECT` before the command takes a seed too.
@@ -263,7 +270,8 @@ impl Draft {
         let spare_work = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
         keyspace.spare_work.set(spare_work);
         keyspace.execute(call, out);
-        let cost = cost.saturating_add(spare_work - keyspace.spare_work.replace(u64::MAX));
+        let spent = spare_work - keyspace.spare_work.replace(u64::MAX);
+        let cost = estimate.total().saturating_add(spent);
         // A command that has run out of spare work has failed, and the script must not see that.
         self.check_short(cost)?;
         self.trial_bytes = keyspace.trial_bytes();
@@ -275,6 +283,12 @@ impl Draft {
             self.flags |= Batch::flags_of(call.command);
             let reply_cost = 4 * copy_cost((out.buffer.len() - reply_start) as u64);
             self.work = self.work.saturating_add(cost).saturating_add(reply_cost);
+            if !keyspace.in_script && call.db < DATABASES {
+                self.request.plain_work = self.request.plain_work.saturating_add(estimate.work).saturating_add(spent);
+            }
+        }
+        if self.request.plain_work > self.work_max {
+            return Err(Interruption::Refused(Error::TOO_MUCH_WORK));
         }
         self.check_size().map_err(Interruption::Refused)
     }
@@ -286,7 +300,7 @@ impl Draft {
     }
 
     fn check_size(&self) -> Result<(), Error> {
-        let Request { limit, earlier_written_bytes, earlier_trial_bytes } = self.request;
+        let Request { limit, earlier_written_bytes, earlier_trial_bytes, .. } = self.request;
         let name_bytes = if self.lists_all_keys { self.read_bytes } else { 0 };
         limit.check(self.commands.len() - earlier_written_bytes + name_bytes)?;
 

@@ -190,6 +190,17 @@ fn the_limit_on_work_does_not_apply_to_scripts() {
 }
 
 #[test]
+fn a_script_does_not_lift_the_limit_on_work_for_the_rest_of_its_multi() {
+    let mut world = World::with_list(0);
+    world.log.replica.set_work_max(10_000);
+    let conn = world.connect(0, 9);
+    let sorts = "SORT list ALPHA STORE out;".repeat(20);
+    world.cluster.send(conn, &format!("MULTI;EVAL return 0;{sorts}EXEC"));
+    assert_has(world.output(conn), "LIMIT the request would block the log");
+    world.check(conn, "EXISTS out", ":0");
+}
+
+#[test]
 fn a_script_does_not_see_that_its_first_attempt_ran_out_of_spare_work() {
     let mut world = World::with_list(0);
     let conn = world.connect(0, 9);

@@ -155,7 +155,8 @@ fn a_second_attempt_commits_however_long_others_wait() {
     let commit = draft.finish(&Batch::default());
     leader.advance(100);
     leader.propose(commit);
-    assert_eq!(leader.apply_log(), ["", ":12"]);
+    assert_eq!(leader.apply_log(), ["", "TurnedAway"]);
+    assert_eq!(describe(&leader.read(batch("GET k")).unwrap()), "$2 11");
 }
 
 #[test]
@@ -175,7 +176,20 @@ fn a_script_that_cannot_be_stopped_loses_its_loan() {
     let _draft = leader.borrow(1);
     leader.propose(batch("INCR k"));
     leader.advance(35_000);
-    assert_eq!(leader.apply_log(), [":2"]);
+    leader.propose(batch("INCR k"));
+    assert_eq!(leader.apply_log(), ["TurnedAway", ":2"]);
+}
+
+#[test]
+fn a_write_must_be_sent_again_after_a_long_wait() {
+    for (waited_ms, result) in [(2_000, ":2"), (2_001, "TurnedAway")] {
+        let mut leader = Leader::new();
+        let draft = leader.borrow(1);
+        leader.propose(batch("INCR k"));
+        leader.advance(waited_ms);
+        leader.propose(draft.finish(&Batch::default()));
+        assert_eq!(leader.apply_log().pop().unwrap(), result);
+    }
 }
 
 #[test]

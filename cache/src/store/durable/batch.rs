@@ -59,6 +59,9 @@ pub struct Batch {
     /// Whether the sender accepts [`Replies::splices`]. Only a read that skips the log makes any.
     #[prost(bool, tag = "31")]
     pub accepts_splices: bool,
+    /// Whether the leader has held the batch for so long that its client may have given up. It is then turned away.
+    #[prost(bool, tag = "32")]
+    pub is_stale: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
@@ -250,6 +253,6 @@ pub enum End {
     /// The estimate of the transaction is above the limit on work. Nothing ran.
     TooMuchWork,
     /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
-    /// Nothing ran. Send it again when one of these has changed.
+    /// Nothing ran. Send it again when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
     TurnedAway,
 }

@@ -196,7 +196,7 @@ impl Run {
 
     fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
         let batch = &self.batch;
-        if !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
+        if batch.is_stale || !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
             return Some(End::TurnedAway);
         }
         if let Some(end) = self.reason_to_discard(keyspace) {

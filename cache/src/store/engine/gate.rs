@@ -215,12 +215,14 @@ impl CacheStore {
         }
         self.durable.reclaim();
         for Held { command, mut op, since } in self.gate.held.drain(..) {
-            // Writes to other stores pass the gate. A client that has given up on this transaction may have made one,
-            // which the transaction must not overwrite.
-            if let Op::Txn(txn) = &mut op
-                && cx.now.since(since) > PATIENCE_MAX
-            {
-                txn.mark_stale();
+            // The client may have given up and written to another store or group, which this must not follow. If it
+            // still waits, its member sends the operation again.
+            if cx.now.since(since) > PATIENCE_MAX {
+                match &mut op {
+                    Op::Txn(txn) => txn.mark_stale(),
+                    Op::Batch(batch) if batch.speculation.is_none() => batch.is_stale = true,
+                    _ => {}
+                }
             }
             self.gate.in_flight.insert(command);
             cx.prepared(command, op);

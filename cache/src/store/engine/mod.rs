@@ -292,6 +292,11 @@ impl Engine for CacheStore {
                 return Ok(self.advance(cx));
             }
             Op::Batch(batch) => {
+                // Its sender may retry at once, and must not wait for the release of a lock.
+                if batch.is_stale && origin.ticket.is_some() {
+                    self.has_turned_away = true;
+                    self.wake_turned_away(cx);
+                }
                 let run = Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget);
                 Work::Batch(Box::new(run))
             }

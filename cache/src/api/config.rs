@@ -73,7 +73,7 @@ impl MemoryLimit {
 
 fn check(settings: &Settings) -> Result<(), Invalid> {
     // Without a memory database the policy would have no effect, and a cache that was meant to evict would fill up.
-    if settings.maxmemory_policy.evicts() && !settings.has_memory_class() {
+    if settings.maxmemory_policy.evicts() && settings.memory_databases.is_some() && !settings.has_memory_class() {
         let expected = "noeviction, unless --cache-memory-databases names a database; for durable databases, use \
                         --cache-durable-policy";
         return Err(Invalid { path: "cache.maxmemory_policy", expected });

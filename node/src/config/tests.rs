@@ -117,7 +117,9 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.port_offset", "60000")], "66379", "--port-offset");
     refused(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");
     refused(&[("cache.maxmemory_policy", "lru")], "maxmemory_policy", "allkeys-lru");
-    refused(&[("cache.maxmemory_policy", "allkeys-lru")], "maxmemory_policy", "--cache-durable-policy");
+    let evicts = ("cache.maxmemory_policy", "allkeys-lru");
+    refused(&[evicts, ("cache.memory_databases", "none")], "maxmemory_policy", "--cache-durable-policy");
+    start(&[evicts]).expect("the cluster may have memory databases already");
     refused(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
     refused(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
     refused(&[("node.groups", "0")], "node.groups", "1 to 1024");

@@ -152,6 +152,12 @@ pub async fn listen(
 }
 
 fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::Settings {
+    if settings.maxmemory_policy.evicts() && settings.memory_databases.is_none() {
+        tracing::warn!(
+            "--maxmemory-policy has no effect unless the cluster has memory databases; for durable databases, use \
+             --cache-durable-policy"
+        );
+    }
     let member = host.settings();
     server::Settings {
         node: host.node(),

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use tokio::time::Instant;
 use triune_listener::requests::{AuditKind, Name, Outcome};
 use triune_member::api::{Call, Refusal};
@@ -33,12 +34,14 @@ pub(super) struct Change {
 /// Finds the offset resets among one connection's commits.
 ///
 /// A reset is a commit from outside the consumer group. A consumer that assigns its own partitions sends the same
-/// request every few seconds, so only the first of such a series counts.
+/// request every few seconds, so a commit does not count if it only advances offsets that the connection has committed.
 #[derive(Default)]
 pub(super) struct OffsetResets {
-    /// The last such commit for each consumer group and topic.
-    last_at: HashMap<(Name, Name), Instant>,
+    /// The last accepted offset and its time, by consumer group and topic, and then by partition.
+    series: HashMap<(Name, Name), Series>,
 }
+
+type Series = HashMap<i32, (i64, Instant)>;
 
 impl Change {
     const fn new(target: String, values: Vec<String>) -> Self {
@@ -78,7 +81,20 @@ impl OffsetResets {
             } else {
                 continue;
             };
-            if self.begins_series(&request.group_id, &topic.name) {
+            let series = self.series_of(&request.group_id, &topic.name);
+            let mut is_reset = false;
+            for (partition, answer) in topic.partitions.iter().zip(&result.partitions) {
+                let offset = partition.committed_offset;
+                let last = if answer.error_code == ErrorCode::NONE {
+                    series.insert(partition.partition_index, (offset, Instant::now()))
+                } else if answer.error_code == ErrorCode::NOT_COORDINATOR {
+                    series.get(&partition.partition_index).copied()
+                } else {
+                    continue;
+                };
+                is_reset |= last.is_none_or(|(previous, at)| offset < previous || at.elapsed() > SERIES_GAP_MAX);
+            }
+            if is_reset {
                 let target = format!("group {}, topic {}", request.group_id, topic.name);
                 let offsets =
                     topic.partitions.iter().map(|it| format!("{}={}", it.partition_index, it.committed_offset));
@@ -88,13 +104,12 @@ impl OffsetResets {
         changes
     }
 
-    fn begins_series(&mut self, group: &str, topic: &str) -> bool {
+    fn series_of(&mut self, group: &str, topic: &str) -> &mut Series {
         // Forgetting a series only causes another entry.
-        if self.last_at.len() > SERIES_MAX {
-            self.last_at.clear();
+        if self.series.len() > SERIES_MAX || self.series.values().map(Series::len).sum::<usize>() > OFFSETS_MAX {
+            self.series.clear();
         }
-        let last_at = self.last_at.insert((Name::new(group.as_bytes()), Name::new(topic.as_bytes())), Instant::now());
-        last_at.is_none_or(|at| at.elapsed() > SERIES_GAP_MAX)
+        self.series.entry((Name::new(group.as_bytes()), Name::new(topic.as_bytes()))).or_default()
     }
 }
 
@@ -144,7 +159,7 @@ pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
                 let values = edits.map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
                 vec![Change::new(configure.group_id.clone(), values.collect())]
             }
-            share::Op::Reset(reset) => administration([reset.group_id.clone()]),
+            share::Op::Reset(reset) => vec![describe_share_reset(reset)],
             _ => Vec::new(),
         },
         _ => Vec::new(),
@@ -210,6 +225,13 @@ fn describe_quota(QuotaChange { key, bytes_per_second }: &QuotaChange) -> Change
     Change::new(Vec::from_iter(parts).join(", "), vec![format!("{name}={rate}")])
 }
 
+/// The operation has only the ids of its topics. They are written as Kafka's tools show them.
+fn describe_share_reset(reset: &share::Reset) -> Change {
+    let id = |topic: u128| BASE64_URL_SAFE_NO_PAD.encode(topic.to_be_bytes());
+    let starts = reset.starts.iter().map(|((topic, index), offset)| format!("{}/{index}={offset}", id(*topic)));
+    Change::new(reset.group_id.clone(), starts.chain(reset.forgotten.iter().copied().map(id)).collect())
+}
+
 fn describe_deletion(DeleteRecords { topic, partition, below }: &DeleteRecords) -> Change {
     let extent = below.map_or_else(|| "all".to_owned(), |offset| format!("below {offset}"));
     Change { kind: AuditKind::Deletion, ..Change::new(topic.clone(), vec![format!("partition {partition}, {extent}")]) }
@@ -224,5 +246,18 @@ fn shorten(name: &str) -> String {
 const NAME_BYTES_MAX: usize = 80;
 /// The most series of commits that a connection remembers.
 const SERIES_MAX: usize = 400;
+/// The most offsets in all of them.
+const OFFSETS_MAX: usize = 10_000;
 /// The longest time between two commits of a series.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reset_of_a_share_group_has_its_offsets() {
+        let reset = share::Reset { group_id: "jobs".into(), starts: [((1, 2), 30)].into(), forgotten: Vec::new() };
+        assert_eq!(describe_share_reset(&reset).entries(), ["jobs: AAAAAAAAAAAAAAAAAAAAAQ/2=30"]);
+    }
+}

@@ -204,8 +204,8 @@ fn an_entry_has_the_new_value_and_an_offset_reset_has_an_entry() {
     let mut kafka = Client::connect(&cluster.kafka_addrs()[0]);
     kafka.create("orders");
     kafka.produce(&produce("orders", batch("paid"))).unwrap();
-    // This is a consumer that assigns its own partitions.
-    for committed_offset in 0..3 {
+    // This is a consumer that assigns its own partitions, and then rewinds.
+    for committed_offset in [0, 2, 3, 1] {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
         let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "orders".into(), partitions }];
         kafka.call(&OffsetCommitRequest { group_id: "flink".into(), topics, ..Default::default() });
@@ -225,6 +225,7 @@ fn an_entry_has_the_new_value_and_an_offset_reset_has_an_entry() {
 
     for [operation, target] in [
         ["OffsetCommit", "group billing, topic orders: 0=1"],
+        ["OffsetCommit", "group flink, topic orders: 0=1"],
         ["IncrementalAlterConfigs", "orders: cleanup.policy=(default), retention.ms=1"],
         ["CreatePartitions", "orders: partitions=7"],
         ["CreateTopics", &format!("{}...: retention.ms=2", &long_name[..80])],
@@ -238,7 +239,7 @@ fn an_entry_has_the_new_value_and_an_offset_reset_has_an_entry() {
     for operation in ["script|flush", "slowlog|reset"] {
         entry(&cluster, 0, "audit", &[("operation", operation)]);
     }
-    assert_eq!(json(&cluster, 0, "audit flink")["entries"].as_array().unwrap().len(), 1);
+    assert_eq!(json(&cluster, 0, "audit flink")["entries"].as_array().unwrap().len(), 2);
 }
 
 #[test]

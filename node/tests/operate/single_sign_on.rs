@@ -94,6 +94,7 @@ fn a_refusal_shows_the_claim_and_a_role_covers_all_stores() {
     site.kafka(&token).create("orders");
     assert!(site.run("role add shop --all", ROOT).unwrap_err().contains("already exists"));
     assert!(site.run("role set shop --role root", ROOT).unwrap_err().contains("another role"));
+    assert!(site.run("role set shop --read-only", ROOT).unwrap_err().contains("name all rights"));
 
     site.as_root("role set shop --kv invoice");
     assert_eq!(site.put(&token, "order").unwrap_err().code(), Code::PermissionDenied);

@@ -83,6 +83,8 @@ impl Role {
 
     async fn set(&self) -> anyhow::Result<()> {
         let permissions = self.permissions()?;
+        let needs_no_rights = matches!(self.name.as_str(), "monitor" | "auditor");
+        ensure!(needs_no_rights || !permissions.is_empty(), "name all rights that it should have, such as --prefix");
         Auth::connect(&self.target).await?.set_permissions(&self.name, &permissions).await
     }
 

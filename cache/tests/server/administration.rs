@@ -33,6 +33,13 @@ fn a_member_that_does_not_know_the_classes_yet_sets_no_eviction_policy() {
 }
 
 #[test]
+fn config_rewrite_is_unsupported() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    assert!(call(&mut cluster, conn, "CONFIG REWRITE").starts_with("-UNSUPPORTED"));
+}
+
+#[test]
 fn config_set_reaches_every_member_and_outlives_the_owner() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);

@@ -195,7 +195,7 @@ impl From<Error> for CommitError {
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
                 Self::Rejected(format!("NOPERM {refusal}"))
             }
-            Refusal::TooLarge { .. } => Self::Rejected(format!("LIMIT {refusal}")),
+            _ if exceeds_limit(&refusal) => Self::Rejected(format!("LIMIT {refusal}")),
             Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } => {
                 Self::Rejected(format!("REJECTED {refusal}"))
             }
@@ -213,4 +213,10 @@ impl From<Error> for CommitError {
             _ => Self::Transient(format!("TRYAGAIN {refusal}")),
         }
     }
+}
+
+fn exceeds_limit(refusal: &Refusal) -> bool {
+    use cache_txn::TxnError::{CopiesTooLarge, TooLarge, TooMuchWork};
+    matches!(refusal, Refusal::TooLarge { .. })
+        || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::refusal).contains(refusal)
 }

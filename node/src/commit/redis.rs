@@ -87,7 +87,7 @@ pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, Str
     match sources.wait(&name, Duration::from_millis(timeout_ms)).await {
         Ok(()) => Ok(Bytes::from_static(b"+OK\r\n")),
         Err(error @ SourceError::TimedOut) => Err(format!("TIMEOUT {error}")),
-        Err(error) => Err(format!("ERR {error}")),
+        Err(error) => Err(format!("REJECTED {error}")),
     }
 }
 

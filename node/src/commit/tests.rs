@@ -204,3 +204,10 @@ fn a_malformed_command_is_refused_with_its_name() {
         assert!(translated(&[line]).unwrap_err().starts_with(&format!("ERR {name}: ")), "{line}");
     }
 }
+
+#[test]
+fn too_much_work_has_the_error_code_of_a_limit() {
+    let refusal = cache::refusal(cache_txn::TxnError::TooMuchWork);
+    let expected = CommitError::Rejected(format!("LIMIT {refusal}"));
+    assert_eq!(CommitError::from(Error::Refused(refusal)), expected);
+}

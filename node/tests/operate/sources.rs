@@ -67,7 +67,7 @@ fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
     postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
     assert_eq!(list(&cluster, follower), "shop running 1 0 0.0s 0");
 
-    assert!(redis.call("SOURCE.WAIT other 60000").starts_with("-ERR the leader has no source named \"other\""));
+    assert!(redis.call("SOURCE.WAIT other 60000").starts_with("-REJECTED the leader has no source named \"other\""));
     assert!(redis.call("SOURCE.WAIT shop 0").contains("from 1 to"));
     assert!((0..3).all(|member| !cluster.log_text(member).contains("hunter2")));
 }
@@ -277,7 +277,7 @@ fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
     let restored = Cluster::restore(&backup, 1, &[source, CLASSES]);
     for (cluster, reason) in [(&second, "belongs to another cluster"), (&restored, "restored or recovered")] {
         let reply = connect(cluster, 0).call(WAIT);
-        assert!(reply.starts_with("-ERR the source shop has stopped") && reply.contains(reason), "{reply}");
+        assert!(reply.starts_with("-REJECTED the source shop has stopped") && reply.contains(reason), "{reply}");
         assert!(list(cluster, 0).starts_with("shop stopped") && list(cluster, 0).contains(reason));
         cluster.await_log(0, reason);
     }

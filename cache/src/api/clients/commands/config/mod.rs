@@ -70,7 +70,7 @@ impl Clients {
             "get" => self.config_get(conn, operands),
             "set" => self.config_set(conn, operands)?,
             "resetstat" => self.reset_statistics(conn)?,
-            _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
+            _ => return Err("UNSUPPORTED CONFIG REWRITE; edit the configuration of each member".into()),
         }
         Ok(())
     }

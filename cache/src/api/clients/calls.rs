@@ -481,7 +481,7 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 
 /// How long a command may wait for a leader. Some libraries report a timeout but keep the connection open, and their
 /// command must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no
-/// name, after 3 s.
+/// name, after 3 s. Redisson still gets [`SCRIPT_WAIT`], because it cannot be told from the job queues that need it.
 fn wait_limit(conn: &Connection) -> Nanos {
     let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {

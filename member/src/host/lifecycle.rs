@@ -43,6 +43,7 @@ use crate::handle::clock::{boot_time, wall_ms};
 use crate::handle::{Bridge, Port as _, Pulse};
 use crate::machine::Member;
 use crate::sizes::MESSAGE_BYTES_MAX;
+use crate::sizes::backlog_bytes_max;
 use crate::store::Event;
 use crate::users::{self, UserStore};
 
@@ -67,6 +68,7 @@ pub(super) type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
 /// Runs a member until it ends. See [`Host::run`].
 pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
     let metrics = Arc::clone(&host.metrics);
+    let defaults = DriverConfig::default();
     let driver = Driver::<Member>::new(DriverConfig {
         name: host.settings.name.clone(),
         clock: Arc::new(boot_time),
@@ -74,7 +76,9 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
             metrics.wal_sync.observe(took.as_secs_f64());
             metrics.wal_sync_timer.add(took);
         }),
-        ..DriverConfig::default()
+        // Above this limit the driver reads no heartbeats, so one large request must not reach it.
+        log_bytes_max: backlog_bytes_max(defaults.log_bytes_max, host.reserved_request_bytes),
+        ..defaults
     });
     let archiver = Archiver::add(&mut host);
     let transport = match bind(&mut host, network, &driver).await {

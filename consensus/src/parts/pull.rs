@@ -12,7 +12,7 @@ use crate::WireError;
 pub enum PullKind {
     /// The next entries, up to [`crate::Config::append_bytes_max`].
     Entries = 0,
-    /// The same response without entries.
+    /// The same response without entries. There is none while the entries are read from disk, which it would overtake.
     Probe = 1,
 }
 

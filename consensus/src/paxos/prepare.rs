@@ -67,6 +67,8 @@ pub(super) struct Preparing {
     promises: BTreeMap<NodeId, Promised>,
     /// The owner of the log being adopted, and how far it has been copied.
     source: Option<(NodeId, Position)>,
+    /// The latest request to `source`.
+    request: PullKind,
 }
 
 /// The log that an acceptor named with its promise.
@@ -87,7 +89,8 @@ impl Preparing {
 
     #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { campaign, own_promise, promises, source } = self;
+        let Self { campaign, own_promise, promises, source, request } = self;
+        hash.number(*request as u64);
         hash.option(campaign.transfer(), StateHash::epoch);
         hash.flag(*campaign == Campaign::Renewal);
         hash.write(*own_promise);
@@ -144,7 +147,13 @@ impl Paxos {
         self.vote_delay = triune_transport::Nanos::ZERO;
         self.batch.hard_state_changed = true;
         let own_promise = self.io.next();
-        self.prepare = Some(Box::new(Preparing { campaign, own_promise, promises: BTreeMap::new(), source: None }));
+        self.prepare = Some(Box::new(Preparing {
+            campaign,
+            own_promise,
+            promises: BTreeMap::new(),
+            source: None,
+            request: PullKind::Entries,
+        }));
         self.ask_for_promises(out);
         self.count_own_promise(out);
     }
@@ -249,8 +258,11 @@ impl Paxos {
     }
 
     /// Requests the next piece of the log that is being adopted.
-    fn pull(&self, kind: PullKind, out: &mut Effects<PaxosMsg>) {
-        if let Some((node, after)) = self.prepare.as_ref().and_then(|prepare| prepare.source) {
+    fn pull(&mut self, kind: PullKind, out: &mut Effects<PaxosMsg>) {
+        if let Some(prepare) = &mut self.prepare
+            && let Some((node, after)) = prepare.source
+        {
+            prepare.request = kind;
             let msg = PaxosMsg::Pull { ballot: self.promised, after, kind };
             self.send(node, Channel::Log, msg, self.after_hard_state(), out);
         }
@@ -283,7 +295,8 @@ impl Paxos {
             // Adopt exactly that log. Later local entries were accepted only in a lower ballot.
             self.truncate_after(last.index);
             self.become_leader(out);
-        } else {
+        } else if upto != prev || self.prepare.as_ref().is_some_and(|prepare| prepare.request == PullKind::Probe) {
+            // Of several probes that have found one loss, only the first repeats the request.
             self.pull(PullKind::Entries, out);
         }
     }
@@ -415,6 +428,9 @@ impl Paxos {
         kind: PullKind,
         out: &mut Effects<PaxosMsg>,
     ) {
+        if kind == PullKind::Probe && self.suffix_fetch.is_some_and(|fetch| fetch.node == from) {
+            return;
+        }
         if ballot == self.promised && self.role == Role::Leader {
             self.serve_repair(from, after, kind, out);
             return;

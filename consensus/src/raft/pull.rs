@@ -116,7 +116,9 @@ impl Raft {
         if at.index < base {
             peer.need_snapshot(at.index);
         } else if kind == PullKind::Probe {
-            self.send_suffix(from, ctx, self.log.last_at_most(at.index, at.epoch), Vec::new(), out);
+            if self.suffix_fetch.is_none_or(|fetch| fetch.to != from) {
+                self.send_suffix(from, ctx, self.log.last_at_most(at.index, at.epoch), Vec::new(), out);
+            }
         } else {
             self.serve_suffix(from, at, ctx, out);
         }

@@ -252,7 +252,8 @@ impl Zab {
             self.truncate_from(common.index.next());
         }
         if let Some(lead) = self.lead.as_mut() {
-            lead.phase = Phase::Pulling(Pulling { source, last: claim.last, moved_at: self.now });
+            lead.phase =
+                Phase::Pulling(Pulling { source, last: claim.last, moved_at: self.now, request: PullKind::Entries });
             lead.since = self.now;
         }
         self.track_members();
@@ -280,6 +281,7 @@ impl Zab {
             return;
         }
         pulling.moved_at = now;
+        pulling.request = kind;
         let source = pulling.source;
         let epoch = lead.epoch;
         self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last, kind }, self.after_hard_state(), out);
@@ -303,7 +305,9 @@ impl Zab {
         };
         let piece_end = entries.last().map_or(prev, |entry| entry.position);
         let is_next_piece = pulling.source == from && prev == last && piece_end <= pulling.last;
-        if !is_next_piece || self.receiver.is_installing() {
+        // Of several probes that have found one loss, only the first repeats the request.
+        let is_late_probe = entries.is_empty() && pulling.request != PullKind::Probe;
+        if !is_next_piece || is_late_probe || self.receiver.is_installing() {
             return;
         }
         if self.append_received(entries) {
@@ -465,7 +469,7 @@ impl Zab {
     ) {
         let has_promised =
             self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
-        if !has_promised {
+        if !has_promised || (kind == PullKind::Probe && self.serving.is_some()) {
             return;
         }
         if after.index < self.log.base().index {

@@ -127,8 +127,9 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     hash.epoch(*epoch);
     match phase {
         Phase::Discovery => hash.number(0),
-        Phase::Pulling(Pulling { source, last, moved_at }) => {
+        Phase::Pulling(Pulling { source, last, moved_at, request }) => {
             hash.number(1);
+            hash.number(*request as u64);
             hash.node(*source);
             hash.position(*last);
             hash.age(*moved_at);

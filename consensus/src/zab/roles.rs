@@ -13,8 +13,8 @@ use triune_transport::{Nanos, NodeId};
 
 use super::peer::Peer;
 use super::wire::{Claim, LeaderPhase, SyncId};
-use crate::AdminId;
 use crate::parts::{LeaseDemand, Rounds, Snapshots, Uncommitted};
+use crate::{AdminId, PullKind};
 
 /// A follower's progress with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,4 +163,6 @@ pub(super) struct Pulling {
     pub(super) last: Position,
     /// When the last piece came, or was asked for.
     pub(super) moved_at: Nanos,
+    /// The latest request to `source`.
+    pub(super) request: PullKind,
 }

@@ -79,9 +79,11 @@ impl Relay {
 
         let request = Frame { id, body, ..Frame::default() };
         self.send(to, &request);
+        let mut is_probing = false;
         loop {
             let Ok(response) = timeout(pause, responses.recv()).await else {
                 self.send(to, &Frame { id, is_probe: true, ..Frame::default() });
+                is_probing = true;
                 pause *= 2;
                 continue;
             };
@@ -89,7 +91,11 @@ impl Relay {
             if !response.is_probe {
                 return response.body;
             }
-            self.send(to, &request);
+            // Of several probes that have found one loss, only the first repeats the request.
+            if is_probing {
+                is_probing = false;
+                self.send(to, &request);
+            }
         }
     }
 

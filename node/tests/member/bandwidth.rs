@@ -90,3 +90,24 @@ fn a_leader_is_elected_while_a_voter_lacks_a_large_entry() {
         }
     }
 }
+
+#[test]
+fn a_leader_is_elected_although_the_newest_log_is_slow_to_read() {
+    for offset in [1, 2] {
+        for mut c in slow_clusters() {
+            let leader = c.leader().unwrap();
+            let lagging = (leader + offset) % 3;
+            let newest = (leader + 3 - offset) % 3;
+            c.stop(lagging);
+            c.call(leader, put("k", "v")).unwrap();
+            c.stop(leader);
+            // After a restart, the entries are only on disk.
+            c.stop(newest);
+            c.read_time = Some(Nanos::from_millis(400));
+            c.start(newest);
+            c.start(lagging);
+            c.run_until(|c| c.leader().is_some());
+            assert_eq!(value_of(c.call(lagging, get("k"))), Some("v".into()));
+        }
+    }
+}

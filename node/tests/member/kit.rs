@@ -108,7 +108,9 @@ pub(super) struct Cluster {
     held_writes: Vec<MachineEffect<Output>>,
     /// How long the log writes of these nodes take to be reported as durable.
     pub(super) sync_times: BTreeMap<usize, Nanos>,
-    /// The delayed reports of durable log writes, each with its node. The key is the due time and the write's number.
+    /// How long a read of the log takes. With `None`, it completes within the turn.
+    pub(super) read_time: Option<Nanos>,
+    /// The delayed completions of log writes and reads, each with its node. The key is the due time and a tiebreaker.
     syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
     /// The member that a leader has last handed its data outside the log to.
     pub(super) last_successor: Option<NodeId>,
@@ -194,6 +196,7 @@ impl Cluster {
             stuck_log: None,
             held_writes: Vec::new(),
             sync_times: BTreeMap::new(),
+            read_time: None,
             syncs: BTreeMap::new(),
             last_successor: None,
             log_writes: 0,
@@ -380,7 +383,7 @@ impl Cluster {
                     self.log_writes += 1;
                     let persisted = self.nodes[n].disk.persist(batch);
                     match self.sync_times.get(&n) {
-                        Some(time) => _ = self.syncs.insert((self.now.after(*time), self.log_writes), (n, persisted)),
+                        Some(time) => self.complete_after(*time, n, persisted),
                         None => inputs.push(persisted),
                     }
                 }
@@ -397,7 +400,11 @@ impl Cluster {
                     let entries: Vec<Entry> =
                         log.iter().filter(|e| e.position.index >= first && e.position.index <= last).cloned().collect();
                     let whole = entries.first().is_some_and(|e| e.position.index == first);
-                    inputs.push(MachineInput::Fetched { group, req, entries: whole.then_some(entries) });
+                    let fetched = MachineInput::Fetched { group, req, entries: whole.then_some(entries) };
+                    match self.read_time {
+                        Some(time) => self.complete_after(time, n, fetched),
+                        None => inputs.push(fetched),
+                    }
                 }
                 MachineEffect::Release { group, upto } => {
                     self.nodes[n].disk.streams.entry(group).or_default().release(upto);
@@ -410,6 +417,11 @@ impl Cluster {
         for input in inputs {
             self.step(n, input);
         }
+    }
+
+    fn complete_after(&mut self, time: Nanos, n: usize, completion: MachineInput<Request>) {
+        let number = self.syncs.keys().map(|(_, number)| number + 1).max().unwrap_or(0);
+        self.syncs.insert((self.now.after(time), number), (n, completion));
     }
 
     fn transmit(&mut self, from: NodeId, to: NodeId, channel: Channel, frame: Bytes) {

@@ -260,7 +260,7 @@ pub(super) enum ToReplica {
 pub(super) enum StorageFault {
     /// The disk completes no write.
     Stalled,
-    /// The disk has no room for the log or for a snapshot.
+    /// The disk has no room for the log or for a snapshot, or the memory none for the state.
     Full,
 }
 

@@ -23,15 +23,15 @@
 //! | reserve | a spare segment for the writes that free space on a full disk |
 //!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
-//! 2. A synced batch is recovered or reported as faulty. The exception is corruption in the last batch before a power
-//!    loss, which no watermark proves, and which is therefore treated as a torn write.
+//! 2. A synced batch is recovered or reported as faulty. The exception is corruption at the end of the log after a power
+//!    loss, if no surviving watermark proves it. That is treated as a torn write.
 //! 3. A batch truncated during recovery never reappears.
 //! 4. A segment is freed only when no reader uses it and a durable batch records that no stream needs it.
 //! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that each
 //!    purge finds the entries from before the previous one released.
 //!
 //! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, `pool`
-//! recycles files, and `pages` shapes the writes for a fast sync.
+//! recycles files, `pages` shapes the writes for a fast sync, and `watermark` records where the log ends.
 
 mod format;
 mod index;
@@ -42,6 +42,7 @@ mod pool;
 mod reader;
 mod recovery;
 mod types;
+mod watermark;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -63,12 +64,13 @@ use self::recovery::Replay;
 pub use self::types::{
     Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, WalConfig, WalError,
 };
+use self::watermark::Watermark;
 use crate::{Disk, DiskError, Epoch, Index, IoSeq, Position, StreamBatch, StreamId};
 
 /// The log's one writer.
 ///
 /// Batches are atomic. After [`sync`](Self::sync), a batch is recovered or reported as faulty, except that corruption
-/// in the last batch before a power loss is treated as a torn write. A batch truncated during recovery never reappears.
+/// in the last batches before a power loss can pass as a torn write. A batch truncated during recovery never reappears.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: String,
@@ -95,6 +97,7 @@ pub struct Wal {
     boot_first: u64,
     /// Every batch up to this number is durable. It is less than `next_seq`.
     durable: u64,
+    watermark: Watermark,
     tails: BTreeMap<StreamId, StreamTail>,
     /// The streams whose base has moved since the last batch. The next batch records their bases.
     released: BTreeSet<StreamId>,
@@ -195,7 +198,8 @@ impl Wal {
     pub fn open(disk: Arc<dyn Disk>, dir: &str, config: WalConfig) -> Result<(Self, Recovered), OpenError> {
         validate(&config)?;
         disk.create_dir_all(dir)?;
-        let replay = recovery::recover(&*disk, dir)?;
+        let watermark = Watermark::open(&*disk, dir, config.salt)?;
+        let replay = recovery::recover(&*disk, dir, config.salt, watermark.read()?)?;
         let recovered = replay.recovered();
 
         // Recovered data may be only in the page cache. Sync the names, then the batches that no watermark proves.
@@ -210,7 +214,7 @@ impl Wal {
             end.segment.file.sync()?;
         }
 
-        let mut wal = Self::from_replay(disk, dir, config, &replay)?;
+        let mut wal = Self::from_replay(disk, dir, config, watermark, &replay)?;
         if let Some(end) = &replay.end
             && let Some(bytes) = &end.unproven_file
         {
@@ -227,7 +231,13 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    fn from_replay(disk: Arc<dyn Disk>, dir: &str, config: WalConfig, replay: &Replay) -> Result<Self, OpenError> {
+    fn from_replay(
+        disk: Arc<dyn Disk>,
+        dir: &str,
+        config: WalConfig,
+        watermark: Watermark,
+        replay: &Replay,
+    ) -> Result<Self, OpenError> {
         let mut index = LogIndex::default();
         let mut tails = BTreeMap::new();
         for (id, stream) in &replay.streams {
@@ -269,6 +279,7 @@ impl Wal {
             boot: replay.boot + 1,
             boot_first: replay.seq + 1,
             durable: replay.seq,
+            watermark,
             tails,
             released: BTreeSet::new(),
             first_segment: replay.first_segment,
@@ -374,6 +385,7 @@ impl Wal {
                 segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
             }
             self.durable = self.next_seq - 1;
+            self.watermark.write(self.durable).map_err(|error| poison(&mut self.poisoned, error))?;
         }
         self.free_segments()
     }
@@ -453,9 +465,10 @@ impl Wal {
         let may_use_reserve = true;
         match self.put(content, may_use_reserve) {
             // On a full disk the marker is left out. The next opening then recovers as after a crash.
-            Ok(_) | Err(WalError::NoSpace) => self.sync(),
-            Err(error) => Err(error),
+            Ok(_) | Err(WalError::NoSpace) => self.sync()?,
+            Err(error) => return Err(error),
         }
+        self.watermark.sync().map_err(WalError::Disk)
     }
 
     /// Checks that the entries of `batches` continue their streams.
@@ -768,6 +781,9 @@ impl Wal {
         // The checkpoint is durable before the segment has its name: a named segment is never empty.
         self.publish(&path, &segment).map_err(|error| poison(&mut self.poisoned, error))?;
         self.durable = self.next_seq - 1;
+        // Without this, the older segments would pass as the whole log if the new one were deleted.
+        self.watermark.write(self.durable).map_err(|error| poison(&mut self.poisoned, error))?;
+        self.watermark.sync().map_err(|error| poison(&mut self.poisoned, error))?;
         self.last_segment = seq;
         self.position = DATA_START + sizes.total();
         self.released.clear();
@@ -786,6 +802,8 @@ impl Wal {
 
     /// Syncs the file at the temporary `path`, and then durably gives it the segment's name.
     fn publish(&self, path: &str, segment: &Segment) -> Result<(), DiskError> {
+        // A failed sync in an earlier run may have dropped the length of this file, and recovery relies on it.
+        segment.file.set_len(segment.size)?;
         segment.file.sync()?;
         self.disk.rename(path, &segment.path)?;
         self.disk.sync_dir(&self.dir)

@@ -7,9 +7,10 @@
 //!
 //! The scan walks each segment batch by batch. A batch must continue the chain: the next number, the checksum of the
 //! batch before it, and no lower boot. Where that fails, after batch `n`, is a *break*. The rest of the segment is then
-//! searched for *proof*, the highest batch number that is known to have been durable. Three things give proof:
+//! searched for *proof*, the highest batch number that is known to have been durable. Four things give proof:
 //!
 //! - the watermark of any intact header or commit frame after the break;
+//! - the file `watermark`;
 //! - a later segment, because a roll syncs the old segment before the new one gets its name;
 //! - the segment's own name, which it gets only after its checkpoint is durable.
 //!
@@ -32,7 +33,7 @@ use bytes::Bytes;
 
 use super::format::{
     BATCH_HEADER, BLOCK, BatchHeader, Body, COMMIT, CommitFrame, DATA_START, EntryRecord, FLAG_CHECKPOINT, FLAG_CLEAN,
-    FLAG_DOUBT, NewerVersion, Piece, Record, Salt, SegmentHeader, TableRecord, VERSION, WriteRecord,
+    FLAG_DOUBT, NewerVersion, Piece, Record, Salt, SegmentHeader, TableRecord, VERSION, WriteRecord, segment_salt,
 };
 use super::index::{Segment, Slot, StreamLog};
 use super::types::{OpenError, Recovered, RecoveredStream, Verdicts};
@@ -114,39 +115,41 @@ struct OpenedFile {
     seq: u64,
     path: String,
     file: Arc<dyn DiskFile>,
-    /// `None` if both copies are damaged, or belong to another segment.
+    /// `None` if both copies are damaged, or belong to another segment or another log.
     header: Option<SegmentHeader>,
 }
 
-/// Reads the log in `dir`.
-pub(super) fn recover(disk: &dyn Disk, dir: &str) -> Result<Replay, OpenError> {
+/// Reads the log in `dir`. All batches up to `watermark` are known to have been durable.
+pub(super) fn recover(disk: &dyn Disk, dir: &str, log_salt: u64, watermark: u64) -> Result<Replay, OpenError> {
     let mut files = Vec::new();
     for name in disk.list(dir)? {
         if let Some(seq) = segment_seq(&name) {
-            files.push(open_file(disk, seq, format!("{dir}/{name}"))?);
+            files.push(open_file(disk, log_salt, seq, format!("{dir}/{name}"))?);
         }
     }
-    let replay = replay_from(&files, 0)?;
+    let replay = replay_from(&files, 0, watermark)?;
     let stale_damage = replay.faulty_in.keys().any(|segment| *segment < replay.first_segment);
     if stale_damage {
         // The damage is in a segment that is no longer needed, so replay without it.
-        return replay_from(&files, replay.first_segment);
+        return replay_from(&files, replay.first_segment, watermark);
     }
     Ok(replay)
 }
 
 /// Reads the segments from number `from` on.
-fn replay_from(files: &[OpenedFile], from: u64) -> Result<Replay, OpenError> {
+fn replay_from(files: &[OpenedFile], from: u64, watermark: u64) -> Result<Replay, OpenError> {
     let mut replay = Replay { last_segment: from.saturating_sub(1), ..Replay::default() };
     let files: Vec<&OpenedFile> = files.iter().filter(|f| f.seq >= from).collect();
     for (i, opened) in files.iter().enumerate() {
         // A segment begins only after all earlier batches are synced, so the next intact header proves them.
         let next = files.iter().skip(i + 1).find_map(|f| f.header);
-        // 0 proves nothing: batches are numbered from 1.
-        let proven = next.map_or(0, |h| h.first_batch.saturating_sub(1));
+        let proven = next.map_or(watermark, |h| h.first_batch.saturating_sub(1));
         let is_first = i == 0;
         let is_last = i + 1 == files.len();
         replay.read_segment(opened, proven, is_first, is_last)?;
+    }
+    if files.is_empty() && watermark > 0 {
+        replay.record_loss(from, watermark);
     }
     Ok(replay)
 }
@@ -157,15 +160,27 @@ pub(super) fn segment_seq(name: &str) -> Option<u64> {
     if hex.len() == 16 { u64::from_str_radix(hex, 16).ok() } else { None }
 }
 
-fn open_file(disk: &dyn Disk, seq: u64, path: String) -> Result<OpenedFile, OpenError> {
+fn open_file(disk: &dyn Disk, log_salt: u64, seq: u64, path: String) -> Result<OpenedFile, OpenError> {
     let file = disk.open(&path, OpenMode::Write)?;
-    let mut head = vec![0; 2 * BLOCK];
+    let mut head = vec![0; DATA_START as usize + BATCH_HEADER];
     let got = file.read_at(0, &mut head)?;
     head.truncate(got);
     match SegmentHeader::decode(&head) {
-        Ok(header) => Ok(OpenedFile { seq, path, file, header: header.filter(|h| h.seq == seq) }),
+        Ok(header) => Ok(OpenedFile {
+            seq,
+            path,
+            file,
+            header: header.filter(|h| h.seq == seq && !is_foreign(h, &head, log_salt)),
+        }),
         Err(NewerVersion(found)) => Err(OpenError::Version { path, found, supported: VERSION }),
     }
+}
+
+/// Whether the segment that begins with `head` was written by another log, such as another member's.
+fn is_foreign(header: &SegmentHeader, head: &[u8], log_salt: u64) -> bool {
+    let checkpoint =
+        head.get(DATA_START as usize..).and_then(|bytes| BatchHeader::decode(bytes, Salt::new(header.salt)));
+    checkpoint.is_some_and(|checkpoint| header.salt != segment_salt(log_salt, header.seq, checkpoint.boot))
 }
 
 impl Replay {
@@ -209,7 +224,17 @@ impl Replay {
         let bytes = read_all(&*opened.file, header.size)?;
         // A segment gets its name after its checkpoint is durable: the name proves it.
         let (end, unproven) = self.walk(&segment, &bytes, proven.max(header.first_batch));
-        if is_last {
+        if is_last && (bytes.len() as u64) < header.size {
+            // A segment has its full size before it gets its name, so no crash shortens it. Only a later segment could
+            // tell how many batches were cut off.
+            tracing::warn!(
+                segment = opened.seq,
+                bytes = bytes.len(),
+                expected = header.size,
+                "log segment is truncated"
+            );
+            self.record_loss(opened.seq, 1);
+        } else if is_last {
             let unproven = unproven.and_then(|start| Some((start as u64, bytes.get(start..end)?.to_vec())));
             let unproven_file =
                 if self.seq <= header.first_batch { bytes.get(..end).map(<[u8]>::to_vec) } else { None };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::{Entry, Fate, MemDisk};
+use crate::{Entry, Fate, MemDisk, OpenMode};
 
 /// splitmix64, so that a seed reproduces a failure.
 struct Rng(u64);
@@ -238,7 +238,7 @@ fn two_purges_leave_no_byte_of_a_released_entry() {
         wal.sync().unwrap();
     };
     let has_secret = |name: &String| {
-        let file = disk.open(&format!("wal/{name}"), crate::OpenMode::Read).unwrap();
+        let file = disk.open(&format!("wal/{name}"), OpenMode::Read).unwrap();
         file.read_bulk_at(0, 8 << 10).unwrap().windows(6).any(|bytes| bytes == b"secret")
     };
     for index in 1..=40 {
@@ -276,7 +276,7 @@ fn a_purge_frees_released_segments_on_a_full_disk() {
     disk.set_capacity(Some(disk.used()));
     wal.release(StreamId(0), Index(20));
     wal.purge().unwrap();
-    assert_eq!(disk.used(), 2 * config().segment_bytes, "one segment and the reserve remain");
+    assert_eq!(disk.used(), 2 * config().segment_bytes + 12, "one segment, the reserve and the watermark remain");
 }
 
 #[test]
@@ -573,6 +573,75 @@ fn a_flip_in_the_last_batch_is_guessed_torn_as_the_policy_says() {
     assert_eq!(recovered.verdicts.batches_torn, 1);
 }
 
+/// The disk after a crash of the process that wrote `count` entries. Twenty fill two segments.
+fn killed_log(salt: u64, count: u64) -> MemDisk {
+    let disk = MemDisk::new();
+    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), "wal", WalConfig { salt, ..config() }).unwrap();
+    fill(&mut wal, 1, 1, count, 40).unwrap();
+    disk
+}
+
+const TWO_SEGMENTS: [&str; 2] = ["wal/0000000000000001.seg", "wal/0000000000000002.seg"];
+
+/// The second opening shows that a crash before the owner has reacted does not hide the loss.
+#[track_caller]
+fn assert_stays_faulty(disk: &MemDisk) {
+    assert!(open(disk).unwrap().1.is_faulty());
+    assert!(open(disk).unwrap().1.is_faulty());
+}
+
+fn copy_segment(from: &MemDisk, to: &MemDisk, path: &str) {
+    let bytes = from.open(path, OpenMode::Read).unwrap().read_bulk_at(0, 8 << 10).unwrap();
+    to.open(path, OpenMode::Write).unwrap().write_at(0, &bytes).unwrap();
+}
+
+#[test]
+fn a_truncated_last_segment_is_faulty_even_after_a_power_loss() {
+    for len in (0..8 << 10).step_by(256) {
+        let disk = killed_log(config().salt, 20).power_loss(&mut |_| Fate::Lost);
+        disk.open(TWO_SEGMENTS[1], OpenMode::Write).unwrap().set_len(len).unwrap();
+        assert_stays_faulty(&disk);
+    }
+}
+
+#[test]
+fn deleted_segments_are_faulty_even_after_a_power_loss() {
+    for paths in [&TWO_SEGMENTS[..1], &TWO_SEGMENTS[1..], &TWO_SEGMENTS] {
+        let disk = killed_log(config().salt, 20).power_loss(&mut |_| Fate::Lost);
+        for path in paths {
+            disk.remove(path).unwrap();
+        }
+        assert_stays_faulty(&disk);
+    }
+}
+
+#[test]
+fn an_older_copy_of_the_last_segment_is_faulty() {
+    for count in 14..20 {
+        let disk = killed_log(config().salt, 20);
+        copy_segment(&killed_log(config().salt, count), &disk, TWO_SEGMENTS[1]);
+        assert_stays_faulty(&disk);
+    }
+}
+
+#[test]
+fn a_segment_of_another_log_is_faulty() {
+    for path in TWO_SEGMENTS {
+        let disk = killed_log(config().salt, 20);
+        copy_segment(&killed_log(config().salt + 1, 20), &disk, path);
+        assert_stays_faulty(&disk);
+    }
+}
+
+#[test]
+fn a_corrupt_watermark_file_is_harmless() {
+    for offset in 0..12 {
+        let disk = killed_log(config().salt, 20);
+        assert!(disk.flip("wal/watermark", offset, 0x40));
+        assert!(!open(&disk).unwrap().1.is_faulty());
+    }
+}
+
 fn fill(wal: &mut Wal, stream: u32, from: u64, n: u64, len: usize) -> Result<(), WalError> {
     for i in from..from + n {
         let entries = vec![entry(1, i, i, len, 0)];
@@ -746,7 +815,7 @@ fn a_closed_log_opens_clean_and_another_version_is_refused() {
         let crc = crc32c::crc32c(&copy[..60]);
         copy[60..64].copy_from_slice(&crc.to_le_bytes());
     }
-    disk.open("wal/0000000000000001.seg", crate::OpenMode::Write).unwrap().write_at(0, &bytes).unwrap();
+    disk.open("wal/0000000000000001.seg", OpenMode::Write).unwrap().write_at(0, &bytes).unwrap();
     assert!(matches!(open(&disk), Err(OpenError::Version { found: 9, supported: 1, .. })));
 }
 
@@ -757,7 +826,7 @@ fn garbage_in_place_of_a_segment_is_faulty_not_fatal() {
         let disk = disk.power_loss(&mut |_| Fate::Lost);
         drop(open(&disk).unwrap());
         let mut rng = Rng(seed);
-        let file = disk.open("wal/0000000000000001.seg", crate::OpenMode::Write).unwrap();
+        let file = disk.open("wal/0000000000000001.seg", OpenMode::Write).unwrap();
         let from = rng.below(7000);
         let garbage: Vec<u8> = (0..rng.below(2000) + 600).map(|_| rng.next() as u8).collect();
         file.write_at(from, &garbage).unwrap();

@@ -58,6 +58,9 @@ pub struct Recovered {
     /// The ranges of damaged entries, as first and last index.
     pub holes: Vec<(Index, Index)>,
     /// The position that the state machine has durably applied, and the configuration there.
+    ///
+    /// If it is before `base`, the state was lost. The replica then votes and stores entries, but neither applies nor leads
+    /// until it has installed a snapshot from a leader.
     pub applied: Option<SnapshotMark>,
     /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,

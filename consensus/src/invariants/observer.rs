@@ -203,7 +203,8 @@ impl<S: Subject> Observer<S> {
         let committed = self.ledger.committed_epoch(at.index);
         assert_eq!(committed, Some(at.epoch), "R10: {node} installed {at:?}, not committed");
         let before = self.seen.get(&node).map_or(Index::ZERO, |seen| seen.state.commit);
-        assert!(at.index > before, "R10: {node} installed a snapshot below its commit");
+        let has_lost_state = self.seen.get(&node).is_some_and(|seen| seen.state.applied < seen.state.base);
+        assert!(at.index > before || has_lost_state, "R10: {node} installed a snapshot below its commit");
     }
 
     /// Checks a replica that has just restarted from its disk.

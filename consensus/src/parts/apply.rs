@@ -10,6 +10,8 @@
 //! ```
 //! 1. `applied ≤ emitted ≤ commit`.
 //! 2. Each [`Effect::Apply`] waits for the write that makes its entries durable on this replica (G7).
+//! 3. If the state machine restarts from before the start of the log, nothing is emitted until a snapshot has replaced
+//!    its state (see `snapshots`).
 
 use std::collections::VecDeque;
 
@@ -38,6 +40,8 @@ pub(crate) struct Applying {
     backlog_bytes: usize,
     /// The pending disk read for entries that are no longer cached.
     fetch: Option<FetchId>,
+    /// The start of the log, if the state machine is behind it.
+    snapshot_needed: Option<Index>,
 }
 
 /// What [`Applying::on_entries`] did with fetched entries.
@@ -54,7 +58,34 @@ pub(crate) enum Fetched {
 impl Applying {
     /// Starts with the state machine at `applied`.
     pub(crate) const fn new(applied: Index) -> Self {
-        Self { emitted: applied, applied, backlog: VecDeque::new(), backlog_bytes: 0, fetch: None }
+        Self {
+            emitted: applied,
+            applied,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            fetch: None,
+            snapshot_needed: None,
+        }
+    }
+
+    /// Starts with the state machine at `applied`, and a log that begins after `base`.
+    pub(crate) fn recover(applied: Index, base: Index) -> Self {
+        Self { snapshot_needed: (applied < base).then_some(base), ..Self::new(applied) }
+    }
+
+    /// The least index of a snapshot that repairs the state, if the log alone cannot.
+    pub(crate) const fn snapshot_needed(&self) -> Option<Index> {
+        self.snapshot_needed
+    }
+
+    /// Whether the state machine waits for such a snapshot.
+    pub(crate) const fn has_lost_state(&self) -> bool {
+        self.snapshot_needed.is_some()
+    }
+
+    /// Whether the state is lost, and a snapshot at `index` would repair it.
+    pub(crate) fn is_repaired_by(&self, index: Index) -> bool {
+        self.snapshot_needed.is_some_and(|at_least| index >= at_least)
     }
 
     /// The highest applied index.
@@ -78,6 +109,9 @@ impl Applying {
         ungated: bool,
         out: &mut Effects<M>,
     ) {
+        if self.has_lost_state() {
+            return;
+        }
         while self.emitted < commit && self.backlog_bytes < BACKLOG_BYTES_MAX && self.fetch.is_none() {
             let first = self.emitted.next();
             let mut entries = out.spare_entries();
@@ -149,7 +183,8 @@ impl Applying {
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { emitted, applied, backlog, backlog_bytes: _, fetch } = self;
+        let Self { emitted, applied, backlog, backlog_bytes: _, fetch, snapshot_needed } = self;
+        hash.option(*snapshot_needed, StateHash::index);
         hash.index(*emitted);
         hash.index(*applied);
         hash.each(backlog.iter(), |hash, (index, bytes)| {
@@ -161,7 +196,10 @@ impl Applying {
 
     #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self, log: &Log, commit: Index) {
-        assert!(log.base().index <= self.applied, "G7: released beyond what is applied");
+        assert!(
+            log.base().index <= self.snapshot_needed.unwrap_or(self.applied),
+            "G7: released beyond what is applied"
+        );
         assert!(self.applied <= self.emitted, "G7: applied what was not handed over");
         assert!(self.emitted <= commit, "G7: applying beyond the commit");
         assert!(commit <= log.last().index, "G7: committed beyond the log");

@@ -12,6 +12,9 @@ pub(crate) const LEADER_ACTIVE: &str = "this replica heard from a leader, or res
 /// The reason why a healthy replica does not campaign.
 pub(crate) const NOT_A_VOTER: &str = "this replica is not a full voter in its configuration";
 
+/// The reason why a voter with an intact log does not campaign.
+pub(crate) const STATE_LOST: &str = "this replica has lost its state and waits for a snapshot";
+
 /// Why the state of a replica's log keeps it out of an election, if it does.
 pub(crate) const fn log_problem(lost_entries: bool, repairing: bool, installing: bool) -> Option<&'static str> {
     if lost_entries {

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch, StreamId};
 use triune_transport::{GroupId, NodeId};
 
-use super::{Batch, Intact, Log, intact, recover_applied, recover_configs};
+use super::{Batch, Intact, Log, check_state, intact, recover_applied, recover_configs};
 use crate::{ConfigEntry, Configuration, EntryKind, RecoverError, Recovered};
 
 /// The result of forcing a configuration.
@@ -76,11 +76,12 @@ pub(crate) fn force(
         return Err(RecoverError::Faulty { first: log.last().index.next(), last: repair_target });
     }
 
-    let applied = recover_applied(&from, &log)?;
+    let applied = recover_applied(&from);
     let (mut configs, Batch { reset, .. }) = recover_configs(&from, &mut log, stack)?;
     let last = log.last();
     let commit = committed.min(last.index).max(applied);
     let sole = Configuration::of([node]);
+    check_state(applied, &log, &sole, node)?;
     let (newest, was) = configs.latest().clone();
     // The command may be repeated after a crash. The log then already ends with this configuration, committed.
     let is_already_forced = was == sole && newest == last.index && newest == commit && reset.is_none();

@@ -82,7 +82,7 @@ pub(crate) use membership::config_after;
 pub(crate) use progress::{Progress, Sending, State};
 pub use pull::PullKind;
 pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
-pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
+pub(crate) use recovery::{check_state, recover_applied, recover_configs, recover_log};
 pub(crate) use repair::{Intact, Repair, intact};
 pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};

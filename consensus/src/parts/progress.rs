@@ -60,6 +60,15 @@ pub(crate) struct Sending {
     pub(crate) moved_at: Nanos,
 }
 
+/// The request of a peer that has its log, but has lost its state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SnapshotRequest {
+    /// The peer's log starts after this index.
+    pub(crate) at_least: Index,
+    /// When the peer last repeated the request.
+    heard_at: Nanos,
+}
+
 /// The replication state of one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
@@ -91,6 +100,8 @@ pub(crate) struct Progress {
     pub(crate) batching: Batching,
     /// The snapshot transfer in progress.
     pub(crate) sending: Option<Sending>,
+    /// While this is set, a snapshot is sent in any state, beside the entries.
+    pub(crate) snapshot_request: Option<SnapshotRequest>,
     /// `Some` from when the peer needs a snapshot until it has been sent the end of the log. Counts the snapshot
     /// transfers that have ended in that time.
     catch_up_snapshots: Option<u32>,
@@ -115,6 +126,7 @@ impl Progress {
             commit_sent: Index::ZERO,
             batching: Batching::default(),
             sending: None,
+            snapshot_request: None,
             catch_up_snapshots: None,
         }
     }
@@ -217,8 +229,8 @@ impl Progress {
 
     /// Enters [`State::Snapshot`].
     pub(crate) fn snapshot(&mut self) {
-        self.clear_flight();
         self.state = State::Snapshot;
+        self.clear_flight();
         self.catch_up_snapshots.get_or_insert(0);
     }
 
@@ -235,13 +247,41 @@ impl Progress {
         }
     }
 
+    /// Handles a request for a snapshot at or above `at_least`. The leader has applied its log up to `applied`.
+    pub(crate) fn on_snapshot_request(&mut self, at_least: Index, applied: Index, now: Nanos) {
+        // A new leader may not have that state yet. Waiting for it would hold up the snapshots of other peers, whose
+        // acknowledgements it may need first.
+        if at_least <= applied {
+            self.snapshot_request = Some(SnapshotRequest { at_least, heard_at: now });
+            self.sending.take_if(|sending| sending.meta.mark.position.index < at_least);
+        }
+    }
+
+    /// Ends a request that the peer no longer repeats, because it is repaired or down.
+    pub(crate) fn expire_snapshot_request(&mut self, now: Nanos, cfg: &Config) {
+        let expired = self.snapshot_request.take_if(|request| now.since(request.heard_at) >= cfg.election_min);
+        if expired.is_some() && self.state != State::Snapshot {
+            self.sending = None;
+        }
+    }
+
+    /// Whether the peer waits for a snapshot to repair its state. It cannot lead until then.
+    pub(crate) const fn has_lost_state(&self) -> bool {
+        self.snapshot_request.is_some()
+    }
+
+    pub(crate) fn wants_snapshot(&self) -> bool {
+        self.state == State::Snapshot || self.has_lost_state()
+    }
+
     /// Forgets all appends, disk reads and snapshot chunks in flight.
     fn clear_flight(&mut self) {
         self.inflight.clear();
         self.inflight_bytes = 0;
         self.probed_at = None;
         self.fetch = None;
-        let ended = self.sending.take();
+        // In another state, only a requested snapshot can be in flight. It does not depend on the appends.
+        let ended = self.sending.take_if(|_| self.state == State::Snapshot);
         if ended.is_some()
             && let Some(count) = &mut self.catch_up_snapshots
         {
@@ -392,6 +432,7 @@ impl Progress {
             commit_sent,
             batching: _, // affects only timing
             sending,
+            snapshot_request,
             catch_up_snapshots,
         } = self;
         hash.index(*matched);
@@ -408,6 +449,10 @@ impl Progress {
         hash.until(*no_vote_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);
+        hash.option(*snapshot_request, |hash, SnapshotRequest { at_least, heard_at }| {
+            hash.index(at_least);
+            hash.age(heard_at);
+        });
         hash.flag(catch_up_snapshots.is_some()); // The count affects only timing.
         hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, sent_short_chunk, reading, moved_at }| {
             hash.meta(meta);

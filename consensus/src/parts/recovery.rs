@@ -5,17 +5,22 @@
 //! Entries are *released* when compaction discards them, and the *base* is the position before the first one left.
 
 use triune_storage::{Index, Position};
+use triune_transport::NodeId;
 
 use super::{Batch, ConfigStack, Intact, Log, intact};
 use crate::{Configuration, RecoverError, Recovered};
 
-/// The index that the state machine has durably applied. The log must continue from there.
-pub(crate) fn recover_applied(from: &Recovered, log: &Log) -> Result<Index, RecoverError> {
-    let applied = from.applied.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
-    if applied < log.base().index {
+/// The index that the state machine has durably applied. It is before the start of the log if the state was lost.
+pub(crate) fn recover_applied(from: &Recovered) -> Index {
+    from.applied.as_ref().map_or(Index::ZERO, |mark| mark.position.index)
+}
+
+/// Fails if the state is lost, and `config` has no voter besides `node` that could lead and send a snapshot.
+pub(crate) fn check_state(applied: Index, log: &Log, config: &Configuration, node: NodeId) -> Result<(), RecoverError> {
+    if applied < log.base().index && config.voters.union(&config.outgoing).all(|voter| *voter == node) {
         return Err(RecoverError::Inconsistent("the log starts after the applied index"));
     }
-    Ok(applied)
+    Ok(())
 }
 
 /// Returns the intact part of the log and, if the rest is damaged, its first and last index.
@@ -37,7 +42,8 @@ pub(crate) fn recover_configs(
     stored: Vec<(Index, Configuration)>,
 ) -> Result<(ConfigStack, Batch), RecoverError> {
     // A crash after a snapshot's install and before the log's reset leaves the state machine ahead of the log.
-    if let Some(mark) = from.applied.as_ref().filter(|mark| !log.matches(mark.position)) {
+    let is_ahead = |applied: Position| applied.index >= log.base().index && !log.matches(applied);
+    if let Some(mark) = from.applied.as_ref().filter(|mark| is_ahead(mark.position)) {
         log.reset(mark.position);
         let batch = Batch { reset: Some(mark.position), hard_state_changed: true, ..Batch::default() };
         return Ok((ConfigStack::new(mark.config_index, mark.config.clone()), batch));

@@ -47,7 +47,9 @@ pub(crate) struct Intact {
 
 /// Finds the usable part of a log with holes.
 pub(crate) fn intact(from: &Recovered) -> Intact {
-    let applied = from.applied.as_ref().map_or(from.base, |mark| mark.position);
+    // A state from before the start of the log covers none of its entries.
+    let applied = from.applied.as_ref().map(|mark| mark.position).filter(|applied| applied.index >= from.base.index);
+    let applied = applied.unwrap_or(from.base);
     let run_ends = from.runs.iter().map(|run| run.last);
     let hole_ends = from.holes.iter().map(|(_, last)| *last);
     let former_last = run_ends.chain(hole_ends).max().unwrap_or_default();

@@ -21,6 +21,12 @@
 //!    receiver reports its progress only in the epoch of the offer. Otherwise a new leader whose offer was lost would
 //!    continue its predecessor's stream.
 //!
+//! # A lost state
+//! A replica can restart with an intact log, but with a state from before the log's start. It still votes and
+//! acknowledges, because both depend only on the log. It applies nothing, does not campaign, and answers each heartbeat
+//! with a `SnapshotRequest`. The leader sends the snapshot beside the entries. If the log has the snapshot's position,
+//! the install replaces only the state, so no acknowledged entry is dropped.
+//!
 //! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
 //! discards them, and the *base* is the position before the first one left.
 
@@ -30,7 +36,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
 use super::StateHash;
-use super::{Fetches, Progress, SendContext, Sending, State};
+use super::{Fetches, Progress, SendContext, Sending};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 /// The limit on chunks in flight to one peer.
@@ -93,7 +99,8 @@ impl Snapshots {
         fetches: &mut Fetches,
         out: &mut Effects<M>,
     ) {
-        if peer.state != State::Snapshot {
+        peer.expire_snapshot_request(send_context.now, send_context.cfg);
+        if !peer.wants_snapshot() {
             return;
         }
         let now = send_context.now;
@@ -119,9 +126,10 @@ impl Snapshots {
         base: Index,
         out: &mut Effects<M>,
     ) {
+        let at_least = peer.snapshot_request.map_or(base, |request| request.at_least.max(base));
         match &self.meta {
-            // A snapshot is useful only if the log still has the entries after it.
-            Some(meta) if meta.mark.position.index >= base => {
+            // A snapshot is useful only if both logs can continue from it.
+            Some(meta) if meta.mark.position.index >= at_least => {
                 let meta = meta.clone();
                 let moved_at = send_context.now;
                 peer.sending =
@@ -130,7 +138,7 @@ impl Snapshots {
             }
             _ if !self.taking && send_context.now >= self.ask_at => {
                 self.taking = true;
-                out.push(Effect::snapshot(SnapshotOp::Take { at_least: base }));
+                out.push(Effect::snapshot(SnapshotOp::Take { at_least }));
             }
             _ => {}
         }
@@ -262,7 +270,7 @@ impl Snapshots {
             return;
         }
         // A snapshot below the base is useless, because the entries after it are released.
-        let is_wanted = peers.any(|peer| peer.state == State::Snapshot);
+        let is_wanted = peers.any(Progress::wants_snapshot);
         if let Some(meta) = self.meta.take_if(|meta| !is_wanted || meta.mark.position.index < base) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position }));
         }

@@ -181,9 +181,9 @@ impl Paxos {
             if is_alone { self.now.max(self.no_promise_before) } else { self.now.after(self.round_length()) };
     }
 
-    /// Whether this replica is a voter with an intact log.
+    /// Whether this replica is a voter with an intact log and state.
     pub(super) fn may_campaign(&self) -> bool {
-        let is_intact = !self.amnesia && self.repair.is_none();
+        let is_intact = !self.amnesia && self.repair.is_none() && !self.apply.has_lost_state();
         self.config().voters.contains(&self.cfg.node) && is_intact && !self.receiver.is_installing()
     }
 
@@ -276,6 +276,7 @@ impl Paxos {
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
         explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
+            .or(self.apply.has_lost_state().then_some(explain::STATE_LOST))
     }
 
     /// Steps down, or forgets a silent leader, after losing the quorum.
@@ -418,6 +419,9 @@ impl Paxos {
 impl Paxos {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         let target = match self.role {
+            Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
+                Err(AdminError::Invalid("the target waits for a snapshot"))
+            }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),
         };
@@ -433,6 +437,7 @@ impl Paxos {
         let voters = lead.peers.iter().filter(|(node, peer)| {
             self.config().voters.contains(node) && self.now.since(peer.heard_at) < self.cfg.election_min
         });
+        let voters = voters.filter(|(_, peer)| !peer.has_lost_state());
         voters.max_by_key(|(node, peer)| (peer.matched, **node)).map(|(node, _)| *node)
     }
 

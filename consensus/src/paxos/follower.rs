@@ -95,6 +95,7 @@ impl Paxos {
             self.decide_to(decided.min(self.log.last().index), out);
         }
         self.drive_repair(out);
+        self.request_snapshot(from, out);
         let vote_delay = self.failover.promise(lease, self.now, &self.cfg);
         let msg = PaxosMsg::HeartbeatReply { ballot, round, vote_delay };
         self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);

@@ -146,6 +146,9 @@ impl Paxos {
 
     /// Starts to send `node` a snapshot, because the entries after `after` are released.
     pub(super) fn start_snapshot_handover(&mut self, node: NodeId, after: Index) {
+        if self.apply.has_lost_state() {
+            return;
+        }
         let now = self.now;
         let last = self.log.last().index;
         let recipients = &mut self.snapshot_handover.get_or_insert_default().recipients;

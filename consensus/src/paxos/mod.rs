@@ -103,7 +103,8 @@ pub use crate::parts::AppendOutcome as AcceptOutcome;
 pub use crate::parts::PeerDetail;
 use crate::parts::{
     Applying, Batch, ConfigStack, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
-    Transfer, answer_step_down, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    Transfer, answer_step_down, check_state, recover_applied, recover_configs, recover_log, refuse_stopped,
+    report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -200,7 +201,7 @@ impl Protocol for Paxos {
 
         let mut state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
         let (mut log, lost) = recover_log(&from)?;
-        let applied = recover_applied(&from, &log)?;
+        let applied = recover_applied(&from);
         let last = log.last().index;
         let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;
         // The replica crashed after installing a snapshot, and its log is now reset to that snapshot. This discards any
@@ -225,6 +226,7 @@ impl Protocol for Paxos {
             // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
+        check_state(applied, &log, &configs.latest().1, cfg.node)?;
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
@@ -232,7 +234,8 @@ impl Protocol for Paxos {
             return Err(RecoverError::Inconsistent("a log entry has a higher ballot than the promised one"));
         }
 
-        let decided = state.decided.min(log.last().index).max(applied);
+        let decided = state.decided.clamp(log.base().index, log.last().index).max(applied);
+        let apply = Applying::recover(applied, log.base().index);
         let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let promised = state.promised.max(log.last().epoch);
         let mut paxos = Self {
@@ -251,7 +254,7 @@ impl Protocol for Paxos {
             log,
             configs,
             decided,
-            apply: Applying::new(applied),
+            apply,
             batch,
             fetches: Fetches::default(),
             prepare: None,
@@ -398,6 +401,7 @@ impl Paxos {
             PaxosMsg::ReadIndex { ctx } => self.on_read_index(from, ctx, out),
             PaxosMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             PaxosMsg::Lead { ballot } => self.on_lead(ballot, out),
+            PaxosMsg::SnapshotRequest { ballot, at_least } => self.on_snapshot_request(from, ballot, at_least),
             PaxosMsg::Offer { ballot, meta } => self.on_offer(from, ballot, *meta, out),
             PaxosMsg::Chunk { ballot, position, offset, data } => {
                 self.on_chunk(from, ballot, position, offset, data, out);

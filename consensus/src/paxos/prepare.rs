@@ -279,7 +279,12 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) {
         let pulled = self.prepare.as_ref().and_then(|prepare| prepare.source);
-        if ballot != self.promised || pulled != Some((from, prev)) || !self.log.matches(prev) {
+        if ballot != self.promised || pulled.is_none_or(|(source, after)| source != from || prev < after) {
+            return;
+        }
+        if !self.log.matches(prev) {
+            // The source has lost its state, and its log starts beyond this one.
+            self.drop_source(from, out);
             return;
         }
         let upto = entries.last().map_or(prev, |entry| entry.position);
@@ -444,6 +449,8 @@ impl Paxos {
             return;
         }
 
+        // This replica has no snapshot to send. Its whole log is enough for a candidate that has the entries before it.
+        let after = if self.apply.has_lost_state() { after.max(self.log.base()) } else { after };
         // The entries were compacted away. Send a snapshot, after which the candidate campaigns again.
         if after.index < self.log.base().index {
             self.start_snapshot_handover(from, after.index);

@@ -2,6 +2,7 @@
 //! other replica sends with ballot zero, as part of a handover (see `handover`).
 //!
 //! 1. A snapshot is never installed at or below what is decided here, nor while entries are being applied.
+//!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not accept, promise or campaign.
 //! 3. A snapshot represents decided entries, so conflicting local entries were never chosen. Installing it does not
 //!    accept the leader's ballot.
@@ -12,7 +13,7 @@
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
-use triune_transport::NodeId;
+use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Paxos, SnapshotHandover, ballot, wire::PaxosMsg};
 use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
@@ -34,6 +35,20 @@ impl SnapshotMsg for PaxosMsg {
 
 // The sender: a leader, or any replica during a handover.
 impl Paxos {
+    pub(super) fn on_snapshot_request(&mut self, from: NodeId, ballot: Epoch, at_least: Index) {
+        let Some(lead) = self.lead.as_mut().filter(|_| ballot == self.promised) else {
+            return;
+        };
+        if let Some(peer) = lead.peers.get_mut(&from) {
+            peer.on_snapshot_request(at_least, self.apply.applied(), self.now);
+        }
+    }
+
+    /// Whether this replica leads, and `node` has asked it for a snapshot.
+    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
+        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.has_lost_state())
+    }
+
     pub(super) fn on_chunk_reply(
         &mut self,
         from: NodeId,
@@ -107,6 +122,14 @@ impl Paxos {
         }
     }
 
+    /// Asks the leader for a snapshot if the state is lost.
+    pub(super) fn request_snapshot(&self, leader: NodeId, out: &mut Effects<PaxosMsg>) {
+        if let Some(at_least) = self.apply.snapshot_needed() {
+            let msg = PaxosMsg::SnapshotRequest { ballot: self.promised, at_least };
+            self.send(leader, Channel::Heartbeat, msg, self.after_hard_state(), out);
+        }
+    }
+
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<PaxosMsg>) -> bool {
@@ -114,7 +137,7 @@ impl Paxos {
         if mark.position.index > self.decided && self.log.matches(mark.position) {
             self.decide_to(mark.position.index, out);
         }
-        let is_covered = mark.position.index <= self.decided;
+        let is_covered = mark.position.index <= self.decided && !self.apply.is_repaired_by(mark.position.index);
         if is_covered {
             self.confirm_to_source(out);
         }
@@ -173,6 +196,11 @@ impl Paxos {
 
     fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<PaxosMsg>) {
         if !self.receiver.installed(&mark) {
+            return;
+        }
+        if self.apply.has_lost_state() && mark.position.index <= self.decided {
+            self.apply = Applying::new(mark.position.index);
+            self.confirm_to_source(out);
             return;
         }
         assert!(mark.position.index > self.decided, "P5: a snapshot at or below what is decided was installed");

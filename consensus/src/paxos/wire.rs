@@ -12,6 +12,7 @@
 //! | `Accept` | log | 2a; `AcceptSync`, `Accept` and `Decide` in one | names the entry before it, so that a lost frame is seen |
 //! | `Accepted` | log | 2b | says where the logs may agree, when they do not |
 //! | `Heartbeat` | heartbeat | – | rounds for reads and leases; carries the decided index |
+//! | `SnapshotRequest` | heartbeat | – | from a follower that has lost its state |
 //! | `Lead` | vote | – | for a transfer, and from a leader that is removed |
 //! | `ReadIndex` | heartbeat | – | |
 //! | `Offer`, `Chunk` | bulk | – | |
@@ -158,6 +159,13 @@ pub enum PaxosMsg {
     ReadIndex { ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
+    /// Asks the leader for a snapshot, because the sender has its log but has lost its state.
+    SnapshotRequest {
+        /// The leader's ballot.
+        ballot: Epoch,
+        /// The sender's log starts after this index.
+        at_least: Index,
+    },
     /// Asks the receiver to campaign immediately.
     Lead {
         /// The leader's ballot.
@@ -202,6 +210,7 @@ impl PaxosMsg {
             | Self::Heartbeat { ballot, .. }
             | Self::HeartbeatReply { ballot, .. }
             | Self::Lead { ballot }
+            | Self::SnapshotRequest { ballot, .. }
             | Self::Offer { ballot, .. }
             | Self::Chunk { ballot, .. }
             | Self::ChunkReply { ballot, .. } => Some(*ballot),
@@ -234,6 +243,7 @@ const CHUNK: u8 = 16;
 const CHUNK_REPLY: u8 = 17;
 const MISSING: u8 = 18;
 const DECIDED: u8 = 19;
+const SNAPSHOT_REQUEST: u8 = 20;
 
 impl Wire for PaxosMsg {
     fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
@@ -321,6 +331,10 @@ impl Wire for PaxosMsg {
                 buf.put_u64_le(index.0);
             }
             Self::Lead { ballot } => put_head(buf, LEAD, *ballot),
+            Self::SnapshotRequest { ballot, at_least } => {
+                put_head(buf, SNAPSHOT_REQUEST, *ballot);
+                buf.put_u64_le(at_least.0);
+            }
             Self::Offer { ballot, meta } => {
                 put_head(buf, OFFER, *ballot);
                 put_meta(buf, meta);
@@ -430,6 +444,7 @@ impl Wire for PaxosMsg {
             READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             LEAD => Self::Lead { ballot: cursor.epoch()? },
+            SNAPSHOT_REQUEST => Self::SnapshotRequest { ballot: cursor.epoch()?, at_least: cursor.index()? },
             OFFER => Self::Offer { ballot: cursor.epoch()?, meta: Box::new(cursor.meta()?) },
             CHUNK => Self::Chunk {
                 ballot: cursor.epoch()?,

@@ -47,7 +47,7 @@ impl Raft {
         let is_voter = self.config().is_voter(me);
         let is_leaving = *index > self.commit && self.configs.previous().is_some_and(|old| old.is_voter(me));
         let has_usable_log = self.is_log_intact() && !self.receiver.is_installing() && !config.is_witness(me);
-        (is_voter || is_leaving) && !config.voters.is_empty() && has_usable_log
+        (is_voter || is_leaving) && !config.voters.is_empty() && has_usable_log && !self.apply.has_lost_state()
     }
 
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<RaftMsg>) {
@@ -122,6 +122,7 @@ impl Raft {
         }
         if tracing::enabled!(tracing::Level::DEBUG) && !self.may_campaign() {
             let problem = explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing());
+            let problem = problem.or(self.apply.has_lost_state().then_some(explain::STATE_LOST));
             tracing::debug!(reason = problem.unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         }
     }

@@ -69,7 +69,7 @@ pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, LeaseDemand, Log, Progress, Reads, Receiver,
-    Repair, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, explain,
+    Repair, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, check_state, explain,
     recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
@@ -188,7 +188,7 @@ impl Protocol for Raft {
         cfg.validate()?;
         let state = from.state.clone().map(HardState::decode).transpose()?;
         let (mut log, lost) = recover_log(&from)?;
-        let applied = recover_applied(&from, &log)?;
+        let applied = recover_applied(&from);
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
         }
@@ -206,6 +206,7 @@ impl Protocol for Raft {
             // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
+        check_state(applied, &log, &configs.latest().1, cfg.node)?;
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
@@ -214,7 +215,8 @@ impl Protocol for Raft {
         }
 
         // The stored commit index may lie in the damaged part, or lag behind the state machine.
-        let commit = hint.min(log.last().index).max(applied);
+        let commit = hint.clamp(log.base().index, log.last().index).max(applied);
+        let apply = Applying::recover(applied, log.base().index);
         let no_vote_before = if vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(vote_delay) };
         let mut raft = Self {
             now,
@@ -236,7 +238,7 @@ impl Protocol for Raft {
             log,
             configs,
             commit,
-            apply: Applying::new(applied),
+            apply,
             batch,
             fetches: Fetches::default(),
             lead: None,
@@ -370,6 +372,7 @@ impl Raft {
             RaftMsg::TimeoutNow { term } if term == self.term => self.on_timeout_now(out),
             RaftMsg::TimeoutNow { .. } => {}
             RaftMsg::Sleep { term, last } => self.on_sleep(from, term, last, out),
+            RaftMsg::SnapshotRequest { term, at_least } => self.on_snapshot_request(from, term, at_least),
             RaftMsg::Offer { term, meta } => self.on_offer(from, term, *meta, out),
             RaftMsg::Chunk { term, position, offset, data } => self.on_chunk(from, term, position, offset, data, out),
             RaftMsg::ChunkReply { term, position, upto } => self.on_chunk_reply(from, term, position, upto, out),

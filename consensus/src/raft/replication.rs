@@ -290,6 +290,7 @@ impl Raft {
             self.commit_to(commit.min(self.log.last().index), out);
         }
         self.drive_repair(out);
+        self.request_snapshot(from, out);
         let vote_delay = self.failover.promise(lease, self.now, &self.cfg);
         let msg = RaftMsg::HeartbeatReply { term: self.term, round, vote_delay };
         self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);

@@ -79,6 +79,7 @@ impl Raft {
             && self.batch_deadline().is_none()
             && !self.transfer.is_under_way()
             && lead.peers.values().all(needs_nothing)
+            && !lead.peers.values().any(Progress::has_lost_state)
     }
 
     /// Follows the leader into sleep if this log is up to date.
@@ -89,7 +90,7 @@ impl Raft {
         }
         // The same end in the same term: the logs are equal, and the leader had committed all of it.
         self.commit_to(last.index, out);
-        let busy = !self.reads.is_empty() || self.transfer.is_under_way();
+        let busy = !self.reads.is_empty() || self.transfer.is_under_way() || self.apply.has_lost_state();
         self.asleep = self.cfg.sleep_after > 0 && self.commit == last.index && !busy;
     }
 
@@ -177,9 +178,9 @@ impl Raft {
         }
     }
 
-    /// Makes a learner probe every voter.
+    /// Probes every voter, if this replica is a learner or has lost its state.
     pub(super) fn probe_all_voters(&self, out: &mut Effects<RaftMsg>) {
-        if self.config().learners.contains(&self.cfg.node) {
+        if self.config().learners.contains(&self.cfg.node) || self.apply.has_lost_state() {
             let voters = self.config().members().into_iter().filter(|node| self.config().is_voter(*node));
             for node in voters.filter(|node| *node != self.cfg.node) {
                 self.probe_leader(node, out);

@@ -1,6 +1,7 @@
 //! The Raft side of snapshot transfer (thesis 5, figure 5.3). `parts::snapshots` shows the message flow.
 //!
 //! 1. A snapshot is never installed at or below the commit (R10), nor while entries are being applied.
+//!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not append, commit or campaign.
 //!
 //! A snapshot's *mark* is its last position and the configuration there. `hear_leader` gets index 0 here, because
@@ -8,7 +9,7 @@
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
-use triune_transport::NodeId;
+use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
 use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
@@ -30,6 +31,20 @@ impl SnapshotMsg for RaftMsg {
 
 // The leader.
 impl Raft {
+    pub(super) fn on_snapshot_request(&mut self, from: NodeId, term: Epoch, at_least: Index) {
+        let Some(lead) = self.lead.as_mut().filter(|_| term == self.term) else {
+            return;
+        };
+        if let Some(peer) = lead.peers.get_mut(&from) {
+            peer.on_snapshot_request(at_least, self.apply.applied(), self.now);
+        }
+    }
+
+    /// Whether this replica leads, and `node` has asked it for a snapshot.
+    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
+        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.has_lost_state())
+    }
+
     pub(super) fn on_chunk_reply(
         &mut self,
         from: NodeId,
@@ -80,6 +95,14 @@ impl Raft {
         self.receiver = receiver;
     }
 
+    /// Asks the leader for a snapshot if the state is lost.
+    pub(super) fn request_snapshot(&self, leader: NodeId, out: &mut Effects<RaftMsg>) {
+        if let Some(at_least) = self.apply.snapshot_needed() {
+            let msg = RaftMsg::SnapshotRequest { term: self.term, at_least };
+            self.send(leader, Channel::Heartbeat, msg, self.after_hard_state(), out);
+        }
+    }
+
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, leader: Option<NodeId>, mark: &SnapshotMark, out: &mut Effects<RaftMsg>) -> bool {
@@ -87,7 +110,7 @@ impl Raft {
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
         }
-        let is_covered = mark.position.index <= self.commit;
+        let is_covered = mark.position.index <= self.commit && !self.apply.is_repaired_by(mark.position.index);
         if is_covered && let Some(leader) = leader.filter(|leader| *leader != self.cfg.node) {
             self.acknowledge_to(leader, self.commit, out);
         }
@@ -129,6 +152,13 @@ impl Raft {
 
     fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<RaftMsg>) {
         if !self.receiver.installed(&mark) {
+            return;
+        }
+        if self.apply.has_lost_state() && mark.position.index <= self.commit {
+            self.apply = Applying::new(mark.position.index);
+            if let Some(leader) = self.leader {
+                self.acknowledge_to(leader, self.commit, out);
+            }
             return;
         }
         assert!(mark.position.index > self.commit, "R10: a snapshot at or below the commit was installed");

@@ -14,6 +14,9 @@ use crate::{AdminError, AdminId, Effects, Role};
 impl Raft {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<RaftMsg>) {
         let target = match self.role {
+            Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
+                Err(AdminError::Invalid("the target waits for a snapshot"))
+            }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),
         };
@@ -29,6 +32,7 @@ impl Raft {
         let heard = |at: Nanos| self.now.since(at) < self.cfg.election_min;
         let leads = |node: NodeId| self.config().voters.contains(&node) && !self.config().is_witness(node);
         let voters = lead.peers.iter().filter(|(node, peer)| leads(**node) && heard(peer.heard_at));
+        let voters = voters.filter(|(_, peer)| !peer.has_lost_state());
         voters.max_by_key(|(node, peer)| (peer.matched, **node)).map(|(node, _)| *node)
     }
 

@@ -5,6 +5,7 @@
 //! | `PreVote` | vote | thesis 9.6 | |
 //! | `Vote` | vote | figure 2 | `transfer` lifts the voters' stickiness (thesis 4.2.3, 3.10) |
 //! | `Sleep` | heartbeat | ours: an idle group stops its timers | |
+//! | `SnapshotRequest` | heartbeat | – | from a follower that has lost its state |
 //! | `TimeoutNow` | vote | thesis 3.10 | |
 //! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
@@ -113,6 +114,13 @@ pub enum RaftMsg {
         /// The end of the sender's log.
         last: Position,
     },
+    /// Asks the leader for a snapshot, because the sender has its log but has lost its state.
+    SnapshotRequest {
+        /// The leader's term.
+        term: Epoch,
+        /// The sender's log starts after this index.
+        at_least: Index,
+    },
     /// Asks the receiver to campaign immediately.
     TimeoutNow {
         /// The leader's term.
@@ -181,6 +189,7 @@ impl RaftMsg {
             | Self::HeartbeatReply { term, .. }
             | Self::TimeoutNow { term }
             | Self::Sleep { term, .. }
+            | Self::SnapshotRequest { term, .. }
             | Self::Offer { term, .. }
             | Self::Chunk { term, .. }
             | Self::Suffix { term, .. }
@@ -208,6 +217,7 @@ const CHUNK_REPLY: u8 = 14;
 const SLEEP: u8 = 15;
 const SUFFIX: u8 = 16;
 const SUFFIX_ASK: u8 = 17;
+const SNAPSHOT_REQUEST: u8 = 18;
 
 impl Wire for RaftMsg {
     fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
@@ -265,6 +275,10 @@ impl Wire for RaftMsg {
             Self::Sleep { term, last } => {
                 put_head(buf, SLEEP, *term);
                 put_position(buf, *last);
+            }
+            Self::SnapshotRequest { term, at_least } => {
+                put_head(buf, SNAPSHOT_REQUEST, *term);
+                buf.put_u64_le(at_least.0);
             }
             Self::Offer { term, meta } => {
                 put_head(buf, OFFER, *term);
@@ -353,6 +367,7 @@ impl Wire for RaftMsg {
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             TIMEOUT_NOW => Self::TimeoutNow { term: cursor.epoch()? },
             SLEEP => Self::Sleep { term: cursor.epoch()?, last: cursor.position()? },
+            SNAPSHOT_REQUEST => Self::SnapshotRequest { term: cursor.epoch()?, at_least: cursor.index()? },
             OFFER => Self::Offer { term: cursor.epoch()?, meta: Box::new(cursor.meta()?) },
             CHUNK => Self::Chunk {
                 term: cursor.epoch()?,

@@ -139,7 +139,7 @@ impl Zab {
                 // The next entries are released, and a snapshot needs a new synchronization.
                 peer.abandon_sync();
             }
-            if peer.progress.state == State::Snapshot {
+            if peer.progress.wants_snapshot() {
                 let after = self.after_hard_state();
                 let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
                 snapshots.drive(&send_context, node, &mut peer.progress, self.log.base().index, &mut self.fetches, out);
@@ -527,6 +527,7 @@ impl Zab {
 
         // A pong counts as support for this epoch, so it is sent only after the promise.
         if epoch == self.accepted {
+            self.request_snapshot(from, out);
             let msg = ZabMsg::Pong { epoch, round, vote_delay, commit: self.commit };
             self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
         }

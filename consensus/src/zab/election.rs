@@ -139,6 +139,7 @@ impl Zab {
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
         explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
+            .or(self.apply.has_lost_state().then_some(explain::STATE_LOST))
     }
 
     /// The time until which this replica has promised not to support a new leader.
@@ -153,10 +154,11 @@ impl Zab {
         other || self.is_elected() || self.now < self.no_promise_before
     }
 
-    /// Whether this replica may campaign: it has an intact history, and votes in a possibly active configuration.
+    /// Whether this replica may campaign: it has an intact history and state, and votes in a possibly active configuration.
     pub(super) fn may_lead(&self) -> bool {
         let voter = self.possible_configs().any(|(_, config)| config.is_voter(self.cfg.node));
-        voter && !self.amnesia && self.repair.is_none() && !self.receiver.is_installing()
+        let is_intact = !self.amnesia && self.repair.is_none() && !self.apply.has_lost_state();
+        voter && is_intact && !self.receiver.is_installing()
     }
 
     /// Begins a pre-vote round.
@@ -274,6 +276,9 @@ impl Zab {
 impl Zab {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<ZabMsg>) {
         let target = match self.role {
+            Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
+                Err(AdminError::Invalid("the target waits for a snapshot"))
+            }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader() }),
         };
@@ -289,7 +294,8 @@ impl Zab {
         let fit = |(node, peer): &(&NodeId, &Peer)| {
             self.config().voters.contains(node) && self.now.since(peer.progress.heard_at) < self.cfg.election_min
         };
-        lead.peers.iter().filter(fit).max_by_key(|(node, peer)| (peer.counted_index(), **node)).map(|(node, _)| *node)
+        let voters = lead.peers.iter().filter(fit).filter(|(_, peer)| !peer.progress.has_lost_state());
+        voters.max_by_key(|(node, peer)| (peer.counted_index(), **node)).map(|(node, _)| *node)
     }
 
     /// Asks the target of a transfer to campaign, as soon as it has the whole history.

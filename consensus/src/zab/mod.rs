@@ -91,8 +91,8 @@ pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext,
-    ServesReads, Transfer, answer_step_down, explain, recover_applied, recover_configs, recover_log, refuse_stopped,
-    release, report_role,
+    ServesReads, Transfer, answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log,
+    refuse_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, PullKind, RecoverError,
@@ -170,7 +170,7 @@ impl Protocol for Zab {
 
         let state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
         let (mut log, lost) = recover_log(&from)?;
-        let applied = recover_applied(&from, &log)?;
+        let applied = recover_applied(&from);
         let (mut configs, mut batch) = recover_configs(&from, &mut log, state.configs)?;
         if let Some((first, last)) = lost {
             // If this replica alone was a quorum anywhere in the lost part, it may have committed entries that no other
@@ -194,6 +194,7 @@ impl Protocol for Zab {
         if repair.is_none() && state.repair > Index::ZERO {
             batch.hard_state_changed = true;
         }
+        check_state(applied, &log, &configs.latest().1, cfg.node)?;
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
@@ -202,7 +203,8 @@ impl Protocol for Zab {
         }
 
         configs.release(log.base().index);
-        let commit = state.committed.min(log.last().index).max(applied);
+        let commit = state.committed.clamp(log.base().index, log.last().index).max(applied);
+        let apply = Applying::recover(applied, log.base().index);
         let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let mut timer = ElectionTimer::new(&cfg);
         timer.restart(now, &cfg);
@@ -224,7 +226,7 @@ impl Protocol for Zab {
             log,
             configs,
             commit,
-            apply: Applying::new(applied),
+            apply,
             unapplied_removal: None,
             batch,
             fetches: Fetches::default(),
@@ -358,6 +360,7 @@ impl Zab {
             ZabMsg::Sync { ctx } => self.on_read_index(from, ctx, out),
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
+            ZabMsg::SnapshotRequest { epoch, at_least } => self.on_snapshot_request(from, epoch, at_least, out),
             ZabMsg::Offer { epoch, meta } => self.on_offer(from, epoch, *meta, out),
             ZabMsg::Chunk { epoch, position, offset, data } => self.on_chunk(from, epoch, position, offset, data, out),
             ZabMsg::ChunkReply { epoch, position, upto } => self.on_chunk_reply(from, epoch, position, upto, out),

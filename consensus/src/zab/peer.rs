@@ -20,9 +20,9 @@ use triune_storage::Index;
 use triune_transport::Nanos;
 
 use super::wire::SyncId;
-use crate::parts::Progress;
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
+use crate::parts::{Progress, State};
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -82,7 +82,7 @@ impl Peer {
         self.up_to_date = false;
         // A snapshot outlives its synchronization. Otherwise one that takes longer than a link lasts would never
         // arrive.
-        if self.progress.sending.is_none() {
+        if self.progress.state != State::Snapshot || self.progress.sending.is_none() {
             self.progress.probe(self.progress.matched.next());
         }
     }

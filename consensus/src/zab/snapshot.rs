@@ -10,6 +10,7 @@
 //! with the best history, then pulls the rest.
 //!
 //! 1. Nothing is installed at or below the commit, nor while entries are being applied.
+//!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not promise, accept or commit.
 //!
 //! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
@@ -17,8 +18,8 @@
 //! whose history it has adopted. An *upload* is a snapshot from a follower to its prospective leader.
 
 use bytes::Bytes;
-use triune_storage::{Epoch, Position};
-use triune_transport::NodeId;
+use triune_storage::{Epoch, Index, Position};
+use triune_transport::{Channel, NodeId};
 
 use super::{Batch, Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
 #[cfg(feature = "check")]
@@ -66,7 +67,7 @@ impl SnapshotUpload {
 impl Zab {
     /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has released.
     pub(super) fn start_upload(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
-        if self.upload.as_ref().is_none_or(|upload| upload.to != to) {
+        if !self.apply.has_lost_state() && self.upload.as_ref().is_none_or(|upload| upload.to != to) {
             self.drop_upload(out);
             let mut progress = Progress::new(self.log.last().index, self.now);
             progress.snapshot();
@@ -86,6 +87,32 @@ impl Zab {
             let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
             snapshots.drive(&send_context, *to, progress, self.log.base().index, &mut self.fetches, out);
         }
+    }
+
+    pub(super) fn on_snapshot_request(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        at_least: Index,
+        out: &mut Effects<ZabMsg>,
+    ) {
+        let Some(lead) = self.lead.as_mut().filter(|_| epoch == self.accepted) else {
+            return;
+        };
+        if lead.phase == Phase::Broadcast
+            && let Some(peer) = lead.peers.get_mut(&from)
+        {
+            peer.progress.on_snapshot_request(at_least, self.apply.applied(), self.now);
+        }
+        // The best history starts after the end of this one, and its owner has no snapshot to close the gap.
+        if self.pulls_from() == Some(from) && self.log.last().index < at_least {
+            self.abandon_pull(out);
+        }
+    }
+
+    /// Whether this replica leads, and `node` has asked it for a snapshot.
+    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
+        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.progress.has_lost_state())
     }
 
     pub(super) fn on_chunk_reply(
@@ -147,10 +174,14 @@ impl Zab {
 
 // The receiver: a follower, or a prospective leader that pulls.
 impl Zab {
-    /// Whether `from` may send a snapshot now.
-    fn accepts_snapshot_from(&self, from: NodeId, epoch: Epoch) -> bool {
-        let behind =
-            self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
+    /// Whether `from` may send the snapshot at `index` now.
+    fn accepts_snapshot_from(&self, from: NodeId, epoch: Epoch, index: Index) -> bool {
+        // Such a snapshot leaves the history unchanged, so it needs no synchronization.
+        let repairs_state = index <= self.commit && self.apply.is_repaired_by(index);
+        let behind = self
+            .follow
+            .as_ref()
+            .is_some_and(|follow| follow.is(from, epoch) && (follow.stage == Stage::Promised || repairs_state));
         epoch == self.accepted && (behind || self.pulls_from() == Some(from))
     }
 
@@ -163,7 +194,7 @@ impl Zab {
     }
 
     pub(super) fn on_offer(&mut self, from: NodeId, epoch: Epoch, meta: SnapshotMeta, out: &mut Effects<ZabMsg>) {
-        if !self.accepts_snapshot_from(from, epoch) {
+        if !self.accepts_snapshot_from(from, epoch, meta.mark.position.index) {
             return;
         }
         self.note_sync_progress();
@@ -180,6 +211,14 @@ impl Zab {
         self.receiver = receiver;
     }
 
+    /// Asks the leader for a snapshot if the state is lost.
+    pub(super) fn request_snapshot(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
+        if let Some(at_least) = self.apply.snapshot_needed() {
+            let msg = ZabMsg::SnapshotRequest { epoch: self.accepted, at_least };
+            self.send(leader, Channel::Heartbeat, msg, self.after_hard_state(), out);
+        }
+    }
+
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) -> bool {
@@ -187,7 +226,7 @@ impl Zab {
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
         }
-        let is_covered = mark.position.index <= self.commit;
+        let is_covered = mark.position.index <= self.commit && !self.apply.is_repaired_by(mark.position.index);
         if is_covered {
             // Continue without the snapshot. The first call acts only on a follower, the second only on a leader that
             // pulls.
@@ -206,7 +245,7 @@ impl Zab {
         data: Bytes,
         out: &mut Effects<ZabMsg>,
     ) {
-        if self.accepts_snapshot_from(from, epoch) {
+        if self.accepts_snapshot_from(from, epoch, position.index) {
             self.note_sync_progress();
             self.receiver.on_chunk(position, offset, data, out);
         }
@@ -232,6 +271,12 @@ impl Zab {
 
     fn on_installed(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) {
         if !self.receiver.installed(mark) {
+            return;
+        }
+        if self.apply.has_lost_state() && mark.position.index <= self.commit {
+            self.apply = Applying::new(mark.position.index);
+            // Proposals were dropped during the install.
+            self.resync(out);
             return;
         }
         assert!(mark.position.index > self.commit, "a snapshot at or below the commit was installed");
@@ -277,13 +322,13 @@ impl Zab {
         }
     }
 
-    /// Ends the campaign of a prospective leader that could not store a snapshot. Its disk may be full, and its pings
+    /// Ends the campaign of a prospective leader that cannot get a snapshot, or cannot store it. Its pings
     /// would keep the others from electing anyone for as long as it tried again.
     fn abandon_pull(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(source) = self.pulls_from() else {
             return;
         };
-        tracing::debug!(peer = %source, "campaign abandoned: the snapshot of the newest history could not be stored");
+        tracing::debug!(peer = %source, "campaign abandoned: cannot copy the snapshot of the newest history");
         self.become_leaderless(out);
         // The timers of the others expire first.
         self.timer.set(self.timer.at().after(self.cfg.election_max));

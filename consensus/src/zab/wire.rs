@@ -17,6 +17,7 @@
 //! | `Inform` | log | ZooKeeper | a committed transaction for an observer |
 //! | `Ping`, `Pong` | heartbeat | section 5 | carry a round, for reads and leases |
 //! | `Sync`, `SyncReply` | heartbeat | ZooKeeper's sync | |
+//! | `SnapshotRequest` | heartbeat | – | from a follower that has lost its state |
 //! | `Lead` | vote | – | the leader hands over |
 //!
 //! `sync` identifies one synchronization of one follower. The follower chooses it in `AckEpoch`, so stale messages can
@@ -235,6 +236,13 @@ pub enum ZabMsg {
     Sync { ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     SyncReply { ctx: RoundId, index: Index },
+    /// Asks the leader for a snapshot, because the sender has its log but has lost its state.
+    SnapshotRequest {
+        /// The leader's epoch.
+        epoch: Epoch,
+        /// The sender's log starts after this index.
+        at_least: Index,
+    },
     /// Asks the receiver to campaign immediately.
     Lead {
         /// The leader's epoch.
@@ -288,6 +296,7 @@ impl ZabMsg {
             | Self::Ping { epoch, .. }
             | Self::Pong { epoch, .. }
             | Self::Lead { epoch }
+            | Self::SnapshotRequest { epoch, .. }
             | Self::Offer { epoch, .. }
             | Self::Chunk { epoch, .. }
             | Self::ChunkReply { epoch, .. } => Some(*epoch),
@@ -319,6 +328,7 @@ const LEAD: u8 = 21;
 const OFFER: u8 = 22;
 const CHUNK: u8 = 23;
 const CHUNK_REPLY: u8 = 24;
+const SNAPSHOT_REQUEST: u8 = 25;
 
 /// A flag of `AckEpoch`: the epoch was promised to the receiver.
 const FLAG_PROMISED: u8 = 1;
@@ -419,6 +429,10 @@ impl Wire for ZabMsg {
                 buf.put_u64_le(index.0);
             }
             Self::Lead { epoch } => put_head(buf, LEAD, *epoch),
+            Self::SnapshotRequest { epoch, at_least } => {
+                put_head(buf, SNAPSHOT_REQUEST, *epoch);
+                buf.put_u64_le(at_least.0);
+            }
             Self::Offer { epoch, meta } => {
                 put_head(buf, OFFER, *epoch);
                 put_meta(buf, meta);
@@ -476,7 +490,7 @@ impl Wire for ZabMsg {
             SYNC_REPLY => Self::SyncReply { ctx: cursor.round()?, index: cursor.index()? },
             // The ranges rely on the order of the kind numbers above.
             TRUNC..=NEW_LEADER | ACK_LEADER..=PING => decode_synced(kind, &mut cursor, spare)?,
-            CEPOCH..=HISTORY | PONG | LEAD..=CHUNK_REPLY => decode_epoch(kind, &mut cursor, spare)?,
+            CEPOCH..=HISTORY | PONG | LEAD..=SNAPSHOT_REQUEST => decode_epoch(kind, &mut cursor, spare)?,
             kind => return Err(WireError::UnknownKind { kind }),
         };
         cursor.end()?;
@@ -515,6 +529,7 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
             ZabMsg::Pong { epoch, round, vote_delay, commit: cursor.index()? }
         }
         LEAD => ZabMsg::Lead { epoch },
+        SNAPSHOT_REQUEST => ZabMsg::SnapshotRequest { epoch, at_least: cursor.index()? },
         OFFER => ZabMsg::Offer { epoch, meta: Box::new(cursor.meta()?) },
         CHUNK => {
             let position = cursor.position()?;

@@ -7,6 +7,7 @@ mod common;
 mod crash_hint;
 mod frames;
 mod late_transfer;
+mod lost_state;
 mod paxos_handover;
 mod paxos_paper;
 mod paxos_priority;

@@ -72,6 +72,7 @@ impl ScriptFormat for Paxos {
                 let end = offset + data.len() as u64;
                 format!("Chunk ballot={} snapshot={} bytes={offset}..{end}", number(*ballot), place(*position))
             }
+            PaxosMsg::SnapshotRequest { at_least, .. } => format!("SnapshotRequest at_least={}", at_least.0),
             PaxosMsg::ChunkReply { ballot, position, upto } => {
                 format!("ChunkReply ballot={} snapshot={} kept={upto}", number(*ballot), place(*position))
             }

@@ -51,6 +51,7 @@ impl ScriptFormat for Raft {
                 let end = offset + data.len() as u64;
                 format!("Chunk term={} snapshot={} bytes={offset}..{end}", term.0, place(*position))
             }
+            RaftMsg::SnapshotRequest { at_least, .. } => format!("SnapshotRequest at_least={}", at_least.0),
             RaftMsg::ChunkReply { term, position, upto } => {
                 format!("ChunkReply term={} snapshot={} kept={upto}", term.0, place(*position))
             }

@@ -54,6 +54,7 @@ impl ScriptFormat for Zab {
                 let end = offset + data.len() as u64;
                 format!("Chunk epoch={} snapshot={} bytes={offset}..{end}", epoch.0, place(*position))
             }
+            ZabMsg::SnapshotRequest { at_least, .. } => format!("SnapshotRequest at_least={}", at_least.0),
             ZabMsg::ChunkReply { epoch, position, upto } => {
                 format!("ChunkReply epoch={} snapshot={} kept={upto}", epoch.0, place(*position))
             }

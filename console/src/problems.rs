@@ -25,6 +25,13 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         add("The member does not serve", "It is forming or joining a cluster, or is overloaded. Its log says which.");
         return problems;
     };
+    if status.groups_repairing > 0 {
+        add(
+            "A state file was corrupt or missing",
+            "The member votes, but serves only after a snapshot from a leader. If there is no leader, start the other \
+             members. Check the member's disk.",
+        );
+    }
     if !status.has_leader {
         add("There is no leader", "Writes fail until a majority of the voters run and reach each other.");
     } else if let Some(groups) = groups {

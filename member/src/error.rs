@@ -68,9 +68,12 @@ pub enum Fatal {
     /// The log or the store failed. Start again from disk.
     #[error("storage failed")]
     Storage,
-    /// The state file is corrupt. Move the data aside and rejoin with a new disk ID.
-    #[error("the state of group {0} is damaged")]
+    /// The state file is corrupt. Move it aside and start again with the same log and disk ID.
+    #[error("the state of group {0} is corrupt")]
     Corrupt(GroupId),
+    /// The log may have lost a vote or an acknowledged entry. Move all data aside and rejoin with a new disk ID.
+    #[error("the log of group {0} is inconsistent or has lost writes")]
+    LogLost(GroupId),
     /// The log is damaged, and the others have no quorum to repair it or to replace the disk. Keep the data.
     #[error("the log of group {0} is damaged")]
     Faulty(GroupId),

@@ -41,6 +41,12 @@ pub(crate) trait Replica: Send {
 
     /// As [`Seat::view`], without the protocol's own part.
     fn view(&self) -> View<()>;
+
+    /// Whether the state is from before the start of the log, so that only a snapshot can repair it.
+    fn has_lost_state(&self) -> bool {
+        let view = self.view();
+        view.applied < view.base.index
+    }
 }
 
 impl<P> Replica for Seat<P>

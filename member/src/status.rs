@@ -243,6 +243,8 @@ pub struct Status {
     pub groups_led: u64,
     /// Groups whose leader is not known here.
     pub groups_leaderless: u64,
+    /// Groups whose state file was corrupt, missing or outdated, and that wait for a snapshot.
+    pub groups_repairing: u64,
     /// Groups that are idle, and send no heartbeats of their own.
     pub groups_asleep: u64,
     /// How far this machine's clock is ahead of the time of day that a majority has.

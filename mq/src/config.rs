@@ -33,8 +33,6 @@ triune_member::settings! {
         disk_free_bytes_min: u64 = size, shared("mq.disk_free_bytes_min", "mq-disk-free-bytes-min", "4GiB");
         /// Pause between rounds of retention and compaction
         cleanup_interval_ms: u32 = positive, local("mq.cleanup_interval_ms", "mq-cleanup-interval-ms", "30000");
-        /// Time between background checks of all stored records for damage; 0 for none
-        scrub_interval_ms: u64 = number, local("mq.scrub_interval_ms", "mq-scrub-interval-ms", "86400000");
         /// Storage for topics with remote.storage.enable: s3://BUCKET[/PREFIX], or the absolute path of a shared folder
         bucket: Option<BucketUrl> = bucket, shared("mq.bucket", "mq-bucket", "").named("URL");
         /// Time that an unused object stays in the bucket; backups of tiered topics are complete for this long

@@ -76,6 +76,9 @@ pub struct Identity {
     /// file.
     #[prost(uint32, tag = "16")]
     pub format: u32,
+    /// Whether the log has been created. A directory that then lacks it has lost its votes.
+    #[prost(bool, tag = "17")]
+    pub has_log: bool,
 }
 
 /// The ids that a directory gets when it is forced into a new single-member cluster.
@@ -153,6 +156,7 @@ impl Identity {
             groups: self.groups,
             stores: self.stores.clone(),
             format: self.format,
+            has_log: self.has_log,
             ..Self::blank(&self.name, disk)
         }
     }

@@ -9,15 +9,17 @@
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/shared         one store for all groups but group 0
 //! groups/purged         when deleted data was last purged, in ms since 1970 as a little-endian u64
-//! mq/<topic>-<n>.log    the queue's segment files
+//! mq/<topic>-<n>.log    the queue's segment files of group 0; those of another group are in mq/<id>/
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
+//! retired-state-<n>/    a corrupt state file with its segment files, kept for an operator
 //! ```
 //!
 //! A *group* is one replicated log, and its *store* has the state after the applied entries. The *disk ID* is a random
 //! number that is drawn for each empty directory, and other members know a voter by it. The *memory class* is the
 //! cache's databases that are not written to the log.
 
+use crate::disk::parent;
 use crate::{Disk, DiskError};
 
 /// The file that a process locks while it uses the directory.
@@ -80,6 +82,32 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
         disk.sync_dir(&target)?;
         disk.sync_dir("")?;
     }
+    Ok(target)
+}
+
+/// Moves the state file that holds `group`, and the segment files that it lists, into a new directory, and returns its
+/// name. The identity, the log and the other state file stay. Close all files before the call.
+///
+/// # Errors
+/// If the disk fails. The state file moves last, so the next start finds it corrupt again.
+pub fn retire_state(disk: &dyn Disk, group: u32) -> Result<String, DiskError> {
+    let prefix = format!("{RETIRED}state-");
+    let last = disk.list("")?.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok()).max();
+    let target = format!("{prefix}{}", u64::from(last.unwrap_or(0)) + 1);
+
+    let mut segments = match disk.list(MQ) {
+        Err(DiskError::NotFound { .. }) => Vec::new(),
+        names => names?,
+    };
+    // A name that is a number is the directory of a group in the shared file.
+    segments.retain(|name| name.parse::<u32>().is_ok() == (group != 0));
+    let state = if group == 0 { group_state(0) } else { SHARED_STATE.to_owned() };
+    for path in segments.iter().map(|name| format!("{MQ}/{name}")).chain([state.clone()]) {
+        let moved = format!("{target}/{path}");
+        disk.create_dir_all(parent(&moved))?;
+        disk.rename(&path, &moved)?;
+    }
+    disk.sync_dir(parent(&state))?;
     Ok(target)
 }
 

@@ -94,7 +94,7 @@ pub use lossy::{DiskMode, DiskModeError};
 pub use lsm::{LsmConfig, LsmStore};
 pub use mem::MemDisk;
 #[cfg(feature = "redb")]
-pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
+pub use redb_store::{Defragmentation, RedbConfig, RedbStore, ScrubCursor};
 pub use state_file::{ChunkSummary, Finish, KeptChunks, PlainFile, Staged, StateFile, StateView};
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;

@@ -13,6 +13,7 @@
 
 mod backend;
 mod defrag;
+mod scrub;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use crate::disk::parent;
 use crate::{Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 pub use self::defrag::Defragmentation;
+pub use self::scrub::ScrubCursor;
 
 /// How a [`RedbStore`] runs.
 #[derive(Clone, Debug, PartialEq, Eq)]

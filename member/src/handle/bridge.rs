@@ -303,6 +303,8 @@ impl Bridge {
         let has_caught_up = status.leader != 0 && status.caught_up && self.lagging_group().is_none();
         if status.health.is_disk_stuck() {
             Some("the disk hangs")
+        } else if status.groups_repairing > 0 {
+            Some("waiting for a snapshot to replace a corrupt state file")
         } else if !status.has_leader {
             Some("no leader")
         } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {

@@ -19,14 +19,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use triune_consensus::{Recovered, SnapshotMark};
+use triune_consensus::{Index, Recovered, SnapshotMark};
 use triune_storage::{
-    Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OrderedStore, RecoveredStream,
-    StoreError, StreamId, Wal, WalConfig, layout,
+    Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OpenMode, OrderedStore, RecoveredStream,
+    StreamId, Wal, WalConfig, layout,
 };
 use triune_transport::GroupId;
 
-use super::end::End;
+use super::end::{End, state_failed};
 use super::random::random_id;
 use super::restore;
 use super::settings::Settings;
@@ -45,6 +45,8 @@ pub(super) struct Stored {
     pub(super) logs: Logs,
     pub(super) files: StateFiles,
     pub(super) members: Vec<MemberRecord>,
+    /// Whether the member table was lost with the state file.
+    pub(super) has_lost_members: bool,
 }
 
 /// What the log holds of group 0, and of the others.
@@ -220,10 +222,11 @@ pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
 /// Creates and saves a new identity.
 fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Result<Identity> {
     let names = disk.list("")?;
-    // Data without an identity means that retiring it was interrupted. Foreign files such as `lost+found` stay.
+    // Data without an identity has lost that file, or retiring it was interrupted.
     let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
     if !is_restored && names.iter().any(|name| ours.contains(&name.as_str())) {
-        layout::retire(disk, random_id()?)?;
+        let aside = layout::retire(disk, random_id()?)?;
+        tracing::error!(aside, "the data has no identity file, so it was moved aside; rejoining with a new disk ID");
     }
     let names = disk.list("")?;
     let retired = names.iter().filter_map(|name| name.strip_prefix(restore::RETIRED));
@@ -264,6 +267,17 @@ pub fn retire(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Moves the corrupt state file of `group` aside. All files must be closed, and the directory still locked.
+pub(super) fn retire_state(disk: &dyn Disk, group: GroupId, reason: String) -> End {
+    match layout::retire_state(disk, group.0) {
+        Ok(aside) => {
+            tracing::error!(reason, aside, "moved a corrupt state file aside; delete it when this member serves again");
+            End::CorruptState(group, reason)
+        }
+        Err(error) => End::Poisoned(format!("cannot move a corrupt state file aside ({reason}): {error}")),
+    }
+}
+
 /// The disk space that the log may use beyond what it needs.
 pub(super) struct LogShare {
     /// Bytes kept for lagging members; 0 means no limit.
@@ -294,14 +308,15 @@ const SPARE_BYTES_MAX: u64 = 128 << 20;
 /// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 
-/// Whether there is a state file but no log. With a newly created log, the member could vote twice in one term.
-fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
+/// Whether the directory had a log, and has none now. With a newly created log, the member could vote twice in one term.
+fn has_lost_its_log(disk: &dyn Disk, identity: &Identity) -> Result<bool, DiskError> {
+    // A directory of release 0.3 lacks `has_log`.
     let has_state = match disk.list(&layout::group_dir(FIRST_GROUP.0)) {
         Ok(names) => !names.is_empty(),
         Err(DiskError::NotFound { .. }) => false,
         Err(error) => return Err(error),
     };
-    Ok(has_state && !Wal::exists(disk, layout::WAL)?)
+    Ok((identity.has_log || has_state) && !Wal::exists(disk, layout::WAL)?)
 }
 
 /// Opens the log and the state files of a member that belongs to a cluster.
@@ -312,7 +327,7 @@ pub(super) fn open(
     stores: &StoreList,
 ) -> Result<Stored, End> {
     let is_restored = restore::pending(&**disk)?.is_some();
-    let is_log_lost = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
+    let is_log_lost = has_lost_its_log(&**disk, identity).map_err(|error| End::Poisoned(error.to_string()))?;
     // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
     if is_log_lost && !is_restored && !settings.storage.disk.nosync {
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
@@ -328,6 +343,14 @@ pub(super) fn open(
         OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
         error => End::Refused(error.into()),
     })?;
+
+    if !identity.has_log {
+        match (Identity { has_log: true, ..identity.clone() }).save(&**disk) {
+            // A full disk must not prevent the start. The next one tries again.
+            Ok(()) | Err(DiskError::NoSpace { .. }) => {}
+            Err(error) => return Err(End::Poisoned(error.to_string())),
+        }
+    }
 
     let blank = RecoveredStream::default();
     let stream = found.streams.get(&StreamId(FIRST_GROUP.0)).unwrap_or(&blank);
@@ -347,39 +370,34 @@ pub(super) fn open(
     }
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
 
-    let open_files = || StateFiles::open(disk, stores, settings.groups).map_err(state_failed);
     if is_restored {
-        restore::finish(&**disk, open_files()?, identity).map_err(state_failed)?;
+        let finished =
+            StateFiles::open(disk, stores, settings.groups).and_then(|files| restore::finish(&**disk, files, identity));
+        finished.map_err(|error| match state_failed(FIRST_GROUP, &error) {
+            // The log does not start after the restored rows yet, so nothing would show that they are missing.
+            End::CorruptState(_, reason) => End::Damaged(reason),
+            end => end,
+        })?;
     }
-    let files = open_files()?;
-    let (applied, members) = read_state(&**files.get(FIRST_GROUP))?;
+    let had_state = disk.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).is_ok();
+    let mut files = StateFiles::open(disk, stores, 1).map_err(|error| state_failed(FIRST_GROUP, &error))?;
+    let (applied, members) =
+        read_state(&**files.get(FIRST_GROUP)).map_err(|error| state_failed(FIRST_GROUP, &error))?;
+    if settings.groups > 1 {
+        files.open_shared(settings.groups).map_err(|error| state_failed(GroupId(1), &error))?;
+    }
+    let has_lost_members =
+        members.is_empty() && (stream.base.index > Index::ZERO || (stream.last.index > Index::ZERO && !had_state));
     let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
-    Ok(Stored { wal, logs, files, members })
-}
-
-/// Tells damage, after which the data is moved aside, from errors that leave it in place.
-pub(super) fn state_failed(error: StateError) -> End {
-    match error {
-        StateError::Store(error) => store_failed(error),
-        StateError::Corrupt { .. } => End::Damaged(error.to_string()),
-        error => End::Refused(error.into()),
-    }
+    Ok(Stored { wal, logs, files, members, has_lost_members })
 }
 
 /// Returns group 0's applied position and its member table, if it has applied anything.
-pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), End> {
-    let view = store.view().map_err(store_failed)?;
-    let mark = applied_mark(&*view).map_err(state_failed)?;
-    let members = if mark.is_some() { member_table(&*view).map_err(state_failed)? } else { Vec::new() };
+pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), StateError> {
+    let view = store.view()?;
+    let mark = applied_mark(&*view)?;
+    let members = if mark.is_some() { member_table(&*view)? } else { Vec::new() };
     Ok((mark, members))
-}
-
-/// Counts an unreadable state file as damage. It cannot be rebuilt here, because the log before it has been dropped.
-fn store_failed(error: StoreError) -> End {
-    match error {
-        StoreError::Corrupt { .. } | StoreError::Engine(_) => End::Damaged(error.to_string()),
-        error => End::Poisoned(error.to_string()),
-    }
 }
 
 /// How long the lock is awaited. A restart may overlap the previous process, which needs up to 12 s to shut down.

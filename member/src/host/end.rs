@@ -3,6 +3,8 @@
 use std::fmt;
 
 use triune_consensus::RecoverError;
+use triune_storage::StoreError;
+use triune_transport::GroupId;
 
 use crate::error::{StateError, with_causes};
 use crate::machine::MemberError;
@@ -16,7 +18,10 @@ pub enum End {
     Poisoned(String),
     /// A bug in Triune. Treated like a crash.
     Panicked(String),
-    /// The data is corrupt. [Move it aside](super::retire) and start again, and the member rejoins its cluster.
+    /// The state file of this group was corrupt, and has been moved aside. Start again: the member keeps its log and its
+    /// vote, and repairs the state.
+    CorruptState(GroupId, String),
+    /// The log or the identity is corrupt. [Move the data aside](super::retire) and start again, and the member rejoins.
     Damaged(String),
     /// The member was removed from its cluster, and its directory records that.
     Removed,
@@ -38,7 +43,7 @@ impl End {
     /// Turns damage into a refusal if the member is `alone`. It must keep its data, because there is no other copy.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
-            Self::Damaged(reason) if alone => Self::refused(format!(
+            Self::Damaged(reason) | Self::CorruptState(_, reason) if alone => Self::refused(format!(
                 "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
                  Restore the data directory from a backup, or start with an empty one. If members were added later, \
                  pass their peer addresses with --join to restore the data from them"
@@ -57,6 +62,7 @@ impl fmt::Display for End {
             Self::Poisoned(reason) => write!(f, "storage failed, and the member stopped writing: {reason}"),
             Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
             Self::Damaged(reason) => write!(f, "the data is damaged: {reason}"),
+            Self::CorruptState(_, reason) => write!(f, "a state file is corrupt: {reason}"),
             Self::Removed => f.write_str("removed from its cluster"),
             Self::NotAMember(advice) => f.write_str(advice),
             Self::AddedAgain => f.write_str("added again after its removal"),
@@ -70,13 +76,23 @@ pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let reason = with_causes(error);
     match error {
         MemberError::Settings(_) => End::refused(reason),
-        // The data is intact, but has another format. This can first show in any group: group 0 may be flushed later
-        // than the others, so its own rows need not have the new cluster version yet.
-        MemberError::State { source: StateError::Newer { .. } | StateError::Older(_), .. } => End::refused(reason),
+        MemberError::State { group, source } => state_failed(*group, source).fatal_if_alone(alone),
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::refused(reason),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => unrepairable(&reason),
-        _ => End::Damaged(reason).fatal_if_alone(alone),
+        MemberError::Replica { .. } => End::Damaged(reason).fatal_if_alone(alone),
+    }
+}
+
+/// Classifies a failure to read the state of a group.
+pub(super) fn state_failed(group: GroupId, error: &StateError) -> End {
+    let reason = format!("group {group}: {}", with_causes(error));
+    match error {
+        // The data is intact, but has another format. This can first show in any group: group 0 may be flushed later
+        // than the others, so its own rows need not have the new cluster version yet.
+        StateError::Newer { .. } | StateError::Older(_) => End::refused(reason),
+        StateError::Store(StoreError::Disk(_) | StoreError::Poisoned) => End::Poisoned(reason),
+        _ => End::CorruptState(group, reason),
     }
 }
 

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
-use triune_transport::{Binding, ClusterId, Network, NodeId, Services, Transport};
+use triune_storage::Identity;
+use triune_transport::{Binding, ClusterId, GroupId, Network, NodeId, Services, Transport};
 
 use super::archiver::{self, Archiver};
 use super::bootstrap::{Bootstrap, Formed, Responder};
@@ -88,7 +89,12 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
             return End::Refused(error);
         }
     };
-    let signals = Signals { fatal: watch::Sender::new(None), drained: watch::Sender::new(false) };
+    let signals = Signals {
+        fatal: watch::Sender::new(None),
+        corrupt: watch::Sender::new(None),
+        drained: watch::Sender::new(false),
+    };
+    let disk = Arc::clone(&host.disk);
     let mut lifecycle = Lifecycle {
         host,
         stop,
@@ -100,13 +106,17 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         driver: None,
         store: None,
     };
-    match lifecycle.start(driver, ready).await {
+    let end = match lifecycle.start(driver, ready).await {
         Ok(()) => lifecycle.run().await,
         Err(end) => {
             let graceful = false;
             lifecycle.end(graceful).await;
             end
         }
+    };
+    match end {
+        End::CorruptState(group, reason) => data_dir::retire_state(&*disk, group, reason),
+        end => end,
     }
 }
 
@@ -189,9 +199,14 @@ impl Lifecycle {
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
         // If the member joined and restarted before it received the member table, it knows no peer to connect to. It
-        // then asks to join again, which returns the table.
+        // then asks to join again, which returns the table. That needs a leader, who may need the vote of a member
+        // that has lost its table. So such a member starts at once, and answers the peers that connect to it.
         let knows_no_peer = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
-        let formed = if knows_no_peer { bootstrap.join(formed.identity).await? } else { formed };
+        let formed = if knows_no_peer && !stored.has_lost_members {
+            bootstrap.join(Identity { has_log: true, ..formed.identity }).await?
+        } else {
+            formed
+        };
         for service in services {
             service.load(Arc::clone(disk)).await;
         }
@@ -240,7 +255,13 @@ impl Lifecycle {
         let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
         bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
-        let store = StoreThread::spawn(settings, stored.files, Arc::new(port.clone()), Arc::clone(metrics));
+        let store = StoreThread::spawn(
+            settings,
+            stored.files,
+            Arc::new(port.clone()),
+            Arc::clone(metrics),
+            self.signals.corrupt.clone(),
+        );
         let store = self.store.insert(store.map_err(End::Refused)?);
         bridge.connect_files(store.file_jobs());
 
@@ -284,12 +305,17 @@ impl Lifecycle {
         let Some(driver) = self.driver.clone() else { return End::Stopped };
         let mut fatal = self.signals.fatal.subscribe();
         let mut failures: FuturesUnordered<_> = self.host.services.iter().map(|it| it.failure()).collect();
+        let mut corrupt = None;
         let failure = tokio::select! {
             // A hosted service that has failed cannot save its data, so the shutdown must not count as graceful.
             biased;
             Some(reason) = failures.next() => Some(reason),
             _ = self.stop.wait_for(|stop| *stop) => None,
             _ = driver.exited() => None,
+            group = repairable_corruption(&self.signals, &self.host.bridge) => {
+                corrupt = Some(group);
+                None
+            }
             _ = fatal.wait_for(Option::is_some) => None,
         };
         drop(failures);
@@ -315,14 +341,17 @@ impl Lifecycle {
         // The driver may have failed during the drain.
         let graceful = removed || (first_fatal.is_none() && driver.exit().is_none());
         let exit = self.end(graceful).await;
-        let fatal = fatal.borrow().clone();
+        let fatal = fatal.borrow().clone().or(corrupt.map(Fatal::Corrupt));
         match (fatal, exit) {
             (Some(Fatal::Removed), _) => End::Removed,
             (_, Some(DriverExit::Panicked(why))) => End::Panicked(why),
             // The next start finds a damaged entry again and repairs it.
             (_, Some(DriverExit::Poisoned(error))) => End::Poisoned(with_causes(&error)),
             (Some(fatal @ Fatal::Storage), _) => End::Poisoned(fatal.to_string()),
-            (Some(fatal @ Fatal::Corrupt(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
+            (Some(fatal @ Fatal::Corrupt(group)), _) => {
+                End::CorruptState(group, fatal.to_string()).fatal_if_alone(self.alone)
+            }
+            (Some(fatal @ Fatal::LogLost(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
             (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
             (Some(fatal), _) => End::Refused(fatal.into()),
             (None, _) => End::Stopped,
@@ -402,6 +431,21 @@ impl Lifecycle {
         self.transport.shutdown(if graceful { FLUSH_MS } else { 0 }).await;
         self.tasks.shutdown().await;
         exit
+    }
+}
+
+/// Waits until a background read finds a corrupt state file, and returns one of its groups.
+///
+/// The only member of a cluster has no other copy, and could not start again. So it goes on serving what it can read.
+async fn repairable_corruption(signals: &Signals, bridge: &Bridge) -> GroupId {
+    let mut corrupt = signals.corrupt.subscribe();
+    loop {
+        if let Some(group) = *corrupt.borrow_and_update()
+            && bridge.topology().borrow().members.iter().filter(|member| !member.learner).count() > 1
+        {
+            return group;
+        }
+        let _signals_has_a_sender = corrupt.changed().await;
     }
 }
 

@@ -39,6 +39,7 @@ pub mod recover;
 mod relay;
 pub mod restore;
 mod running;
+mod scrub;
 mod settings;
 mod setup;
 mod snapshot_receiver;

@@ -29,6 +29,8 @@ use crate::system::MemberRecord;
 #[derive(Clone)]
 pub(super) struct Signals {
     pub(super) fatal: watch::Sender<Option<Fatal>>,
+    /// A group in whose state file a background read has found corruption. The member itself still works.
+    pub(super) corrupt: watch::Sender<Option<GroupId>>,
     pub(super) drained: watch::Sender<bool>,
 }
 

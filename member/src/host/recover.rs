@@ -186,7 +186,7 @@ fn force_log(
     let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
     // This checks the files of every group, because the only member of the new cluster could not start without them.
     let mut files = StateFiles::open(disk, stores, global_groups).context(UNREADABLE)?;
-    let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP))?;
+    let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP)).context(UNREADABLE)?;
     // A *mark* says how far a group's state file has applied its log.
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {

@@ -117,6 +117,15 @@ crate::settings! {
         direct_io: bool = boolean, local("storage.direct_io", "storage-direct-io", "true");
         /// Time within which deleted data leaves the state files and the queue's files, which are rewritten for that
         purge_interval_s: u32 = positive, local("storage.purge_interval_s", "storage-purge-interval-s", "86400");
+        /// Time between background checks of the state files and the queue's files for corruption; 0 for none
+        scrub_interval_ms: u64 = number, local("storage.scrub_interval_ms", "storage-scrub-interval-ms", "86400000");
+    }
+}
+
+impl StorageSettings {
+    /// The time from the start of one pass of the scrub to the next, or `None` if it is turned off.
+    pub fn scrub_interval(&self) -> Option<Duration> {
+        (self.scrub_interval_ms > 0).then(|| Duration::from_millis(self.scrub_interval_ms))
     }
 }
 

@@ -9,12 +9,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use triune_consensus::{Index, Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_storage::{StateView, StoreError, Table};
 use triune_transport::GroupId;
 
 use super::metrics::Metrics;
 use crate::api::Request;
+use crate::error::StateError;
+use crate::format::snapshot::WriteError;
 use crate::format::transfer::Outgoing;
 
 /// Work for the snapshot thread, about one group.
@@ -32,11 +35,17 @@ pub(super) struct SnapshotSender {
     open: BTreeMap<(GroupId, Position), (Outgoing, Instant)>,
     tables: BTreeSet<Table>,
     metrics: Arc<Metrics>,
+    /// Gets a group whose rows are corrupt.
+    corrupt: watch::Sender<Option<GroupId>>,
 }
 
 impl SnapshotSender {
-    pub(super) const fn new(tables: BTreeSet<Table>, metrics: Arc<Metrics>) -> Self {
-        Self { open: BTreeMap::new(), tables, metrics }
+    pub(super) const fn new(
+        tables: BTreeSet<Table>,
+        metrics: Arc<Metrics>,
+        corrupt: watch::Sender<Option<GroupId>>,
+    ) -> Self {
+        Self { open: BTreeMap::new(), tables, metrics, corrupt }
     }
 
     /// Works until `jobs` is closed or `answer` returns false.
@@ -107,7 +116,12 @@ impl SnapshotSender {
         at_least: Index,
     ) -> anyhow::Result<SnapshotMeta> {
         let began = Instant::now();
-        let stream = Outgoing::new(view?, self.tables.clone())?;
+        let stream = Outgoing::new(view?, self.tables.clone());
+        // Every retry would fail too, and only another leader can send this snapshot.
+        if let Err(WriteError::State(StateError::Store(StoreError::Corrupt { .. }))) = stream {
+            self.corrupt.send_replace(Some(group));
+        }
+        let stream = stream?;
         let meta = stream.meta().clone();
         anyhow::ensure!(meta.mark.position.index >= at_least, "the store is behind the start of the log");
         self.open.insert((group, meta.mark.position), (stream, Instant::now()));

@@ -18,6 +18,7 @@ use super::group_stores::{GroupStore, GroupStores};
 use super::random::random_id;
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
+use crate::format::mark::applied_mark;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;
 
@@ -106,8 +107,12 @@ impl StateFiles {
         group == FIRST_GROUP || self.shared.as_ref().is_some_and(|shared| shared.has(group))
     }
 
-    fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
+    /// Opens or creates the shared file, with the global groups below `groups`.
+    pub(super) fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
         let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
+        if applied_mark(&*rows.view()?)?.is_some() {
+            return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
+        }
         self.shared = Some(GroupStores::open(&self.disk, &self.stores, rows.clone(), groups)?);
         self.shared_rows = Some(rows);
         Ok(())

@@ -27,14 +27,17 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
+use super::end::{End, state_failed};
 use super::memory;
 use super::metrics::Metrics;
 use super::purge::Purger;
+use super::scrub::Scrub;
 use super::settings::Settings;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
@@ -113,7 +116,7 @@ impl Jobs {
 }
 
 impl StoreThread {
-    /// Starts the thread. Its answers go to `port`.
+    /// Starts the thread. Its answers go to `port`. If a background read finds corruption, the group goes to `corrupt`.
     ///
     /// # Errors
     /// When the thread cannot be spawned, or the disk fails.
@@ -122,6 +125,7 @@ impl StoreThread {
         files: StateFiles,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
+        corrupt: watch::Sender<Option<GroupId>>,
     ) -> anyhow::Result<Self> {
         let name = &settings.name;
         let purge_interval = Duration::from_secs(settings.storage.purge_interval_s.into());
@@ -131,10 +135,11 @@ impl StoreThread {
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
         let (snapshot_jobs, snapshot_inbox) = channel();
-        let snapshots = SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics));
+        let snapshots = SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics), corrupt.clone());
         let answers = Arc::clone(&port);
         let send = move || snapshots.run(&snapshot_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
+            scrub: Scrub::new(settings.storage.scrub_interval(), corrupt),
             purger: Purger::new(&*files.disk, purge_interval, wall_ms()),
             files,
             snapshot_jobs: snapshot_jobs.clone(),
@@ -208,6 +213,7 @@ struct Worker {
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
     purger: Purger,
+    scrub: Scrub,
     /// Jobs on data groups that found the disk full, or wait for a view. The member sends no other for such a group.
     postponed: Vec<Job>,
     /// The groups of each [`View`] that was handed out. The weak pointer tells whether that view still exists.
@@ -285,9 +291,10 @@ impl Worker {
         self.files.merge_with_spare()
     }
 
-    /// Ends the snapshot transfers that have stalled or paused for long enough, repeats the postponed jobs, and begins a
-    /// purge if one is due.
+    /// Ends the snapshot transfers that have stalled or paused for long enough, repeats the postponed jobs, advances the
+    /// scrub, and begins a purge if one is due.
     fn tick(&mut self) {
+        self.scrub.step(&self.files);
         self.purger.begin_if_due(&self.files, wall_ms());
         self.metrics.purge_overdue_s.store(self.purger.overdue(wall_ms()).as_secs(), Ordering::Relaxed);
         self.metrics.dead_bytes.store(self.files.iter().map(|file| file.dead_bytes()).sum(), Ordering::Relaxed);
@@ -375,12 +382,7 @@ impl Worker {
             }
             Err(error) => {
                 tracing::error!(%group, %error, "cannot open or delete a data group");
-                // `corrupt` makes the member discard its data and rejoin. That would not help a binary that is too old.
-                let corrupt = match &error {
-                    StateError::Store(error) => matches!(error, StoreError::Corrupt { .. }),
-                    StateError::Newer { .. } => false,
-                    _ => true,
-                };
+                let corrupt = matches!(state_failed(group, &error), End::CorruptState(..));
                 Some(Request::StoreFailed { group, corrupt })
             }
         }
@@ -469,9 +471,7 @@ impl Worker {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");
-                // `corrupt` makes the member discard its data and rejoin. A binary that is too old would then only get
-                // the same snapshot again.
-                Request::StoreFailed { group, corrupt: !matches!(error, StateError::Newer { .. }) }
+                Request::StoreFailed { group, corrupt: matches!(state_failed(group, &error), End::CorruptState(..)) }
             }
         }
     }

@@ -160,6 +160,10 @@ impl Member {
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
+        state.found_first_log(replica.view().last);
+        if replica.has_lost_state() {
+            turn.push_lane(FIRST_GROUP, ToLane::StateLost);
+        }
         if replica.view().config.voters.iter().eq([&node]) {
             state.on_start_alone();
         }

@@ -435,6 +435,8 @@ pub(super) enum ToLane {
     Role(RoleState),
     /// Whether the local replica of this data group is one of its voters.
     Hosted(bool),
+    /// The group's state file was corrupt, missing or outdated. The group is not served until `Installed` follows.
+    StateLost,
     /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
     /// A peer's store asks this member, as the leader, to propose this command. It gets no answer.

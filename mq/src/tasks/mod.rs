@@ -86,6 +86,6 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         bucket: Some(Arc::new(bucket.clone())),
         ..limits
     });
-    let scrub_interval = Some(Duration::from_millis(settings.scrub_interval_ms)).filter(|it| !it.is_zero());
+    let scrub_interval = host.settings().storage.scrub_interval();
     (queue, Tasks { repair: Repair::start(host, scrub_interval), bucket })
 }

@@ -226,7 +226,7 @@ fn supervise(
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
                 }
             }
-            End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
+            End::CorruptState(..) | End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
         }
 
         is_first_run = false;

@@ -46,7 +46,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
         }
         End::NotAMember(_) => fail(&end.into()),
         End::Refused(error) => fail(error),
-        End::Poisoned(_) | End::Damaged(_) | End::AddedAgain => {
+        End::Poisoned(_) | End::CorruptState(..) | End::Damaged(_) | End::AddedAgain => {
             tracing::error!("{end}");
             ExitCode::from(EXIT_POISONED)
         }
@@ -59,7 +59,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
     code
 }
 
-/// Runs the member. If its data can no longer be used, moves that aside and starts again with an empty directory.
+/// Runs the member. If its data can no longer be used, moves that aside and starts again without it.
 async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
     let stop = match ignore_hangups().and_then(|()| on_signals()) {
         Ok(stop) => stop,
@@ -74,6 +74,7 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
         let on_ready = move |cluster| tracing::info!(member = name, %cluster, "ready");
         let end = run_member(config, files, stop.clone(), progress::is_visible(), on_ready).await;
         match &end {
+            End::CorruptState(..) => continue,
             End::Damaged(reason) => {
                 tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             }

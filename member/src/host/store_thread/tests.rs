@@ -107,7 +107,7 @@ fn stores(topics: u64, bytes: usize) -> (StateFiles, MemDisk) {
 }
 
 fn take(stores: &StateFiles) -> (SnapshotSender, SnapshotMeta) {
-    let mut sender = SnapshotSender::new(list().state_tables(), Arc::default());
+    let mut sender = SnapshotSender::new(list().state_tables(), Arc::default(), watch::Sender::default());
     let job = snapshot_sender::Job::Take { view: stores.get(FIRST_GROUP).pinned_view(), at_least: Index::ZERO };
     let Some(SnapshotEvent::Taken(Some(meta))) = sender.execute(FIRST_GROUP, job) else { panic!("no snapshot") };
     (sender, meta)

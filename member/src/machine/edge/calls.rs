@@ -97,7 +97,11 @@ impl Edge {
             }
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
             Call::Status => {
-                let status = Status { is_announced: self.review_readiness(now), ..self.status() };
+                let status = Status {
+                    is_announced: self.review_readiness(now),
+                    groups_repairing: self.repairing.len() as u64,
+                    ..self.status()
+                };
                 turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(status)));
             }
             Call::Cut { unless_at } => turn.queues.order.push_back(ToOrder::Cut(caller.id, unless_at)),
@@ -130,6 +134,11 @@ impl Edge {
             Call::Probe { group } => GroupId(*group),
             _ => FIRST_GROUP,
         };
+        // Group 0 has the users, so no permission can be checked without its state.
+        let is_state_lost = self.repairing.contains(&group) || self.repairing.contains(&FIRST_GROUP);
+        if is_state_lost && !matches!(call, Call::Status | Call::Groups | Call::Placement) {
+            return Err(Refusal::NoLeader);
+        }
         // A question needs no local replica, and this member's table may not have a new data group yet.
         let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
         let lane = self.lanes.get(&group).filter(|lane| lane.is_hosted || is_remote);

@@ -103,6 +103,8 @@ pub(super) struct Edge {
     short_groups: BTreeMap<GroupId, Shortage>,
     /// The last known spare space of each disk, for the planner. A disk that was never measured has no limit.
     spare_bytes: BTreeMap<NodeId, u64>,
+    /// The groups whose state waits for a snapshot.
+    repairing: BTreeSet<GroupId>,
     gossip: GossipTable,
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
@@ -155,6 +157,7 @@ impl Edge {
             started_at: None,
             short_groups: BTreeMap::new(),
             spare_bytes: BTreeMap::new(),
+            repairing: BTreeSet::new(),
             gossip: GossipTable::default(),
             table_changed: false,
             lanes: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_lane(group))).collect(),
@@ -305,7 +308,16 @@ impl Edge {
             ToLane::Resend(resend) => lane.on_resend(&resend),
             ToLane::Role(role) => lane.on_role(turn, role),
             ToLane::Session(session) => lane.on_session(turn, session),
-            ToLane::Installed { session, sessions } => lane.on_installed(turn, session, *sessions),
+            ToLane::Installed { session, sessions } => {
+                lane.on_installed(turn, session, *sessions);
+                if self.repairing.remove(&group) {
+                    tracing::info!(%group, "a snapshot has repaired the state");
+                }
+            }
+            ToLane::StateLost => {
+                tracing::warn!(%group, "the state is lost; voting, but neither leading nor serving until a leader sends a snapshot");
+                self.repairing.insert(group);
+            }
             ToLane::ReadReady { id, outcome } => lane.reads.on_read_index(turn, id, outcome),
             ToLane::Response { req, response } => {
                 let stores = self.config.stores.clone();
@@ -314,7 +326,12 @@ impl Edge {
             }
             ToLane::Retry(read) => lane.reads.push_remote(read),
             ToLane::Question { from, req, question } => self.on_question(turn, group, (from, req), question),
-            ToLane::Hosted(is_hosted) => lane.set_hosted(turn, is_hosted),
+            ToLane::Hosted(is_hosted) => {
+                lane.set_hosted(turn, is_hosted);
+                if !is_hosted {
+                    self.repairing.remove(&group);
+                }
+            }
             // A store has decided this by itself, as when a lease expires. It must expect to lose a proposal.
             ToLane::Propose { op, .. } | ToLane::Offer(op) if is_read_only && !op.passes_read_only() => {}
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {

@@ -569,7 +569,7 @@ impl Order {
                 Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
                 Effect::Role(change) => self.on_role(turn, group, change),
                 // The disk has lost entries that it had acknowledged, so it must not vote again.
-                Effect::Forgot => self.fatal = Some(Fatal::Corrupt(group)),
+                Effect::Forgot => self.fatal = Some(Fatal::LogLost(group)),
                 _ => unreachable!("every effect of a replica is handled above"),
             }
         }

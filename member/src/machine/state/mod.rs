@@ -26,7 +26,7 @@ mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_consensus::Index;
+use triune_consensus::{Index, Position};
 use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
@@ -305,6 +305,11 @@ impl State {
         for group in self.groups.values_mut() {
             group.on_start_alone();
         }
+    }
+
+    /// Notes where the log of group 0 ends at the start.
+    pub(super) const fn found_first_log(&mut self, last: Position) {
+        self.hosting.found_first_log(last);
     }
 
     /// Notes that the disk has a log of this data group.

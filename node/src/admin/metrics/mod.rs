@@ -137,6 +137,11 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     page.gauge("triune_groups", "Groups with a replica here", status.groups);
     page.gauge("triune_groups_led", "Groups that this member leads", status.groups_led);
     page.gauge("triune_groups_leaderless", "Groups without a known leader", status.groups_leaderless);
+    page.gauge(
+        "triune_groups_repairing",
+        "Groups whose state is lost and waits for a snapshot",
+        status.groups_repairing,
+    );
     page.gauge("triune_groups_asleep", "Idle groups whose replica here is asleep", status.groups_asleep);
     page.gauge(
         "triune_member_condition",

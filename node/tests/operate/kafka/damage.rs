@@ -31,7 +31,7 @@ fn start(groups: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
 }
 
 /// Flips a bit `distance` bytes after each occurrence of `text`, and returns how many there are.
-fn flip(path: &Path, text: &[u8], distance: usize) -> usize {
+pub(super) fn flip(path: &Path, text: &[u8], distance: usize) -> usize {
     let (bytes, file) = (fs::read(path).unwrap(), File::options().write(true).open(path).unwrap());
     let places = (0..bytes.len()).filter(|at| bytes[*at] == text[0] && bytes[*at..].starts_with(text));
     places.map(|at| file.write_all_at(&[bytes[at + distance] ^ 1], (at + distance) as u64).unwrap()).count()
@@ -71,7 +71,7 @@ fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
 
 #[test]
 fn the_console_consumer_continues_at_another_member() {
-    let (mut cluster, values) = start(1, &["--mq-scrub-interval-ms=0"]);
+    let (mut cluster, values) = start(1, &["--storage-scrub-interval-ms=0"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     cluster.launch(2);
@@ -83,7 +83,7 @@ fn the_console_consumer_continues_at_another_member() {
 
 #[test]
 fn consumers_backups_and_snapshots_get_past_damage_that_they_find() {
-    let (mut cluster, values) = start(1, &["--mq-scrub-interval-ms=0", "--consensus-snapshot-entries=1"]);
+    let (mut cluster, values) = start(1, &["--storage-scrub-interval-ms=0", "--consensus-snapshot-entries=1"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     restart_and_read(&mut cluster, 2, &values);
@@ -98,7 +98,7 @@ fn consumers_backups_and_snapshots_get_past_damage_that_they_find() {
     assert!(flip(&cluster.data(2).join("groups/0/state"), b"t21", 2) > 0, "the name of the records' table");
     (0..2).for_each(|member| flip_record(&cluster, member, "value 11", 100 + member));
     restart_and_read(&mut cluster, 2, &values);
-    assert!(cluster.log_text(2).contains("moved the damaged data aside"));
+    assert!(cluster.log_text(2).contains("moved a corrupt state file aside"));
     let repairs = (0..2).map(|member| cluster.log_text(member).matches("repaired damaged records").count());
     assert!(repairs.sum::<usize>() >= 2);
     cluster.check_running();

@@ -67,7 +67,7 @@ impl Order {
             batch = force(without_log).map(|batch| batch.map(reset));
         }
         let Ok(Some(mut batch)) = batch else {
-            self.fatal.get_or_insert(Fatal::Corrupt(group));
+            self.fatal.get_or_insert(Fatal::LogLost(group));
             return;
         };
         // The batch begins with the new configuration, so all entries before its index are kept.

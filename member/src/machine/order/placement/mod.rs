@@ -38,7 +38,7 @@ use super::{Order, ReplicaSlot};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
-use crate::machine::queues::Turn;
+use crate::machine::queues::{ToLane, Turn};
 use crate::placement;
 use crate::protocols::Protocols;
 
@@ -163,11 +163,16 @@ impl Order {
         }
 
         match protocols.of(group).recover(config, turn.now, recovered) {
-            Ok(replica) => self.insert(group, replica, aliases, written),
+            Ok(replica) => {
+                if replica.has_lost_state() {
+                    turn.push_lane(group, ToLane::StateLost);
+                }
+                self.insert(group, replica, aliases, written);
+            }
             Err(error) => {
                 tracing::error!(%group, %error, "cannot rebuild the replica from the on-disk log");
                 let is_faulty = matches!(error, RecoverError::Faulty { .. });
-                self.fatal.get_or_insert(if is_faulty { Fatal::Faulty(group) } else { Fatal::Corrupt(group) });
+                self.fatal.get_or_insert(if is_faulty { Fatal::Faulty(group) } else { Fatal::LogLost(group) });
             }
         }
         // The replica has missed the opening of these links.

@@ -16,11 +16,13 @@
 //! 1. Only a durable table counts. After a crash, an older one could revive a replica that was erased, or erase a new one.
 //! 2. A start that finds an erased log deletes the rows again, so a replica never begins with half of an earlier one.
 //! 3. Nothing is erased by a table that does not know this disk, as after a forced recovery.
+//! 4. A state file that was lost or rolled back has an older table than the one that counted before. So until group 0 is
+//!    applied as far as its log reached at the start, a table only opens the replicas whose logs are here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use triune_consensus::Index;
+use triune_consensus::{Index, Position};
 use triune_transport::{GroupId, NodeId};
 
 use crate::machine::data_log::Owner;
@@ -35,6 +37,8 @@ pub(crate) struct Hosting {
     applied: VecDeque<(Index, Arc<Placement>)>,
     phases: BTreeMap<GroupId, Phase>,
     needs_review: bool,
+    /// Where the log of group 0 ended at the start, until the durable table is known to be as recent (rule 4).
+    outdated_before: Option<Position>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +72,10 @@ pub(crate) enum Action {
 }
 
 impl Hosting {
+    pub(crate) const fn found_first_log(&mut self, last: Position) {
+        self.outdated_before = Some(last);
+    }
+
     pub(crate) fn found_log(&mut self, group: GroupId, owner: Owner) {
         self.phases.insert(group, Phase::Found(owner));
         self.needs_review = true;
@@ -100,12 +108,21 @@ impl Hosting {
         self.needs_review = true;
     }
 
-    /// Returns what is due on `disk`, whose rows of group 0 are durable up to `flushed`.
-    pub(crate) fn review(&mut self, disk: NodeId, flushed: Index) -> Vec<(GroupId, Action)> {
+    /// Returns what is due on `disk`, whose group 0 is applied up to `applied` and durable up to `flushed`.
+    pub(crate) fn review(&mut self, disk: NodeId, applied: Position, flushed: Index) -> Vec<(GroupId, Action)> {
         #[cfg(feature = "mutants")]
-        let flushed = if crate::Mutant::EraseBeforeDurable.is_planted() { Index(u64::MAX) } else { flushed };
+        let (applied, flushed) = if crate::Mutant::EraseBeforeDurable.is_planted() {
+            (Position::new(u64::MAX, u64::MAX), Index(u64::MAX))
+        } else {
+            (applied, flushed)
+        };
         while let Some((_, table)) = self.applied.pop_front_if(|(index, _)| *index <= flushed) {
             self.durable = Some(table);
+            self.needs_review = true;
+        }
+        // Positions compare by epoch first, so this also holds once a new leader has replaced the end of that log.
+        if self.applied.is_empty() && self.outdated_before.is_some_and(|last| applied >= last) {
+            self.outdated_before = None;
             self.needs_review = true;
         }
         let Some(table) = &self.durable else { return Vec::new() };
@@ -121,11 +138,12 @@ impl Hosting {
             let (phase, action) = match (self.phases.get(&group).copied(), row.replica_id(disk)) {
                 (Some(Phase::Opening(_) | Phase::Closing), _) | (None, None) => continue,
                 (Some(Phase::Open(id)), wanted) if wanted == Some(id) => continue,
+                (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
+                _ if self.outdated_before.is_some() => continue,
                 // The survivor's old replica stops, but its log and rows stay for the new one.
                 (Some(Phase::Open(_)), _) if is_survivor => (Phase::Closing, Action::Close),
                 // The running replica is no longer wanted, or a crash has interrupted an erasure (rule 2).
                 (Some(Phase::Open(_) | Phase::Found(Owner::Erased)), _) => (Phase::Closing, Action::Erase),
-                (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
                 // The log does not belong to the survivor's new ID yet, so it must be forced: given a configuration in
                 // which that ID is the only voter.
                 (_, Some(id)) if is_survivor => open(Opening::Force(id)),
@@ -137,5 +155,29 @@ impl Hosting {
             actions.push((group, action));
         }
         actions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::{FIRST_DATA_GROUP, Row};
+
+    #[test]
+    fn the_table_of_an_outdated_state_file_erases_no_replica() {
+        let disk = NodeId(4);
+        let table = |disks| {
+            let rows = [(FIRST_DATA_GROUP, Row::founded_by(disks))].into();
+            Arc::new(Placement { rows, ..Placement::default() })
+        };
+        let mut hosting = Hosting::default();
+        hosting.found_log(FIRST_DATA_GROUP, Owner::Replica(disk));
+        hosting.found_first_log(Position::new(1, 20));
+        hosting.on_table(Index(10), &table(vec![1, 2, 3]));
+        assert!(hosting.review(disk, Position::new(1, 10), Index(10)).is_empty());
+
+        hosting.on_table(Index(15), &table(vec![1, 2, 4]));
+        assert!(hosting.review(disk, Position::new(1, 20), Index(10)).is_empty());
+        assert!(matches!(hosting.review(disk, Position::new(1, 20), Index(20))[..], [(_, Action::Open)]));
     }
 }

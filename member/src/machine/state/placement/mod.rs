@@ -29,7 +29,9 @@ use crate::store::Setup;
 impl State {
     /// Begins to open and close the groups that the durable table has moved. Runs at the end of each turn.
     pub(super) fn review_hosting(&mut self, turn: &mut Turn<'_>) {
-        for (id, action) in self.hosting.review(self.first().local.node, self.first().flush.durable) {
+        for (id, action) in
+            self.hosting.review(self.first().local.node, self.first().mark.position, self.first().flush.durable)
+        {
             match action {
                 Action::Open => turn.output(Output::OpenGroup(id)),
                 Action::Close => self.close(turn, id, ToOrder::Close(id)),

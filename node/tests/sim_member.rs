@@ -123,6 +123,7 @@ fn any_seed_keeps_every_promise() {
     }
     if seeds >= 5_000 {
         summary.counters.require(&world::RARELY).unwrap();
+        summary.counters.require(&world::OF_CORRUPTION).unwrap();
         summary.counters.require(&scripts::RARELY).unwrap();
         summary.counters.require(&world::RARELY_OF_ROUNDS).unwrap();
     }

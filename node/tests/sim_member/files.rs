@@ -6,12 +6,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_member::api::{FIRST_GROUP, Flush, Request};
+use triune_member::api::{FIRST_GROUP, Flush, Request, StoreFile};
 use triune_member::testing::{GroupRows, Incoming, Outgoing, ReceiveError, StorePair};
 use triune_member::{StoreList, StoredState};
 use triune_mq::testing::SegmentStore;
 use triune_storage::{
-    ChunkSummary, DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StateFile, StoreError,
+    ChunkSummary, DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StateFile, StoreBatch,
+    StoreError,
 };
 use triune_transport::GroupId;
 
@@ -122,6 +123,45 @@ impl Files {
         rows.next_generation().and_then(|blank| blank.activate()).unwrap();
         self.stores.get_mut().remove(&group);
         Request::GroupDeleted(group)
+    }
+
+    /// Replaces one state file, and the segment files that it lists, with those of `other`.
+    #[allow(dead_code, reason = "two test programs share this file")]
+    pub(crate) fn replace(&mut self, file: StoreFile, other: Self) {
+        let is_replaced = |group: &GroupId| (*group == FIRST_GROUP) == (file == StoreFile::First);
+        let stores = self.stores.get_mut();
+        stores.retain(|group, _| !is_replaced(group));
+        stores.extend(other.stores.into_inner().into_iter().filter(|(group, _)| is_replaced(group)));
+        match file {
+            StoreFile::First => self.first = other.first,
+            StoreFile::Shared => self.shared = other.shared,
+        }
+    }
+
+    /// Copies all rows and segment files.
+    #[allow(dead_code, reason = "two test programs share this file")]
+    pub(crate) fn copy(&self) -> Self {
+        let mut copy = Self::default();
+        for (group, (store, disk)) in self.stores.borrow().iter() {
+            let mut batch = StoreBatch::default();
+            for table in self.list.all_tables() {
+                let mut add = |key: &[u8], value: &[u8]| {
+                    batch.ops.push((table, key.to_vec().into(), Some(value.to_vec().into())));
+                    true
+                };
+                store
+                    .inner()
+                    .view()
+                    .unwrap()
+                    .scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut add)
+                    .unwrap();
+            }
+            let rows = Arc::clone(copy.store(*group).0.inner());
+            rows.commit(batch).unwrap();
+            copy.stores.get_mut().insert(*group, open(rows, disk.power_loss(&mut |_| Fate::Kept)));
+        }
+        copy.first = copy.rows(FIRST_GROUP);
+        copy
     }
 
     /// Lists those that have rows. A crash can leave an empty store behind, if its replica has written no log.

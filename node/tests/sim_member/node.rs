@@ -74,6 +74,12 @@ pub struct Node {
     pub cluster_clock: Option<ClusterClock>,
     pub disk: SimDisk,
     pub files: Files,
+    /// An earlier copy of `files`, to which a fault can roll one of them back.
+    pub older_files: Files,
+    /// A fault has replaced a state file, and the member has not repaired all groups since.
+    pub is_state_corrupt: bool,
+    /// A fault has harmed the log on this disk.
+    pub is_log_corrupt: bool,
     pub groups: u32,
     /// The data groups that had only a tombstone in the log at the last start.
     pub erased_logs: Vec<GroupId>,
@@ -137,6 +143,9 @@ impl Node {
             cluster_clock: None,
             disk: SimDisk::new(&rng.fork("disk").fork(&id.to_string())),
             files: Files::default(),
+            older_files: Files::default(),
+            is_state_corrupt: false,
+            is_log_corrupt: false,
             groups,
             erased_logs: Vec::new(),
             asleep: 0,
@@ -171,13 +180,17 @@ impl Node {
         now.after(delay).min(until).max(now)
     }
 
+    pub fn open_log(&self) -> Result<(Wal, triune_storage::Recovered), String> {
+        let config = WalConfig { segment_bytes: 64 << 10, salt: self.id.0, ..WalConfig::default() };
+        Wal::open(Arc::new(self.disk.clone()), "wal", config).map_err(|e| e.to_string())
+    }
+
     /// Starts the process from its disk. `Err`: the disk is full, or failed again.
     pub fn start(&mut self, now: Nanos, formed: &[FormedMember], boot: u64) -> Result<(), String> {
         self.life += 1;
-        let config = WalConfig { segment_bytes: 64 << 10, salt: self.id.0, ..WalConfig::default() };
-        let (wal, found) = Wal::open(Arc::new(self.disk.clone()), "wal", config).map_err(|e| e.to_string())?;
+        let (wal, found) = self.open_log()?;
         assert!(
-            !found.is_faulty(),
+            !found.is_faulty() || self.is_log_corrupt,
             "{}: acknowledged bytes are damaged without an injected fault: {found:?}",
             self.name
         );
@@ -189,13 +202,9 @@ impl Node {
         let stores = self.files.others(self.groups);
         let view = self.files.first.view().unwrap();
         let recovered = Recovered {
-            state: stream.state,
-            base: stream.base,
-            runs: stream.runs,
-            holes: Vec::new(),
             applied: applied_mark(&*view).unwrap(),
-            last_seq: stream.last_seq,
             formed: (!self.late).then(|| Configuration::of(formed.iter().map(|member| member.disk))),
+            ..Recovered::from_log(&stream)
         };
         let mut replica = Config::new(GROUP, self.id, boot);
         replica.keep_entries = 40;
@@ -273,6 +282,9 @@ impl Node {
         self.former.push(std::mem::replace(&mut self.id, id));
         self.disk = SimDisk::new(&rng.fork("disk").fork(&id.to_string()));
         self.files = Files::default();
+        self.older_files = Files::default();
+        self.is_state_corrupt = false;
+        self.is_log_corrupt = false;
         self.last_position = Position::ZERO;
         self.full = false;
         (self.blank, self.late) = (true, true);

@@ -4,6 +4,7 @@ mod admin;
 mod catch_up;
 mod cleanup;
 pub mod client;
+mod corruption;
 mod damage;
 mod data_groups;
 mod deleted;

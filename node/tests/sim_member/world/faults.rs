@@ -70,7 +70,7 @@ impl World {
                 return if must_start { Err(format!("{} cannot start: {error}", self.nodes[n].name)) } else { Ok(()) };
             }
         }
-        if self.nodes[n].former.is_empty() {
+        if self.nodes[n].former.is_empty() && !self.nodes[n].is_state_corrupt {
             self.chaos.repaired(self.nodes[n].id);
         }
         let mut out = Vec::new();
@@ -210,13 +210,17 @@ impl World {
             // The current voters could not survive this loss.
             Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.chaos.repaired(id),
             Fault::FailSync(id) if self.allowed_tasks.changes && self.voters().len() < 3 => self.chaos.repaired(id),
+            // It takes one copy of the data too, so it shares the injector's budget for lost disks.
+            Fault::LoseDisk(id) if self.rng.coin() => {
+                let n = find(self, id);
+                self.stop(n, true);
+                self.corrupt_state(n);
+            }
             Fault::LoseDisk(id) => {
                 let n = find(self, id);
                 self.stop(n, true);
                 // The atlas counts the disk as damaged under the id it was drawn for, until it is replaced.
-                let new = NodeId(1_000 + self.rng.below(1 << 30));
-                let rng = self.rng.fork("lost");
-                self.nodes[n].lose_disk(new, &rng);
+                self.replace_disk(n);
             }
             Fault::Start(id) => {
                 let n = find(self, id);
@@ -287,6 +291,12 @@ impl World {
         Ok(())
     }
 
+    pub(super) fn replace_disk(&mut self, n: usize) {
+        let new = NodeId(1_000 + self.rng.below(1 << 30));
+        let rng = self.rng.fork("lost");
+        self.nodes[n].lose_disk(new, &rng);
+    }
+
     /// Whether the cluster survives the loss of this disk: nobody is removed in this seed, no other disk is missing, and
     /// the voters are at least three under every configuration any member knows of.
     fn may_lose(&self, n: usize) -> bool {
@@ -295,7 +305,7 @@ impl World {
         }
         let replicas = self.nodes.iter().flat_map(|node| &node.member).flat_map(Member::views);
         let mut views = replicas.filter(|(group, _)| !is_data_group(*group)).map(|(_, view)| view);
-        let whole = |node: &Node| !node.blank || node.added;
+        let whole = |node: &Node| (!node.blank || node.added) && !node.is_state_corrupt;
         let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
         !self.allowed_tasks.removes
             && self.groups_are_whole()

@@ -14,10 +14,12 @@
 //! 11. Each cut of the archive is one instant, and can be restored.
 //! 12. A cluster that starts from a cut has whole transactions.
 //! 13. A client that may have missed a change is told.
+//! 14. A corrupt file loses no write that another disk has.
 
 mod archive;
 mod calls;
 mod coordinators;
+mod corruption;
 mod effects;
 mod false_hints;
 mod faults;
@@ -47,6 +49,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::archive::Archiver;
 pub use self::archive::OF_ARCHIVE;
+pub use self::corruption::OF_CORRUPTION;
 use self::listeners::Listeners;
 pub use self::listeners::OF_LISTENERS;
 use self::moves::Moves;
@@ -555,6 +558,7 @@ impl World {
                 self.events.push(self.now.after(Damage::STEP), Ev::Damage);
             }
             Ev::Wall => {
+                self.review_state_files();
                 for n in 0..self.nodes.len() {
                     let ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
                     let at = self.nodes[n].local(self.now);

@@ -84,6 +84,9 @@ impl World {
         if self.rng.coin() {
             self.lose_zone(&all)?;
         }
+        if self.rng.coin() {
+            self.corrupt_one_file(&all)?;
+        }
         self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;

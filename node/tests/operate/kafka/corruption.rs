@@ -1,0 +1,333 @@
+//! Harms the files of one member, while another lags and the only intact copy of the last writes is down.
+//!
+//! Beside two healthy members, a member that forgets writes does no harm, so such a test would prove nothing.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::client::{batch, produce};
+use super::damage::flip;
+use super::storage::{read, segment_bytes};
+use super::{command, connect};
+use crate::harness::{Cluster, Server, output, triune, until};
+use crate::redis::{Redis, owner};
+use crate::{channel, get, put, runtime};
+
+const INTACT: usize = 0;
+const HARMED: usize = 1;
+const LAGGING: usize = 2;
+
+const STATE: &str = "groups/0/state";
+const SHARED: &str = "groups/shared";
+const WRITES: usize = 70;
+/// The lagging member misses the writes from this one on. The others still have them in their logs.
+const FIRST_MISSED: usize = 60;
+
+#[derive(Clone, Copy, Debug)]
+enum Harm {
+    Delete,
+    Empty,
+    /// Cuts off the second half of the written bytes.
+    Truncate,
+    Zero,
+    /// Zeroes the second half of the written bytes.
+    ZeroTail,
+    /// Flips a bit in each value, and one in the middle.
+    Flip,
+    OlderCopy,
+    OtherMembersCopy,
+    /// Exchanges two files.
+    Swap,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Groups {
+    One,
+    /// Two global groups, and a data group with the topic. The missed writes also begin a new log segment.
+    WithData,
+}
+
+/// A stopped cluster, with copies of its directories from which each case starts.
+struct Scenario {
+    cluster: Cluster,
+}
+
+impl Scenario {
+    fn new(groups: Groups) -> Self {
+        let count = if groups == Groups::One { "--groups=1" } else { "--groups=2" };
+        let flags = [count, "--storage-segment-bytes=1MiB", "--consensus-snapshot-entries=30"];
+        let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
+        if groups == Groups::WithData {
+            triune(&[&"group", &"add", &"1", &"--endpoints", &cluster.endpoints()[INTACT]]).unwrap();
+            until("the queue has the group", || command(&cluster, "topic create t --set triune.group=2000", "").ok());
+        } else {
+            command(&cluster, "topic create t", "").unwrap();
+        }
+        for n in 0..WRITES {
+            if n == 1 {
+                cluster.pause(HARMED);
+                copy(&cluster.data(HARMED), &cluster.data(HARMED).with_extension("older"));
+                cluster.resume(HARMED);
+            }
+            if n == FIRST_MISSED {
+                cluster.terminate(LAGGING);
+                until("it has stopped", || cluster.exited(LAGGING));
+            }
+            if n == WRITES - 3 && groups == Groups::WithData {
+                write(&cluster, INTACT, "filler", &"x".repeat(1_000_000));
+            }
+            write(&cluster, INTACT, &n.to_string(), &value(n));
+            until("a record is accepted", || connect(&cluster, INTACT).produce(&produce("t", batch(value(n)))).ok());
+            // The last of these flushes shows that the one before it has released the start of the log.
+            if [0, FIRST_MISSED - 2, FIRST_MISSED - 1].contains(&n) {
+                let bytes = (n + 1) * batch(value(n)).len();
+                until("it is flushed", || (segment_bytes(&cluster, HARMED) >= bytes).then_some(()));
+            }
+        }
+        cluster.kill_all();
+        for member in 0..3 {
+            copy(&cluster.data(member), &cluster.data(member).with_extension("saved"));
+        }
+        Self { cluster }
+    }
+
+    /// Lists the harmed member's files whose names end with `suffix`.
+    fn files(&self, suffix: &str) -> Vec<String> {
+        let mut find = Command::new("find");
+        find.arg(self.cluster.data(HARMED).with_extension("saved")).args(["-type", "f", "-printf", "%P\n"]);
+        let mut files: Vec<_> =
+            output(&mut find).unwrap().lines().filter(|it| it.ends_with(suffix)).map(String::from).collect();
+        files.sort();
+        files
+    }
+
+    /// Resets all directories, harms the files, and starts the harmed member.
+    fn harm(&mut self, files: &[&str], harm: Harm) {
+        eprintln!("{harm:?} {files:?}");
+        let cluster = &mut self.cluster;
+        cluster.kill_all();
+        for dir in (0..3).map(|member| cluster.data(member)) {
+            remove(&dir);
+            remove(&dir.with_extension("log"));
+            copy(&dir.with_extension("saved"), &dir);
+        }
+        let dir = cluster.data(HARMED);
+        for (file, other) in files.iter().zip(files.iter().rev()) {
+            let path = dir.join(file);
+            match harm {
+                Harm::Delete => remove(&path),
+                Harm::Empty => edit(&path, |bytes, _| bytes.clear()),
+                Harm::Truncate => edit(&path, Vec::truncate),
+                Harm::Zero => edit(&path, |bytes, _| bytes.fill(0)),
+                Harm::ZeroTail => edit(&path, |bytes, middle| bytes[middle..].fill(0)),
+                Harm::Flip => {
+                    flip(&path, b"value ", 0);
+                    edit(&path, |bytes, middle| {
+                        if let Some(byte) = bytes.get_mut(middle) {
+                            *byte ^= 2;
+                        }
+                    });
+                }
+                Harm::OlderCopy => replace(&path, dir.with_extension("older").join(file)),
+                Harm::OtherMembersCopy => replace(&path, cluster.data(LAGGING).join(file)),
+                Harm::Swap => replace(&path, dir.with_extension("saved").join(other)),
+            }
+        }
+        cluster.launch(HARMED);
+    }
+
+    /// The harmed member has its log, so it and the lagging one recover without the intact one.
+    fn expect_repair(&mut self) {
+        self.cluster.launch(LAGGING);
+        self.expect_all_writes(LAGGING);
+        self.expect_all_writes(HARMED);
+    }
+
+    /// The harmed member says what is wrong, and nothing is lost once the intact one is back.
+    fn expect_wait(&mut self) {
+        let cluster = &mut self.cluster;
+        cluster.launch(LAGGING);
+        let reasons = ["damaged", "has no identity", "belongs to member"];
+        let reason =
+            until("it gives a reason", || reasons.into_iter().find(|it| cluster.log_text(HARMED).contains(it)));
+        if reason == "belongs to member" {
+            cluster.kill(HARMED);
+            remove(&cluster.data(HARMED));
+            cluster.launch(HARMED);
+        }
+        // A read waits for a leader. That gives the two the time for an election that would lose the writes.
+        if let Some(last) = lookup(cluster, LAGGING, WRITES - 1) {
+            assert_eq!(last, value(WRITES - 1));
+        }
+        cluster.launch(INTACT);
+        for member in 0..3 {
+            self.expect_all_writes(member);
+        }
+    }
+
+    fn expect_all_writes(&mut self, member: usize) {
+        self.cluster.await_ready(member);
+        for n in [0, FIRST_MISSED, WRITES - 1] {
+            assert_eq!(until("a read succeeds", || lookup(&self.cluster, member, n)), value(n));
+        }
+        let records = read(&mut connect(&self.cluster, member), "t", WRITES);
+        assert_eq!(records, Vec::from_iter((0..WRITES).map(value)));
+    }
+}
+
+fn value(n: usize) -> String {
+    format!("value {n:03}")
+}
+
+fn write(cluster: &Cluster, member: usize, key: &str, value: &str) {
+    let endpoint = &cluster.endpoints()[member];
+    until("a put succeeds", || runtime().block_on(async { put(&channel(endpoint), key, value.as_bytes()).await.ok() }));
+}
+
+/// Returns an empty string for a missing key, and `None` if the read fails.
+fn lookup(cluster: &Cluster, member: usize, key: usize) -> Option<String> {
+    let endpoint = &cluster.endpoints()[member];
+    until("the port is open", || std::net::TcpStream::connect(endpoint).ok());
+    let found = runtime().block_on(async { get(&channel(endpoint), &key.to_string(), false).await }).ok()?;
+    Some(String::from_utf8(found.unwrap_or_default()).unwrap())
+}
+
+fn copy(from: &Path, to: &Path) {
+    output(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to)).unwrap();
+}
+
+fn remove(path: &Path) {
+    output(Command::new("rm").arg("-rf").arg(path)).unwrap();
+}
+
+fn replace(path: &Path, source: PathBuf) {
+    remove(path);
+    if source.exists() {
+        copy(&source, path);
+    }
+}
+
+/// Passes a file's bytes to `change`, with the middle of those that were written.
+fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
+    let mut bytes = fs::read(path).unwrap();
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) / 2;
+    change(&mut bytes, middle);
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn a_truncated_log_does_not_vote() {
+    let mut scenario = Scenario::new(Groups::One);
+    scenario.harm(&[&scenario.files(".seg").pop().unwrap()], Harm::Truncate);
+    scenario.expect_wait();
+}
+
+#[test]
+fn a_member_with_corrupt_state_files_votes_but_serves_only_after_a_snapshot() {
+    let mut scenario = Scenario::new(Groups::WithData);
+    scenario.harm(&[STATE, SHARED], Harm::Zero);
+    let cluster = &scenario.cluster;
+    let endpoint = &cluster.endpoints()[HARMED];
+    until("the status names it", || {
+        let status =
+            Command::new(env!("CARGO_BIN_EXE_triune")).args(["status", "--endpoints", endpoint]).output().unwrap();
+        String::from_utf8_lossy(&status.stdout).find("A state file was corrupt or missing (reported by m1)")
+    });
+    let local_read = runtime().block_on(async { get(&channel(endpoint), "0", true).await });
+    assert_eq!(local_read.unwrap_err().code(), tonic::Code::Unavailable);
+    assert!(cluster.data(HARMED).join("retired-state-1").join(STATE).exists());
+    scenario.expect_repair();
+}
+
+fn harm_every_file(groups: Groups) {
+    use Harm::{Delete, Empty, Flip, OlderCopy, OtherMembersCopy, Swap, Truncate, Zero, ZeroTail};
+
+    let mut scenario = Scenario::new(groups);
+    let files = scenario.files("");
+    let (log, rest): (Vec<_>, Vec<_>) =
+        files.iter().map(String::as_str).partition(|it| it.ends_with(".seg") || *it == "identity");
+    let (state, rest): (Vec<_>, Vec<_>) =
+        rest.into_iter().partition(|it| it.starts_with("mq/") || [STATE, SHARED].contains(it));
+    for harm in [Delete, Empty, Truncate, Zero, ZeroTail, Flip, OlderCopy, OtherMembersCopy] {
+        for file in &log {
+            scenario.harm(&[file], harm);
+            match (*file, harm) {
+                ("identity", OlderCopy) => scenario.expect_repair(),
+                _ => scenario.expect_wait(),
+            }
+        }
+        for file in &state {
+            scenario.harm(&[file], harm);
+            scenario.expect_repair();
+        }
+        scenario.harm(&rest, harm);
+        scenario.expect_repair();
+    }
+    scenario.harm(&["wal", "groups"], Delete);
+    scenario.expect_wait();
+    scenario.harm(&["wal"], OtherMembersCopy);
+    scenario.expect_wait();
+    scenario.harm(&log[log.len() - 2..], Swap);
+    scenario.expect_wait();
+    scenario.harm(&state[..2], Swap);
+    scenario.expect_repair();
+}
+
+#[test]
+#[ignore = "minutes: .ci/long has it"]
+fn no_harm_to_a_file_loses_a_write_with_one_group() {
+    harm_every_file(Groups::One);
+}
+
+#[test]
+#[ignore = "minutes: .ci/long has it"]
+fn no_harm_to_a_file_loses_a_write_with_data_groups() {
+    harm_every_file(Groups::WithData);
+}
+
+/// Starts a cluster with a cache value that only a snapshot or the scrub reads from the state files.
+fn start_with_cold_value(scrub: &'static str) -> Cluster {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[scrub, "--consensus-snapshot-entries=1"]);
+    let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
+    // Together they are larger than the state file's page cache.
+    for key in 0..100 {
+        assert!(redis.call(&format!("SETRANGE {key} 50000 precious")).contains("50008"));
+    }
+    command(&cluster, "topic create t", "").unwrap();
+    for _ in 0..2 {
+        let before = segment_bytes(&cluster, 0);
+        command(&cluster, "produce t", "x").unwrap();
+        until("all have flushed", || (0..3).all(|member| segment_bytes(&cluster, member) > before).then_some(()));
+    }
+    cluster
+}
+
+fn expect_cold_value(cluster: &mut Cluster, member: usize) {
+    cluster.await_ready(member);
+    assert!(Redis::connect(&cluster.redis_addrs()[member]).call("GETRANGE 0 50000 -1").contains("precious"));
+}
+
+#[test]
+fn a_leader_that_cannot_read_its_snapshot_hands_over_and_keeps_its_vote() {
+    let mut cluster = start_with_cold_value("--storage-scrub-interval-ms=0");
+    let leader = owner(&cluster);
+    let empty = (leader + 1) % 3;
+    assert!(flip(&cluster.data(leader).join(STATE), b"precious", 0) > 0);
+    cluster.kill(empty);
+    remove(&cluster.data(empty));
+    cluster.launch(empty);
+    cluster.await_log(leader, "a snapshot has repaired the state");
+    expect_cold_value(&mut cluster, leader);
+    expect_cold_value(&mut cluster, empty);
+}
+
+#[test]
+fn the_scrub_repairs_each_state_file_before_the_next_is_corrupt() {
+    let mut cluster = start_with_cold_value("--storage-scrub-interval-ms=1");
+    for member in 0..3 {
+        assert!(flip(&cluster.data(member).join(STATE), b"precious", 0) > 0);
+        cluster.await_log(member, "a snapshot has repaired the state");
+        expect_cold_value(&mut cluster, member);
+    }
+}

@@ -45,6 +45,9 @@ pub(crate) struct Availability {
     /// Whether the member is shutting down.
     #[prost(bool, tag = "4")]
     pub(crate) is_stopping: bool,
+    /// Whether one of its groups has lost its state, and waits for a snapshot.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_repairing: bool,
 }
 
 /// What the members compare their speed by. See `order/health.rs`.

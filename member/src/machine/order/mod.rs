@@ -97,6 +97,8 @@ pub(super) struct Order {
     following: Following,
     /// Limits the rate of the snapshots of data groups.
     pacing: Pacing,
+    /// The groups whose state waits for a snapshot.
+    repairing: BTreeSet<GroupId>,
     /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
     cuts: Cuts,
@@ -184,6 +186,7 @@ impl Order {
             followers: Followers::default(),
             following: Following::default(),
             pacing: Pacing::default(),
+            repairing: BTreeSet::new(),
             clocks,
             clock_disagrees: false,
             rng: Rng::new(mix(boot)),
@@ -307,6 +310,9 @@ impl Order {
     fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>, aliases: Aliases, written: IoSeq) {
         let view = replica.view();
         self.retention.on_recovered(group, view.applied);
+        if replica.has_lost_state() {
+            self.repairing.insert(group);
+        }
         let slot = ReplicaSlot {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,
@@ -394,6 +400,9 @@ impl Order {
             ToReplica::Snapshot(event) => {
                 match &event {
                     SnapshotEvent::Taken(Some(meta)) => slot.snapshot_bytes = meta.bytes,
+                    SnapshotEvent::Installed(_) => {
+                        self.repairing.remove(&group);
+                    }
                     SnapshotEvent::Chunk { offset, data: Some(data), .. } if is_data_group(group) => {
                         let sent = Transferred { bytes: offset + data.len() as u64, total_bytes: slot.snapshot_bytes };
                         turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(Some(sent))));

@@ -85,7 +85,8 @@ impl Order {
         let has_room = availability.disk() < DiskLevel::Full && !availability.is_stuck();
         // If all members shut down together, the handover must still be tried. Its failure is what makes a leader keep
         // and save its data outside the log.
-        self.is_connected(member) && has_room && (!availability.is_stopping || self.placement.draining)
+        let is_staying = !availability.is_stopping || self.placement.draining;
+        self.is_connected(member) && has_room && is_staying && !availability.is_repairing
     }
 
     /// Whether `member` is this one, or has a link to it.
@@ -103,6 +104,7 @@ impl Order {
             memory: self.space.room.own_memory.into(),
             memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
             is_stopping: self.placement.draining,
+            is_repairing: !self.repairing.is_empty(),
         }
     }
 

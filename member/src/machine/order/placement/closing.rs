@@ -95,6 +95,7 @@ impl Order {
         // This takes the group out of the sleeping ones, for which the shared heartbeat runs.
         self.heartbeats.awake(group);
         self.pacing.forget(group);
+        self.repairing.remove(&group);
         self.retention.forget(group);
         self.health.writes.forget(group);
         self.health.applies.forget(group);

@@ -102,13 +102,29 @@ pub fn retire_state(disk: &dyn Disk, group: u32) -> Result<String, DiskError> {
     // A name that is a number is the directory of a group in the shared file.
     segments.retain(|name| name.parse::<u32>().is_ok() == (group != 0));
     let state = if group == 0 { group_state(0) } else { SHARED_STATE.to_owned() };
-    for path in segments.iter().map(|name| format!("{MQ}/{name}")).chain([state.clone()]) {
-        let moved = format!("{target}/{path}");
-        disk.create_dir_all(parent(&moved))?;
-        disk.rename(&path, &moved)?;
-    }
-    disk.sync_dir(parent(&state))?;
+    let segments: Vec<_> = segments.iter().map(|name| format!("{MQ}/{name}")).collect();
+    move_durably(disk, &segments, &target)?;
+    move_durably(disk, &[state], &target)?;
     Ok(target)
+}
+
+/// Moves entries of one directory to the same paths under `target`. A power loss leaves each with at least one name.
+fn move_durably(disk: &dyn Disk, paths: &[String], target: &str) -> Result<(), DiskError> {
+    let Some(first) = paths.first() else { return Ok(()) };
+    let from = parent(first);
+    let to = format!("{target}/{from}");
+    disk.create_dir_all(&to)?;
+    let mut ancestor = to.as_str();
+    while !ancestor.is_empty() {
+        ancestor = parent(ancestor);
+        disk.sync_dir(ancestor)?;
+    }
+
+    for path in paths {
+        disk.rename(path, &format!("{target}/{path}"))?;
+    }
+    disk.sync_dir(&to)?;
+    disk.sync_dir(from)
 }
 
 #[cfg(test)]
@@ -137,6 +153,31 @@ mod tests {
         assert_eq!(disk.list("retired-00000000000000ab").unwrap(), ["groups", "identity", "wal"]);
         assert_eq!(disk.list("retired-00000000000000ab/groups/0").unwrap(), ["file"]);
         assert_eq!(Identity::load(&disk).unwrap(), None);
+    }
+
+    #[test]
+    fn a_power_loss_while_a_state_is_retired_loses_no_file() {
+        let (state, segment) = ("groups/0/state", "mq/1-1.log");
+        for stop in 0..20 {
+            let disk = populated();
+            disk.create_dir_all(MQ).unwrap();
+            for path in [state, segment] {
+                disk.open(path, OpenMode::Create).unwrap().sync().unwrap();
+            }
+            for dir in ["", MQ, GROUPS, "groups/0"] {
+                disk.sync_dir(dir).unwrap();
+            }
+            disk.cut_power_after(stop);
+            let done = retire_state(&disk, 0).is_ok();
+            let disk = disk.power_loss(&mut |_| crate::Fate::Lost);
+
+            let exists = |path: &str| disk.open(path, OpenMode::Read).is_ok();
+            let is_retired = |path: &str| exists(&format!("retired-state-1/{path}"));
+            for path in [state, segment] {
+                assert!(is_retired(path) || (!done && exists(path)), "stop {stop}: {path}");
+            }
+            assert!(exists(state) || is_retired(segment), "stop {stop}: the next start would delete the segment");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@
 //! (`Identity::listed`), and have *formed* the cluster once all have saved the same. A *group* is one replicated log.
 //! All groups share the log's segment files, and their applied state is in the *state files*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use triune_consensus::{Index, Recovered, SnapshotMark};
+use triune_consensus::{Config, Configuration, Index, Recovered, SnapshotMark};
 use triune_storage::{
     Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OpenMode, OrderedStore, RecoveredStream,
     StreamId, Wal, WalConfig, layout,
 };
-use triune_transport::GroupId;
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::random::random_id;
@@ -267,14 +267,52 @@ pub fn retire(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves the corrupt state file of `group` aside. All files must be closed, and the directory still locked.
-pub(super) fn retire_state(disk: &dyn Disk, group: GroupId, reason: String) -> End {
-    match layout::retire_state(disk, group.0) {
+/// Moves the corrupt state file of `group` aside, unless no other member could replace it. All files must be closed, and
+/// the directory still locked.
+pub(super) fn retire_state(disk: &Arc<dyn Disk>, settings: &Settings, group: GroupId, reason: String) -> End {
+    if let Err(error) = check_repairable(disk, settings) {
+        let message = format!("a state file is corrupt ({reason}), and the data was left in place");
+        return End::Refused(error.context(message));
+    }
+    match layout::retire_state(&**disk, group.0) {
         Ok(aside) => {
             tracing::error!(reason, aside, "moved a corrupt state file aside; delete it when this member serves again");
             End::CorruptState(group, reason)
         }
         Err(error) => End::Poisoned(format!("cannot move a corrupt state file aside ({reason}): {error}")),
+    }
+}
+
+fn check_repairable(disk: &Arc<dyn Disk>, settings: &Settings) -> anyhow::Result<()> {
+    let identity = Identity::load(&**disk)?.context("the identity file is missing")?;
+    let (_wal, mut found) = Wal::open(Arc::clone(disk), layout::WAL, wal_config(&**disk, &identity, settings))?;
+    anyhow::ensure!(!found.is_doubtful(), "the log is corrupt too; start again to rejoin the other members");
+    let log = found.streams.remove(&StreamId(FIRST_GROUP.0)).unwrap_or_default();
+    anyhow::ensure!(
+        can_fetch_state(&log, &identity, settings),
+        "no other voter can repair it; restore the data directory from a backup, or start with an empty one"
+    );
+    Ok(())
+}
+
+/// Whether this member could run without its state until another voter sends a snapshot. It asks the `log` of group 0,
+/// which has the current voters even if the member table is unreadable.
+fn can_fetch_state(log: &RecoveredStream, identity: &Identity, settings: &Settings) -> bool {
+    let node = NodeId(identity.disk);
+    let founders = identity.listed.iter().map(|member| NodeId(member.disk));
+    let formed = (!identity.listed.is_empty()).then(|| Configuration::of(founders));
+    let from = Recovered { formed, ..Recovered::from_log(log) };
+    let config = Config::new(FIRST_GROUP, node, 1);
+    let replica = settings.consensus.protocols.of(FIRST_GROUP).recover(config, Nanos::ZERO, from);
+    replica.is_ok_and(|replica| replica.view().config.voters != BTreeSet::from([node]))
+}
+
+fn wal_config(disk: &dyn Disk, identity: &Identity, settings: &Settings) -> WalConfig {
+    WalConfig {
+        segment_bytes: settings.storage.segment_bytes,
+        spare_segments_max: log_share(disk, settings).spares,
+        salt: identity.log_salt(),
+        ..WalConfig::default()
     }
 }
 
@@ -333,12 +371,7 @@ pub(super) fn open(
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
 
-    let wal_config = WalConfig {
-        segment_bytes: settings.storage.segment_bytes,
-        spare_segments_max: log_share(&**disk, settings).spares,
-        salt: identity.log_salt(),
-        ..WalConfig::default()
-    };
+    let wal_config = wal_config(&**disk, identity, settings);
     let (wal, found) = Wal::open(Arc::clone(disk), layout::WAL, wal_config).map_err(|error| match error {
         OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
         error => End::Refused(error.into()),
@@ -380,7 +413,12 @@ pub(super) fn open(
         })?;
     }
     let had_state = disk.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).is_ok();
-    let mut files = StateFiles::open(disk, stores, 1).map_err(|error| state_failed(FIRST_GROUP, &error))?;
+    let mut applied_min = BTreeMap::new();
+    if !can_fetch_state(stream, identity, settings) {
+        applied_min.extend(found.streams.iter().map(|(id, log)| (GroupId(id.0), log.base.index)));
+    }
+    let mut files =
+        StateFiles::open_first(disk, stores, applied_min).map_err(|error| state_failed(FIRST_GROUP, &error))?;
     let (applied, members) =
         read_state(&**files.get(FIRST_GROUP)).map_err(|error| state_failed(FIRST_GROUP, &error))?;
     if settings.groups > 1 {

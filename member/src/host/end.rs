@@ -40,10 +40,10 @@ impl End {
         Self::Refused(anyhow::Error::msg(message))
     }
 
-    /// Turns damage into a refusal if the member is `alone`. It must keep its data, because there is no other copy.
+    /// Turns [`Self::Damaged`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
-            Self::Damaged(reason) | Self::CorruptState(_, reason) if alone => Self::refused(format!(
+            Self::Damaged(reason) if alone => Self::refused(format!(
                 "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
                  Restore the data directory from a backup, or start with an empty one. If members were added later, \
                  pass their peer addresses with --join to restore the data from them"
@@ -76,7 +76,7 @@ pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let reason = with_causes(error);
     match error {
         MemberError::Settings(_) => End::refused(reason),
-        MemberError::State { group, source } => state_failed(*group, source).fatal_if_alone(alone),
+        MemberError::State { group, source } => state_failed(*group, source),
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::refused(reason),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => unrepairable(&reason),

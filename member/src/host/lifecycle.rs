@@ -95,6 +95,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         drained: watch::Sender::new(false),
     };
     let disk = Arc::clone(&host.disk);
+    let settings = host.settings.clone();
     let mut lifecycle = Lifecycle {
         host,
         stop,
@@ -115,7 +116,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         }
     };
     match end {
-        End::CorruptState(group, reason) => data_dir::retire_state(&*disk, group, reason),
+        End::CorruptState(group, reason) => data_dir::retire_state(&disk, &settings, group, reason),
         end => end,
     }
 }
@@ -151,7 +152,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
 struct Lifecycle {
     host: Host,
     stop: watch::Receiver<bool>,
-    /// Whether this is a one-member cluster, so that the data has no other copy.
+    /// Whether this member founded its cluster alone, and its settings name no peer through which it could rejoin.
     alone: bool,
     transport: Arc<dyn Transport>,
     tasks: JoinSet<()>,
@@ -348,9 +349,7 @@ impl Lifecycle {
             // The next start finds a damaged entry again and repairs it.
             (_, Some(DriverExit::Poisoned(error))) => End::Poisoned(with_causes(&error)),
             (Some(fatal @ Fatal::Storage), _) => End::Poisoned(fatal.to_string()),
-            (Some(fatal @ Fatal::Corrupt(group)), _) => {
-                End::CorruptState(group, fatal.to_string()).fatal_if_alone(self.alone)
-            }
+            (Some(fatal @ Fatal::Corrupt(group)), _) => End::CorruptState(group, fatal.to_string()),
             (Some(fatal @ Fatal::LogLost(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
             (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
             (Some(fatal), _) => End::Refused(fatal.into()),

@@ -7,8 +7,10 @@
 //! large values, its *chunks*, in files beside the rows. Every member has the *global groups*, and a *data group* comes
 //! and goes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use triune_consensus::Index;
 use triune_storage::{
     Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RedbConfig, RedbStore, StateFile, StoreError, layout,
 };
@@ -19,6 +21,7 @@ use super::random::random_id;
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::mark::applied_mark;
+use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;
 
@@ -34,6 +37,8 @@ pub struct StateFiles {
     /// The other groups. `None` in a cluster of one group.
     shared: Option<GroupStores>,
     shared_rows: Option<Arc<RowStore>>,
+    /// The index that each group in the shared file must have applied when that file is opened.
+    applied_min: BTreeMap<GroupId, Index>,
 }
 
 /// The rows of one store file.
@@ -51,18 +56,33 @@ impl StateFiles {
     /// # Errors
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
+        let mut files = Self::open_first(disk, stores, BTreeMap::new())?;
+        if groups > 1 {
+            files.open_shared(groups)?;
+        }
+        Ok(files)
+    }
+
+    /// Opens or creates the file of group 0.
+    ///
+    /// Opening a group deletes the chunks that its rows do not list. So a file with a group that is behind its index in
+    /// `applied_min` is refused before that.
+    pub(super) fn open_first(
+        disk: &Arc<dyn Disk>,
+        stores: &StoreList,
+        mut applied_min: BTreeMap<GroupId, Index>,
+    ) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
         // The log is released once the file has its entries, so the whole path to the file must survive a power loss.
         disk.sync_dir(layout::GROUPS).map_err(StoreError::from)?;
         disk.sync_dir("").map_err(StoreError::from)?;
         let first_rows = open_rows(disk, stores, &layout::group_state(FIRST_GROUP.0))?;
-        let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
-        let mut files =
-            Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None, shared_rows: None };
-        if groups > 1 {
-            files.open_shared(groups)?;
+        if let Some(index) = applied_min.remove(&FIRST_GROUP) {
+            check_applied(&*first_rows, index)?;
         }
-        Ok(files)
+        let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
+        let disk = Arc::clone(disk);
+        Ok(Self { disk, stores: stores.clone(), first, first_rows, shared: None, shared_rows: None, applied_min })
     }
 
     /// Opens or creates the file of a data group, unless it is open.
@@ -113,7 +133,11 @@ impl StateFiles {
         if applied_mark(&*rows.view()?)?.is_some() {
             return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
         }
-        self.shared = Some(GroupStores::open(&self.disk, &self.stores, rows.clone(), groups)?);
+        let file: Arc<dyn OrderedStore> = rows.clone();
+        for (group, index) in &self.applied_min {
+            check_applied(&GroupRows::open(&file, *group, self.stores.all_tables())?, *index)?;
+        }
+        self.shared = Some(GroupStores::open(&self.disk, &self.stores, file, groups)?);
         self.shared_rows = Some(rows);
         Ok(())
     }
@@ -238,6 +262,14 @@ impl StateFiles {
     fn shared(&self) -> &GroupStores {
         self.shared.as_ref().expect("a member with several groups has the shared file")
     }
+}
+
+fn check_applied(rows: &dyn OrderedStore, index_min: Index) -> Result<(), StateError> {
+    let applied = applied_mark(&*rows.view()?)?.map_or(Index::ZERO, |mark| mark.position.index);
+    if applied < index_min {
+        return Err(StateError::Invalid("the state file is missing, or older than the start of the log".to_owned()));
+    }
+    Ok(())
 }
 
 pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<RowStore>, StoreError> {

@@ -331,3 +331,58 @@ fn the_scrub_repairs_each_state_file_before_the_next_is_corrupt() {
         expect_cold_value(&mut cluster, member);
     }
 }
+
+/// Starts a cluster of one member, with records in segment files that its log no longer has.
+fn start_alone() -> Cluster {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    cluster.flag("--consensus-snapshot-entries=1");
+    cluster.launch(0);
+    cluster.await_ready(0);
+    command(&cluster, "topic create t", "").unwrap();
+    for _ in 0..3 {
+        let before = segment_bytes(&cluster, 0);
+        command(&cluster, "produce t", "x").unwrap();
+        until("it has flushed", || (segment_bytes(&cluster, 0) > before).then_some(()));
+    }
+    cluster
+}
+
+#[test]
+fn the_only_member_keeps_its_segments_when_its_state_file_is_missing() {
+    let mut cluster = start_alone();
+    cluster.kill(0);
+    let before = segment_bytes(&cluster, 0);
+    remove(&cluster.data(0).join(STATE));
+    cluster.launch(0);
+    until("it refuses to start", || cluster.exited(0));
+    assert!(cluster.log_text(0).contains("left in place"), "{}", cluster.log_tail(0));
+    assert_eq!(segment_bytes(&cluster, 0), before);
+}
+
+#[test]
+fn a_founder_that_started_alone_repairs_its_state_from_later_members() {
+    let mut cluster = start_alone();
+    write(&cluster, 0, "0", &value(0));
+    let endpoint = cluster.endpoints().remove(0);
+    for _ in 0..2 {
+        let member = cluster.reserve();
+        let name = format!("m{member}");
+        let peers = cluster.peer_addrs();
+        until("the member is added", || {
+            triune(&[&"member", &"add", &name, &"--peer-addr", &peers[member], &"--endpoints", &endpoint]).ok()
+        });
+        cluster.start_by(member, &[("--join", peers[0].clone())]);
+        cluster.launch(member);
+        cluster.await_ready(member);
+    }
+    until("all three vote", || {
+        let list = triune(&[&"member", &"list", &"--endpoints", &endpoint]).ok()?;
+        (list.matches("voter").count() == 3).then_some(())
+    });
+
+    cluster.kill(0);
+    edit(&cluster.data(0).join(STATE), |bytes, _| bytes.fill(0));
+    cluster.launch(0);
+    cluster.await_log(0, "moved a corrupt state file aside");
+    assert_eq!(until("a read succeeds", || lookup(&cluster, 0, 0)), value(0));
+}

@@ -265,6 +265,8 @@ pub enum Output {
     Stuck(Vec<NodeId>),
     /// The members that are [`Condition::Slow`] or worse, possibly this one. Their clients are better off elsewhere.
     Slow(Vec<NodeId>),
+    /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
+    OutOfService(Vec<NodeId>),
     /// The progress of all replicas of `member`, which may be this one. It is repeated at least once a second.
     Replicas { member: NodeId, replicas: Vec<ReplicaProgress> },
     /// The link to this peer has closed.

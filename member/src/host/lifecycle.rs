@@ -56,6 +56,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// It exceeds [`LAST_TASKS_TIMEOUT`], so a successor that was already stopping for its own repair has said so by then.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a removed member keeps answering clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for queued messages to peers.
@@ -313,7 +315,7 @@ impl Lifecycle {
             Some(reason) = failures.next() => Some(reason),
             _ = self.stop.wait_for(|stop| *stop) => None,
             _ = driver.exited() => None,
-            group = repairable_corruption(&self.signals, &self.host.bridge) => {
+            group = repairable_corruption(&self.signals, &self.host.bridge, &*self.transport) => {
                 corrupt = Some(group);
                 None
             }
@@ -433,18 +435,39 @@ impl Lifecycle {
     }
 }
 
-/// Waits until a background read finds a corrupt state file, and returns one of its groups.
+/// Waits until a background read has found a corrupt state file and the others can replace it. Returns one of its groups.
 ///
-/// The only member of a cluster has no other copy, and could not start again. So it goes on serving what it can read.
-async fn repairable_corruption(signals: &Signals, bridge: &Bridge) -> GroupId {
+/// Until then this copy may be the last, so the member goes on serving what it can read.
+async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &dyn Transport) -> GroupId {
     let mut corrupt = signals.corrupt.subscribe();
+    let mut attempts = 0_u64;
     loop {
-        if let Some(group) = *corrupt.borrow_and_update()
-            && bridge.topology().borrow().members.iter().filter(|member| !member.learner).count() > 1
-        {
+        let found = *corrupt.borrow_and_update();
+        let Some(group) = found else {
+            let _signals_has_a_sender = corrupt.changed().await;
+            continue;
+        };
+        let topology = bridge.topology().borrow().clone();
+        let serves = |peer: NodeId| {
+            peer != topology.node && transport.is_connected(peer) && !topology.out_of_service.contains(&peer)
+        };
+        let has_other_copies = group == FIRST_GROUP
+            || topology.placement.data_rows().all(|(_, row)| !row.names(topology.node) || row.voters().any(serves));
+        if has_other_copies && topology.leader.is_some_and(serves) && topology.out_of_service.is_empty() {
             return group;
         }
-        let _signals_has_a_sender = corrupt.changed().await;
+
+        // Exponential backoff, because a successor whose file is corrupt too hands the leadership back.
+        attempts += 1;
+        if attempts.is_power_of_two() {
+            tracing::error!(%group, "serving from a corrupt state file until another member leads and none is repairing");
+            if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
+                for led in topology.led() {
+                    bridge.tell(|| Request::Resign(led)).await;
+                }
+            }
+        }
+        sleep(REPAIR_POLL_INTERVAL).await;
     }
 }
 

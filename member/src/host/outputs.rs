@@ -120,6 +120,7 @@ impl OutputSink<Output> for Outputs {
             Output::ShortOfSpace(groups) => self.bridge.update_topology(|topology| topology.short = groups),
             Output::Stuck(nodes) => self.bridge.update_topology(|topology| topology.stuck = nodes),
             Output::Slow(nodes) => self.bridge.update_topology(|topology| topology.slow = nodes),
+            Output::OutOfService(nodes) => self.bridge.update_topology(|topology| topology.out_of_service = nodes),
             Output::Farewell { node, addr } => self.peers.keep_removed(node, &addr),
             Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));

@@ -508,6 +508,7 @@ impl Cluster {
             | Output::Replicas { .. }
             | Output::Disconnected(_)
             | Output::Slow(_)
+            | Output::OutOfService(_)
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }

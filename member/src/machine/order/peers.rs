@@ -27,6 +27,7 @@ use crate::machine::queues::{ToClock, ToEdge, Turn};
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     received: BTreeMap<NodeId, Received>,
+    published_out_of_service: Vec<NodeId>,
     sent_availability: Availability,
     sent_replicas: Vec<ReplicaProgress>,
     /// When `sent_replicas` is sent again, even if it has not changed.
@@ -125,8 +126,18 @@ impl Order {
             self.on_peer_progress(turn.now, from, &replicas);
             turn.output(Output::Replicas { member: from, replicas });
         }
+        self.publish_out_of_service(turn);
         self.on_health_report(turn, from, health);
         self.step_clocks(turn, ToClock::Report(from, clocks));
+    }
+
+    fn publish_out_of_service(&mut self, turn: &mut Turn<'_>) {
+        let peers = self.peers.iter().filter(|(_, availability)| availability.is_stopping || availability.is_repairing);
+        let peers: Vec<_> = peers.map(|(peer, _)| peer).collect();
+        if peers != self.peers.published_out_of_service {
+            self.peers.published_out_of_service.clone_from(&peers);
+            turn.output(Output::OutOfService(peers));
+        }
     }
 
     pub(super) fn on_peer_down(&mut self, turn: &mut Turn<'_>, peer: NodeId) {

@@ -386,3 +386,19 @@ fn a_founder_that_started_alone_repairs_its_state_from_later_members() {
     cluster.await_log(0, "moved a corrupt state file aside");
     assert_eq!(until("a read succeeds", || lookup(&cluster, 0, 0)), value(0));
 }
+
+#[test]
+fn a_corrupt_row_on_every_member_does_not_stop_the_cluster() {
+    let cluster = start_with_cold_value("--storage-scrub-interval-ms=1");
+    (0..3).for_each(|member| cluster.pause(member));
+    for member in 0..3 {
+        assert!(flip(&cluster.data(member).join(STATE), b"precious", 0) > 0);
+    }
+    (0..3).for_each(|member| cluster.resume(member));
+
+    let has_retired = |member: usize| cluster.data(member).join("retired-state-1").exists();
+    let waits = |member: usize| cluster.log_text(member).matches("serving from a corrupt state file").count() >= 3;
+    until("each has decided", || (0..3).all(|member| has_retired(member) || waits(member)).then_some(()));
+    let member = (0..3).find(|member| !has_retired(*member)).expect("one member keeps its state");
+    write(&cluster, member, "0", &value(0));
+}

@@ -64,7 +64,7 @@ fn a_blocked_read_does_not_hold_back_invalidations() {
 
 #[test]
 fn a_client_drops_everything_when_changes_may_be_lost() {
-    for gap in ["election", "not following", "link timeout", "snapshot", "too many keys"] {
+    for gap in ["election", "not following", "silence", "snapshot", "too many keys"] {
         let (mut cluster, [writer, ..]) = start(&settings());
         let reader = tracker(&mut cluster, 1, "");
         cluster.check(reader, "GET k", "_");
@@ -75,10 +75,7 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         match gap {
             "election" => cluster.elect(2),
             "not following" => cluster.step(1, Input::Following(FIRST, false)),
-            "link timeout" => {
-                cluster.nodes[1].isolated = true;
-                cluster.advance(12_000);
-            }
+            "silence" => cluster.nodes[1].isolated = true,
             "snapshot" => cluster.step(1, Input::DurableInstalled),
             _ => set_long_key(&mut cluster, writer, 1 << 20),
         }

@@ -88,8 +88,10 @@ pub(crate) struct Clients {
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
     /// For each group that is between two owners, the number of the one whose publications have all arrived.
     ended_owners: BTreeMap<GroupId, u64>,
-    /// Whether this member followed all groups at the last check.
-    was_following: bool,
+    /// Whether the invalidations of all groups reached this member at the last check.
+    had_contact: bool,
+    /// The last check without tracking clients. Until then an owner may have been silent because nobody probed it.
+    untracked_at: Nanos,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
     /// Near copies: replies to frequent reads, which the owners have lent to this member.
@@ -123,7 +125,8 @@ impl Clients {
             pause: None,
             subscribers: BTreeMap::new(),
             ended_owners: BTreeMap::new(),
-            was_following: true,
+            had_contact: true,
+            untracked_at: now,
             announced_master: None,
             copies: Copies::default(),
             tracking: Tracking::default(),
@@ -309,13 +312,20 @@ impl Clients {
     }
 
     /// Ends subscriptions and client-side caches while this member does not follow a group. [`Self::check_deadline`]
-    /// ends the blocking commands.
+    /// ends the blocking commands. The caches also end after a short silence of an owner.
     pub(crate) fn check_following(&mut self) {
         let is_following = self.router.groups().all(|group| self.router.is_following(group));
+        let now = self.router.time.now;
+        if !self.has_trackers() {
+            self.untracked_at = now;
+        }
+        let is_silent = now.since(self.untracked_at) >= TRACKING_SILENCE_MAX
+            && self.router.groups().any(|group| self.router.owner_silence(group) >= TRACKING_SILENCE_MAX);
+        let has_contact = is_following && !is_silent;
         // Clients also drop their caches at the end. Meanwhile they may have cached values that they read through other
         // members, and this member has missed the changes of those.
-        if is_following != self.was_following {
-            self.was_following = is_following;
+        if has_contact != self.had_contact {
+            self.had_contact = has_contact;
             self.tracking.invalidate_everything();
         }
         if !is_following {
@@ -408,5 +418,7 @@ const ANONYMOUS_BYTES_MAX: usize = 192 << 10;
 
 /// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
 const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
+/// The silence of an owner after which clients drop their caches.
+const TRACKING_SILENCE_MAX: Nanos = Nanos::from_secs(3);
 /// What Sentinel clients call the master's name.
 const SENTINEL_SERVICE: &str = "triune";

@@ -89,7 +89,7 @@ fn small() -> impl Strategy<Value = ZabMsg> {
                 }
                 2 => ZabMsg::NewEpoch { epoch, lifted: flag },
                 3 => ZabMsg::Outdated { accepted: epoch },
-                4 => ZabMsg::Pull { epoch, after: last, kind: crate::PullKind::Probe },
+                4 => ZabMsg::Pull { epoch, after: last, kind: PullKind::Probe },
                 5 => ZabMsg::Trunc { epoch, sync, to: last },
                 6 => ZabMsg::NewLeader { epoch, sync, last, round: n },
                 7 => ZabMsg::AckLeader { epoch, sync, last: index },

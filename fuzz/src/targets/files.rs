@@ -16,9 +16,10 @@ use super::{PAYLOAD, crc_of, join, len_at, seal, split};
 
 pub(super) const WAL_DIR: &str = "wal";
 const BLOCK: usize = 512;
+const SEGMENT_BYTES: usize = 8 << 10;
 
 pub(super) fn wal_config() -> WalConfig {
-    WalConfig { segment_bytes: 8 << 10, reserve: false, ..WalConfig::default() }
+    WalConfig { segment_bytes: SEGMENT_BYTES as _, reserve: false, ..WalConfig::default() }
 }
 
 /// The input is up to three segments. Every entry that recovery reports as intact is then read.
@@ -27,6 +28,10 @@ pub(super) fn wal(input: &[u8]) -> bool {
     disk.create_dir_all(WAL_DIR).unwrap();
     for (seq, segment) in (1..=3).zip(split(input)) {
         let mut segment = segment.to_vec();
+        // An input of whole blocks leaves out the unused ones. Any other stands for a truncated file.
+        if segment.len().is_multiple_of(BLOCK) {
+            segment.resize(segment.len().max(SEGMENT_BYTES), 0);
+        }
         seal_segment(&mut segment);
         write_file(&disk, &format!("{WAL_DIR}/{seq:016x}.seg"), &segment);
     }

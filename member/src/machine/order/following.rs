@@ -12,6 +12,7 @@
 //! Lag does not count. A replica that applies entries as they arrive is following, however late they are.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use triune_consensus::{Index, View};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -68,8 +69,10 @@ impl Order {
             self.following.fault = fault;
             turn.queues.edge.push_back(ToEdge::StorageFault(fault));
         }
-        for group in Vec::from_iter(self.slots.keys().copied()) {
+        let mut start = Bound::Unbounded;
+        while let Some((&group, _)) = self.slots.range((start, Bound::Unbounded)).next() {
             self.review_following_of(turn, group, health);
+            start = Bound::Excluded(group);
         }
     }
 

@@ -16,7 +16,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::buf::Limit;
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 
 use crate::{Channel, FrameParts, Lane};
 
@@ -148,6 +149,13 @@ impl FrameDecoder {
             self.buffer.reserve((missing.min(growth_max) + SPARE_BYTES).max(READ_BYTES));
         }
         &mut self.buffer
+    }
+
+    /// Like [`Self::space`], but within a fragmented frame it ends soon after the arriving fragment. Whatever is read of
+    /// the next one has to be moved to the front of the buffer.
+    pub(super) fn read_space(&mut self) -> Limit<&mut BytesMut> {
+        let limit = if self.partial.is_empty() { usize::MAX } else { self.missing() + SPARE_BYTES };
+        self.space().limit(limit)
     }
 
     /// The next whole frame; `None` when more bytes are needed.
@@ -328,11 +336,12 @@ mod tests {
             let (mut decoder, mut rest) = (FrameDecoder::new(Lane::Main, 1 << 20), wire.as_slice());
             let (mut frames, mut copied) = (Vec::new(), 0);
             while !rest.is_empty() {
-                let (before, space) = (decoder.buffer.as_ptr(), decoder.space());
+                let (before, mut space) = (decoder.buffer.as_ptr(), decoder.read_space());
                 // The first frame has to earn its room.
-                copied += if frames.is_empty() || space.as_ptr() == before { 0 } else { space.len() };
-                let count = rest.len().min(space.capacity() - space.len());
-                space.extend_from_slice(rest.split_off(..count).unwrap());
+                copied +=
+                    if frames.is_empty() || space.get_ref().as_ptr() == before { 0 } else { space.get_ref().len() };
+                let count = rest.len().min(space.chunk_mut().len());
+                space.put_slice(rest.split_off(..count).unwrap());
                 frames.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
             }
             assert!(frames.len() == 40 && copied < wire.len() / 8, "{copied} bytes of frames of {size}");

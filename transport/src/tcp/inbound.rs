@@ -365,8 +365,9 @@ async fn read_until_end(
     deliver(shared, &mut events).await;
     loop {
         // Cancel safe: what a read brought is in the decoder before anything else is awaited.
+        let mut space = decoder.read_space();
         let read = tokio::select! {
-            read = stream.read_buf(decoder.space()) => read,
+            read = stream.read_buf(&mut space) => read,
             _ = &mut *replaced => return End::Replaced,
         };
         match read {

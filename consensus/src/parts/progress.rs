@@ -54,6 +54,8 @@ pub(crate) struct Sending {
     /// Whether the last chunk was below the size limit. Such a chunk ends a part of the snapshot, and the peer may
     /// already have the next part. So the next chunk waits for the reply, which says where to continue.
     pub(crate) sent_short_chunk: bool,
+    /// Whether the offer was repeated as a loss probe, and the peer has not replied since.
+    pub(crate) is_probing: bool,
     /// The pending disk read of the next chunk.
     pub(crate) reading: Option<FetchId>,
     /// When the peer last made progress. The offer is repeated after a timeout.
@@ -454,11 +456,13 @@ impl Progress {
             hash.age(heard_at);
         });
         hash.flag(catch_up_snapshots.is_some()); // The count affects only timing.
-        hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, sent_short_chunk, reading, moved_at }| {
+        hash.option(sending.as_ref(), |hash, sending| {
+            let Sending { meta, kept, sent, sent_short_chunk, is_probing, reading, moved_at } = sending;
             hash.meta(meta);
             hash.option(*kept, StateHash::number);
             hash.number(*sent);
             hash.flag(*sent_short_chunk);
+            hash.flag(*is_probing);
             hash.option(*reading, |hash, req| hash.number(req.0));
             hash.age(*moved_at);
         });

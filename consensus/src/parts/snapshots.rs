@@ -104,13 +104,16 @@ impl Snapshots {
             return;
         }
         let now = send_context.now;
-        let Some(sending) = peer.sending.as_ref() else {
+        let Some(sending) = peer.sending.as_mut() else {
             self.begin(send_context, node, peer, base, out);
             return;
         };
-        // A chunk or its reply may be lost. The answer to a new offer says where to continue.
+        // A chunk may be lost, or only slow. A repeated offer queues behind it, so the reply tells which.
         if now.since(sending.moved_at) >= send_context.cfg.election_min {
-            Self::offer(send_context, node, peer, out);
+            sending.is_probing = true;
+            sending.reading = None;
+            sending.moved_at = now;
+            send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
         }
         if self.rate_limit.may_send(now, send_context.cfg.heartbeat) {
             read_chunk(send_context.cfg, peer, fetches, out);
@@ -132,8 +135,15 @@ impl Snapshots {
             Some(meta) if meta.mark.position.index >= at_least => {
                 let meta = meta.clone();
                 let moved_at = send_context.now;
-                peer.sending =
-                    Some(Sending { meta, kept: None, sent: 0, sent_short_chunk: false, reading: None, moved_at });
+                peer.sending = Some(Sending {
+                    meta,
+                    kept: None,
+                    sent: 0,
+                    sent_short_chunk: false,
+                    is_probing: false,
+                    reading: None,
+                    moved_at,
+                });
                 Self::offer(send_context, node, peer, out);
             }
             _ if !self.taking && send_context.now >= self.ask_at => {
@@ -237,6 +247,11 @@ impl Snapshots {
             return;
         }
 
+        // Without progress, the reply to a loss probe counts like that to the first offer.
+        let was_probing = std::mem::take(&mut sending.is_probing);
+        if was_probing && sending.kept.is_some_and(|kept| upto <= kept) {
+            sending.kept = None;
+        }
         match sending.kept {
             // The answer to an offer.
             None => {
@@ -297,7 +312,7 @@ impl Snapshots {
 
 /// Asks the embedder for the peer's next chunk, if the window has room.
 fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: &mut Effects<M>) {
-    let Some(sending) = peer.sending.as_mut().filter(|sending| sending.reading.is_none()) else {
+    let Some(sending) = peer.sending.as_mut().filter(|sending| sending.reading.is_none() && !sending.is_probing) else {
         return;
     };
     let Some(kept) = sending.kept else {
@@ -584,6 +599,36 @@ mod tests {
     #[test]
     fn a_skip_may_end_inside_a_chunk_in_flight() {
         (21..200).for_each(|end| assert!(transfer(0, 20..end) <= 20 + 40 + 200 - end as usize));
+    }
+
+    /// Times out with 40 bytes in flight, then reports `stored` bytes. Returns the offset of the next chunk.
+    fn offset_after_timeout(stored: u64) -> u64 {
+        let cfg = Config { chunk_bytes_max: 10, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let start = SendContext { cfg: &cfg, now: Nanos::ZERO, epoch: Epoch(1), after: IoSeq::default() };
+        let node = NodeId(2);
+        let mut peer = Progress::new(Index::ZERO, Nanos::ZERO);
+        let mut snapshots = Snapshots::default();
+        let mut out = Effects::<Msg>::default();
+        peer.snapshot();
+        snapshots.on_taken(&start, Some(SnapshotMeta { bytes: 200, ..SnapshotMeta::default() }));
+        snapshots.drive(&start, node, &mut peer, Index::ZERO, &mut Fetches::default(), &mut out);
+        Snapshots::on_chunk_reply(&start, node, &mut peer, Position::ZERO, 0, &mut out);
+        peer.sending.as_mut().unwrap().sent = 40;
+
+        let later = SendContext { now: cfg.election_min, ..start };
+        snapshots.drive(&later, node, &mut peer, Index::ZERO, &mut Fetches::default(), &mut out);
+        Snapshots::on_chunk_reply(&later, node, &mut peer, Position::ZERO, stored, &mut out);
+        peer.sending.unwrap().sent
+    }
+
+    #[test]
+    fn slow_chunks_are_not_retransmitted() {
+        assert_eq!(offset_after_timeout(10), 40);
+    }
+
+    #[test]
+    fn lost_chunks_are_retransmitted() {
+        assert_eq!(offset_after_timeout(0), 0);
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! mq/<topic>-<n>.log    the queue's segment files of group 0; those of another group are in mq/<id>/
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
-//! retired-state-<n>/    a corrupt state file with its segment files, kept for an operator
+//! retired-state-<n>/    a corrupt state file, if there was one, and its segment files, kept for an operator
 //! ```
 //!
 //! A *group* is one replicated log, and its *store* has the state after the applied entries. The *disk ID* is a random
@@ -91,10 +91,7 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
 /// # Errors
 /// If the disk fails. The state file moves last, so the next start finds it corrupt again.
 pub fn retire_state(disk: &dyn Disk, group: u32) -> Result<String, DiskError> {
-    let prefix = format!("{RETIRED}state-");
-    let last = disk.list("")?.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok()).max();
-    let target = format!("{prefix}{}", u64::from(last.unwrap_or(0)) + 1);
-
+    let target = next_retired_state(disk)?;
     let mut segments = match disk.list(MQ) {
         Err(DiskError::NotFound { .. }) => Vec::new(),
         names => names?,
@@ -106,6 +103,36 @@ pub fn retire_state(disk: &dyn Disk, group: u32) -> Result<String, DiskError> {
     move_durably(disk, &segments, &target)?;
     move_durably(disk, &[state], &target)?;
     Ok(target)
+}
+
+/// Moves the segment files of `groups` into a new directory, and returns its name, or `None` if they have no files.
+///
+/// # Errors
+/// If the disk fails. Calling again is safe.
+pub fn retire_segments(disk: &dyn Disk, groups: &[u32]) -> Result<Option<String>, DiskError> {
+    let mut paths = Vec::new();
+    for name in disk.list(MQ)? {
+        let path = format!("{MQ}/{name}");
+        let is_retired = match name.parse::<u32>() {
+            Ok(group) => groups.contains(&group) && !disk.list(&path)?.is_empty(),
+            Err(_) => groups.contains(&0),
+        };
+        if is_retired {
+            paths.push(path);
+        }
+    }
+    if paths.is_empty() {
+        return Ok(None);
+    }
+    let target = next_retired_state(disk)?;
+    move_durably(disk, &paths, &target)?;
+    Ok(Some(target))
+}
+
+fn next_retired_state(disk: &dyn Disk) -> Result<String, DiskError> {
+    let prefix = format!("{RETIRED}state-");
+    let last = disk.list("")?.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok()).max();
+    Ok(format!("{prefix}{}", u64::from(last.unwrap_or(0)) + 1))
 }
 
 /// Moves entries of one directory to the same paths under `target`. A power loss leaves each with at least one name.
@@ -153,6 +180,23 @@ mod tests {
         assert_eq!(disk.list("retired-00000000000000ab").unwrap(), ["groups", "identity", "wal"]);
         assert_eq!(disk.list("retired-00000000000000ab/groups/0").unwrap(), ["file"]);
         assert_eq!(Identity::load(&disk).unwrap(), None);
+    }
+
+    #[test]
+    fn only_the_segments_of_the_given_groups_are_retired() {
+        let disk = populated();
+        for dir in [MQ, "mq/1", "mq/2"] {
+            disk.create_dir_all(dir).unwrap();
+            disk.open(&format!("{dir}/a.log"), OpenMode::Create).unwrap();
+        }
+        disk.create_dir_all("mq/3").unwrap();
+
+        assert_eq!(retire_segments(&disk, &[3]).unwrap(), None);
+        assert_eq!(retire_segments(&disk, &[1]).unwrap().unwrap(), "retired-state-1");
+        assert_eq!(disk.list("retired-state-1/mq/1").unwrap(), ["a.log"]);
+        assert_eq!(retire_segments(&disk, &[0]).unwrap().unwrap(), "retired-state-2");
+        assert_eq!(disk.list("retired-state-2/mq").unwrap(), ["a.log"]);
+        assert_eq!(disk.list("mq/2").unwrap(), ["a.log"]);
     }
 
     #[test]

@@ -30,7 +30,7 @@ use super::end::{End, state_failed};
 use super::random::random_id;
 use super::restore;
 use super::settings::Settings;
-use super::state_files::StateFiles;
+use super::state_files::{OnLostState, StateFiles};
 use crate::error::{OlderFormat, StateError};
 use crate::format::mark::applied_mark;
 use crate::formation::list_hash;
@@ -412,22 +412,36 @@ pub(super) fn open(
             end => end,
         })?;
     }
-    let had_state = disk.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).is_ok();
-    let mut applied_min = BTreeMap::new();
-    if !can_fetch_state(stream, identity, settings) {
-        applied_min.extend(found.streams.iter().map(|(id, log)| (GroupId(id.0), log.base.index)));
+    let first_path = layout::group_state(FIRST_GROUP.0);
+    let is_first_missing = stream.last.index > Index::ZERO && is_missing_or_empty(&**disk, &first_path);
+    if is_first_missing {
+        warn_of_missing_state(&first_path);
     }
-    let mut files =
-        StateFiles::open_first(disk, stores, applied_min).map_err(|error| state_failed(FIRST_GROUP, &error))?;
+    let needs_shared = found.streams.iter().any(|(id, log)| id.0 != FIRST_GROUP.0 && log.last.index > Index::ZERO);
+    if needs_shared && is_missing_or_empty(&**disk, layout::SHARED_STATE) {
+        warn_of_missing_state(layout::SHARED_STATE);
+    }
+    let on_lost_state =
+        if can_fetch_state(stream, identity, settings) { OnLostState::Repair } else { OnLostState::Refuse };
+    let mut files = StateFiles::open_first(disk, stores, &found.streams, on_lost_state)
+        .map_err(|error| state_failed(FIRST_GROUP, &error))?;
     let (applied, members) =
         read_state(&**files.get(FIRST_GROUP)).map_err(|error| state_failed(FIRST_GROUP, &error))?;
     if settings.groups > 1 {
         files.open_shared(settings.groups).map_err(|error| state_failed(GroupId(1), &error))?;
     }
-    let has_lost_members =
-        members.is_empty() && (stream.base.index > Index::ZERO || (stream.last.index > Index::ZERO && !had_state));
+    let has_lost_members = members.is_empty() && (stream.base.index > Index::ZERO || is_first_missing);
     let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
     Ok(Stored { wal, logs, files, members, has_lost_members })
+}
+
+fn is_missing_or_empty(disk: &dyn Disk, path: &str) -> bool {
+    let len = disk.open(path, OpenMode::Read).and_then(|file| file.len());
+    matches!(len, Ok(0) | Err(DiskError::NotFound { .. }))
+}
+
+fn warn_of_missing_state(path: &str) {
+    tracing::warn!(path, "a state file is missing or empty; it must be rebuilt from the log or from a snapshot");
 }
 
 /// Returns group 0's applied position and its member table, if it has applied anything.

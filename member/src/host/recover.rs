@@ -30,7 +30,7 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 
 use super::data_dir;
 use super::random::random_id;
-use super::state_files::StateFiles;
+use super::state_files::{OnLostState, StateFiles};
 use crate::api::FIRST_GROUP;
 use crate::error::OlderFormat;
 use crate::format::mark::applied_mark;
@@ -180,12 +180,15 @@ fn force_log(
     // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
+    let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Refuse).context(UNREADABLE)?;
     // The log has one *stream* for each group, under the group's number. Those of the data groups are the highest.
     let mut streams = found.streams;
     let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
     let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
     // This checks the files of every group, because the only member of the new cluster could not start without them.
-    let mut files = StateFiles::open(disk, stores, global_groups).context(UNREADABLE)?;
+    if global_groups > 1 {
+        files.open_shared(global_groups).context(UNREADABLE)?;
+    }
     let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP)).context(UNREADABLE)?;
     // A *mark* says how far a group's state file has applied its log.
     let mut marks = BTreeMap::new();

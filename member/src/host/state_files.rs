@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use triune_consensus::Index;
 use triune_storage::{
-    Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RedbConfig, RedbStore, StateFile, StoreError, layout,
+    Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RecoveredStream, RedbConfig, RedbStore, StateFile, StoreError,
+    StreamId, layout,
 };
 use triune_transport::GroupId;
 
@@ -37,8 +38,18 @@ pub struct StateFiles {
     /// The other groups. `None` in a cluster of one group.
     shared: Option<GroupStores>,
     shared_rows: Option<Arc<RowStore>>,
-    /// The index that each group in the shared file must have applied when that file is opened.
-    applied_min: BTreeMap<GroupId, Index>,
+    /// The base of the log of each group in the shared file, as of the start.
+    log_bases: BTreeMap<GroupId, Index>,
+    on_lost_state: OnLostState,
+}
+
+/// What to do with a group that has no state, although its log cannot be replayed from the first entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnLostState {
+    /// Fail, and leave its chunks in place.
+    Refuse,
+    /// Move its chunks aside and open it, so that another member can send a snapshot.
+    Repair,
 }
 
 /// The rows of one store file.
@@ -56,33 +67,43 @@ impl StateFiles {
     /// # Errors
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
-        let mut files = Self::open_first(disk, stores, BTreeMap::new())?;
+        let mut files = Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Refuse)?;
         if groups > 1 {
             files.open_shared(groups)?;
         }
         Ok(files)
     }
 
-    /// Opens or creates the file of group 0.
-    ///
-    /// Opening a group deletes the chunks that its rows do not list. So a file with a group that is behind its index in
-    /// `applied_min` is refused before that.
+    /// Opens or creates the file of group 0. It is checked against `logs`, and so is the shared file when that is opened.
     pub(super) fn open_first(
         disk: &Arc<dyn Disk>,
         stores: &StoreList,
-        mut applied_min: BTreeMap<GroupId, Index>,
+        logs: &BTreeMap<StreamId, RecoveredStream>,
+        on_lost_state: OnLostState,
     ) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
         // The log is released once the file has its entries, so the whole path to the file must survive a power loss.
         disk.sync_dir(layout::GROUPS).map_err(StoreError::from)?;
         disk.sync_dir("").map_err(StoreError::from)?;
         let first_rows = open_rows(disk, stores, &layout::group_state(FIRST_GROUP.0))?;
-        if let Some(index) = applied_min.remove(&FIRST_GROUP) {
-            check_applied(&*first_rows, index)?;
+        let mut log_bases: BTreeMap<_, _> = logs.iter().map(|(id, log)| (GroupId(id.0), log.base.index)).collect();
+        if let Some(base) = log_bases.remove(&FIRST_GROUP)
+            && is_state_lost(&*first_rows, base)?
+        {
+            preserve_chunks(&**disk, &[FIRST_GROUP.0], on_lost_state)?;
         }
         let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
         let disk = Arc::clone(disk);
-        Ok(Self { disk, stores: stores.clone(), first, first_rows, shared: None, shared_rows: None, applied_min })
+        Ok(Self {
+            disk,
+            stores: stores.clone(),
+            first,
+            first_rows,
+            shared: None,
+            shared_rows: None,
+            log_bases,
+            on_lost_state,
+        })
     }
 
     /// Opens or creates the file of a data group, unless it is open.
@@ -134,8 +155,14 @@ impl StateFiles {
             return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
         }
         let file: Arc<dyn OrderedStore> = rows.clone();
-        for (group, index) in &self.applied_min {
-            check_applied(&GroupRows::open(&file, *group, self.stores.all_tables())?, *index)?;
+        let mut lost = Vec::new();
+        for (group, base) in &self.log_bases {
+            if is_state_lost(&GroupRows::open(&file, *group, self.stores.all_tables())?, *base)? {
+                lost.push(group.0);
+            }
+        }
+        if !lost.is_empty() {
+            preserve_chunks(&*self.disk, &lost, self.on_lost_state)?;
         }
         self.shared = Some(GroupStores::open(&self.disk, &self.stores, file, groups)?);
         self.shared_rows = Some(rows);
@@ -264,10 +291,23 @@ impl StateFiles {
     }
 }
 
-fn check_applied(rows: &dyn OrderedStore, index_min: Index) -> Result<(), StateError> {
+/// Whether a group has no state, although its log has released entries. A state from before `log_base` is an error.
+fn is_state_lost(rows: &dyn OrderedStore, log_base: Index) -> Result<bool, StateError> {
     let applied = applied_mark(&*rows.view()?)?.map_or(Index::ZERO, |mark| mark.position.index);
-    if applied < index_min {
-        return Err(StateError::Invalid("the state file is missing, or older than the start of the log".to_owned()));
+    if applied > Index::ZERO && applied < log_base {
+        return Err(StateError::Invalid("the state file is older than the start of the log".to_owned()));
+    }
+    Ok(applied < log_base)
+}
+
+/// Keeps the chunks of groups that have lost their state. Opening a group deletes the chunks that its rows do not list,
+/// and these may be the last copy.
+fn preserve_chunks(disk: &dyn Disk, groups: &[u32], on_lost_state: OnLostState) -> Result<(), StateError> {
+    if on_lost_state == OnLostState::Refuse {
+        return Err(StateError::Invalid("the state file is missing or empty".to_owned()));
+    }
+    if let Some(aside) = layout::retire_segments(disk, groups).map_err(StoreError::from)? {
+        tracing::error!(?groups, aside, "moved the files of a lost state aside; delete them after the repair");
     }
     Ok(())
 }

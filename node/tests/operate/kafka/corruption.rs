@@ -240,6 +240,20 @@ fn a_member_with_corrupt_state_files_votes_but_serves_only_after_a_snapshot() {
     scenario.expect_repair();
 }
 
+#[test]
+fn the_segments_of_a_missing_state_file_are_moved_aside() {
+    let mut scenario = Scenario::new(Groups::One);
+    let segments = scenario.files(".log");
+    assert!(!segments.is_empty());
+    for harm in [Harm::Delete, Harm::Empty] {
+        scenario.harm(&[STATE], harm);
+        scenario.cluster.await_log(HARMED, "a state file is missing or empty");
+        let aside = scenario.cluster.data(HARMED).join("retired-state-1");
+        until("the segments are moved aside", || segments.iter().all(|file| aside.join(file).exists()).then_some(()));
+    }
+    scenario.expect_repair();
+}
+
 fn harm_every_file(groups: Groups) {
     use Harm::{Delete, Empty, Flip, OlderCopy, OtherMembersCopy, Swap, Truncate, Zero, ZeroTail};
 
@@ -356,6 +370,17 @@ fn the_only_member_keeps_its_segments_when_its_state_file_is_missing() {
     cluster.launch(0);
     until("it refuses to start", || cluster.exited(0));
     assert!(cluster.log_text(0).contains("left in place"), "{}", cluster.log_tail(0));
+    assert_eq!(segment_bytes(&cluster, 0), before);
+}
+
+#[test]
+fn a_forced_recovery_keeps_the_segments_when_the_state_file_is_missing() {
+    let mut cluster = start_alone();
+    cluster.kill(0);
+    let before = segment_bytes(&cluster, 0);
+    remove(&cluster.data(0).join(STATE));
+    let error = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &cluster.data(0)]).unwrap_err();
+    assert!(error.contains("the state cannot be opened"), "{error}");
     assert_eq!(segment_bytes(&cluster, 0), before);
 }
 

@@ -56,8 +56,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
-/// It exceeds [`LAST_TASKS_TIMEOUT`], so a successor that was already stopping for its own repair has said so by then.
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// It exceeds [`LAST_TASKS_TIMEOUT`], so a peer that began its repair in one round has said so by the next.
+const REPAIR_ROUND_MS: u64 = 2_000;
 /// How long a removed member keeps answering clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for queued messages to peers.
@@ -437,7 +437,10 @@ impl Lifecycle {
 
 /// Waits until a background read has found a corrupt state file and the others can replace it. Returns one of its groups.
 ///
-/// Until then this copy may be the last, so the member goes on serving what it can read.
+/// Until then this copy may be the last, so the member continues to serve what it can read.
+///
+/// Members that decided at the same time would each count on the other's copy and vote. So they take turns, by the time
+/// of day. Clock skew can cost only availability, because a repair deletes nothing.
 async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &dyn Transport) -> GroupId {
     let mut corrupt = signals.corrupt.subscribe();
     let mut attempts = 0_u64;
@@ -447,6 +450,10 @@ async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &d
             let _signals_has_a_sender = corrupt.changed().await;
             continue;
         };
+        let now_ms = wall_ms();
+        let round = now_ms / REPAIR_ROUND_MS + 1;
+        sleep(Duration::from_millis(round * REPAIR_ROUND_MS - now_ms)).await;
+
         let topology = bridge.topology().borrow().clone();
         let serves = |peer: NodeId| {
             peer != topology.node && transport.is_connected(peer) && !topology.out_of_service.contains(&peer)
@@ -454,7 +461,12 @@ async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &d
         let has_other_copies = group == FIRST_GROUP
             || topology.placement.data_rows().all(|(_, row)| !row.names(topology.node) || row.voters().any(serves));
         if has_other_copies && topology.leader.is_some_and(serves) && topology.out_of_service.is_empty() {
-            return group;
+            let turn = round.checked_rem(topology.members.len() as u64);
+            let next = turn.and_then(|turn| topology.members.get(turn as usize));
+            if next.is_none_or(|member| member.node() == topology.node) {
+                return group;
+            }
+            continue;
         }
 
         // Exponential backoff, because a successor whose file is corrupt too hands the leadership back.
@@ -467,7 +479,6 @@ async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &d
                 }
             }
         }
-        sleep(REPAIR_POLL_INTERVAL).await;
     }
 }
 

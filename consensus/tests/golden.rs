@@ -78,6 +78,7 @@ fn raft_sends_the_released_bytes() {
         RaftMsg::ChunkReply { term, position: PREV, upto: 100 },
         RaftMsg::Suffix { term, last: LAST, ctx: 100, prev: PREV, entries: entries() },
         RaftMsg::SuffixAsk { term, at: PREV, ctx: 100, kind: PullKind::Probe },
+        RaftMsg::SnapshotRequest { term, at_least: COMMIT },
     ];
     check(include_str!("golden/raft.hex"), &messages);
 }
@@ -116,6 +117,7 @@ fn paxos_sends_the_released_bytes() {
         PaxosMsg::Offer { ballot, meta: meta() },
         PaxosMsg::Chunk { ballot, position: PREV, offset: 100, data: data() },
         PaxosMsg::ChunkReply { ballot, position: PREV, upto: 100 },
+        PaxosMsg::SnapshotRequest { ballot, at_least: COMMIT },
     ];
     check(include_str!("golden/paxos.hex"), &messages);
 }
@@ -155,6 +157,7 @@ fn zab_sends_the_released_bytes() {
         ZabMsg::Offer { epoch, meta: meta() },
         ZabMsg::Chunk { epoch, position: PREV, offset: 100, data: data() },
         ZabMsg::ChunkReply { epoch, position: PREV, upto: 100 },
+        ZabMsg::SnapshotRequest { epoch, at_least: COMMIT },
     ];
     check(include_str!("golden/zab.hex"), &messages);
 }

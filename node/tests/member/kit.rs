@@ -59,6 +59,8 @@ pub(super) struct Node {
     pub(super) fatal: Option<Fatal>,
     pub(super) drained: bool,
     pub(super) installs: usize,
+    /// Each change of whether it follows the log of a group.
+    pub(super) following: Vec<(GroupId, bool)>,
     /// Frames it sent, by channel, lost ones included.
     sent: BTreeMap<Channel, usize>,
     pub(super) sent_bytes: usize,
@@ -174,6 +176,7 @@ impl Cluster {
             fatal: None,
             drained: false,
             installs: 0,
+            following: Vec::new(),
             sent: BTreeMap::new(),
             sent_bytes: 0,
             work: Work::default(),
@@ -250,6 +253,7 @@ impl Cluster {
             fatal: None,
             drained: false,
             installs: 0,
+            following: Vec::new(),
             sent: BTreeMap::new(),
             sent_bytes: 0,
             work: Work::default(),
@@ -515,9 +519,9 @@ impl Cluster {
             | Output::ShortOfSpace(_)
             | Output::ShortOfMemory(_)
             | Output::Stuck(_)
-            | Output::Following { .. }
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}
+            Output::Following { group, is_following } => node.following.push((group, is_following)),
             Output::Fatal(fatal) => node.fatal = Some(fatal),
             Output::Drained => node.drained = true,
             other => panic!("an output this kit does not know: {other:?}"),

@@ -9,6 +9,7 @@ use triune_member::system;
 use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
+use super::files::Files;
 use super::kit::*;
 use crate::typed::{Reply, WithKv as _, read_call};
 
@@ -226,6 +227,34 @@ fn a_member_far_behind_catches_up_by_snapshot() {
     assert!(matches!(c.call(follower, put("after", "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     c.run_for(secs(1));
     c.check_digests();
+}
+
+#[test]
+fn a_member_that_has_lost_its_state_follows_the_log_only_after_the_repair() {
+    let mut c = Cluster::with(3, MemberLimits::default(), 5);
+    c.settle();
+    let leader = c.leader().unwrap();
+    for n in 0..50 {
+        c.call(leader, put(&format!("k{n}"), "v")).unwrap();
+        c.run_for(Nanos::from_millis(20));
+    }
+    let follower = c.a_follower();
+    c.run_until(|c| c.nodes[follower].disk.entries() < 50);
+    c.stop(follower);
+    c.nodes[follower].disk.files = Files::default();
+    c.nodes[follower].following.clear();
+
+    c.held_installs = Some(Vec::new());
+    c.start(follower);
+    // This is less than the timeout after which any member that applies nothing stops following.
+    c.run_for(secs(2));
+    assert_eq!(c.nodes[follower].following, [(FIRST_GROUP, false)]);
+
+    for install in c.held_installs.take().unwrap() {
+        c.step(follower, MachineInput::Request(install));
+    }
+    c.run_until(|c| c.nodes[follower].following.contains(&(FIRST_GROUP, true)));
+    assert_eq!(c.nodes[follower].installs, 1);
 }
 
 #[test]

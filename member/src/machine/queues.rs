@@ -255,7 +255,7 @@ pub(super) enum ToReplica {
     },
 }
 
-/// Why this member cannot apply entries while the others go on.
+/// Why this member cannot apply entries while the others continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StorageFault {
     /// The disk completes no write.

@@ -64,7 +64,7 @@ impl Watermark {
     }
 }
 
-/// The log must continue committing the deletions that free a full disk, and an older watermark is still true.
+/// The log must continue to commit the deletions that free a full disk, and an older watermark is still true.
 fn ignore_full_disk(result: Result<(), DiskError>) -> Result<(), DiskError> {
     match result {
         Err(DiskError::NoSpace { .. }) => Ok(()),

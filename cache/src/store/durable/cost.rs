@@ -39,6 +39,8 @@ pub struct Budget(pub u64);
 pub(crate) struct Cost {
     /// The part that the limit applies to.
     pub(crate) work: u64,
+    /// The part of `work` that depends on stored values, so that the size of the request does not bound it.
+    pub(crate) value_work: u64,
     /// The part that removes data. It is never refused, and a client cannot repeat it without adding the data again.
     pub(crate) removal: u64,
 }
@@ -198,9 +200,10 @@ impl<'a> Estimate<'a> {
         let removal = self.removal();
         if only_removes(command) {
             let work = if command.name == "lrem" { self.list_search() } else { 0 };
-            return Cost { work, removal: removal.saturating_add(request) };
+            return Cost { work, value_work: work, removal: removal.saturating_add(request) };
         }
-        Cost { work: self.work().saturating_add(request), removal }
+        let value_work = self.work();
+        Cost { work: value_work.saturating_add(request), value_work, removal }
     }
 
     /// Estimates what the command does with stored values. A command that is not listed visits the elements that it

@@ -7,8 +7,10 @@
 //! 2. A key's version is noted before the first command on it, so it is the replica's and not the trial's.
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
-//! 4. No script is refused for its work. A library's script often handles a whole backlog, so every retry would fail too.
-//!    The other writes of its `MULTI` have the usual limit.
+//! 4. A script is not refused for its reads, its removals or the number of its writes. A library's script often handles a
+//!    whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual limit on work.
+//! 5. All stores wait while the commit is applied. So there is a limit on the work that its size does not bound, such as
+//!    that of `SORT … STORE` in a loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -71,6 +73,8 @@ struct Request {
     earlier_trial_bytes: u64,
     /// The estimate of the client's writes outside scripts.
     plain_work: u64,
+    /// The estimate of what all its writes do with stored values.
+    value_work: u64,
 }
 
 /// Why a [`Draft`] cannot go on. It must be dropped.
@@ -181,6 +185,7 @@ impl Draft {
             earlier_written_bytes: self.commands.len(),
             earlier_trial_bytes: self.trial_bytes,
             plain_work: 0,
+            value_work: 0,
         };
     }
 
@@ -283,11 +288,14 @@ impl Draft {
             self.flags |= Batch::flags_of(call.command);
             let reply_cost = 4 * copy_cost((out.buffer.len() - reply_start) as u64);
             self.work = self.work.saturating_add(cost).saturating_add(reply_cost);
+            let value_work = estimate.value_work.saturating_add(spent).saturating_add(reply_cost);
+            self.request.value_work = self.request.value_work.saturating_add(value_work);
             if !keyspace.in_script && call.db < DATABASES {
                 self.request.plain_work = self.request.plain_work.saturating_add(estimate.work).saturating_add(spent);
             }
         }
-        if self.request.plain_work > self.work_max {
+        let value_work_max = self.work_max.saturating_mul(SCRIPT_WORK_FACTOR);
+        if self.request.plain_work > self.work_max || self.request.value_work > value_work_max {
             return Err(Interruption::Refused(Error::TOO_MUCH_WORK));
         }
         self.check_size().map_err(Interruption::Refused)
@@ -358,6 +366,9 @@ impl Draft {
 
 /// About 50 ms, which is well below the time after which followers start an election.
 const SHORT_WORK_MAX: u64 = 50_000_000;
+/// The multiple of the limit on work that a script's writes may spend on stored values. By default that is about 4 s,
+/// which is below the timeout of the writes that wait.
+const SCRIPT_WORK_FACTOR: u64 = 8;
 /// The memory that a trial may take for each byte of the size limit. A deletion in a trial frees nothing, and a short
 /// command such as `COPY` can add any amount.
 const TRIAL_BYTES_PER_BYTE: u64 = 8;

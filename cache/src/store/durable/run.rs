@@ -17,7 +17,7 @@
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
 //!   or its client is exempt.
 //! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
-//! - The commit of scripts is exempt: see `draft.rs`.
+//! - The commit of scripts was checked in their trial: see `draft.rs`.
 //!
 //! The part of a batch that scripts have added is its `speculation`. A *long read* is a batch that only reads, and
 //! takes too long for a turn.

@@ -137,7 +137,7 @@ impl Durable {
             }
         }
         if let Some(outcome) = txn.script_outcome(succeeded) {
-            // Scripts have a time limit in the leader's trial, and no limit on work.
+            // The leader's trial has checked the work of the scripts.
             if is_full && outcome.writes.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }

@@ -180,21 +180,35 @@ fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
 }
 
 #[test]
-fn the_limit_on_work_does_not_apply_to_scripts() {
+fn a_script_is_not_refused_for_its_reads_or_the_number_of_its_writes() {
     let mut world = World::with_list(0);
     world.log.replica.set_work_max(10_000);
     let conn = world.connect(0, 9);
-    assert_eq!(world.eval(conn, "return #redis.call('sort_ro', 'list', 'alpha')"), ":40");
-    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort', 'list', 'alpha', 'store', 'out') end"), "$-1");
+    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort_ro', 'list', 'alpha') end"), "$-1");
+    assert_eq!(world.eval(conn, "for i = 1, 1000 do redis.call('rpush', 'jobs', i) end"), "$-1");
+    assert_eq!(world.eval(conn, "for i = 1, 999 do redis.call('lpop', 'jobs') end"), "$-1");
+    world.check(conn, "LLEN jobs", ":1");
+}
+
+#[test]
+fn a_script_may_repeat_an_expensive_write_only_up_to_a_multiple_of_the_limit_on_work() {
+    let mut world = World::with_list(0);
+    // One sort takes about half of this.
+    world.log.replica.set_work_max(100_000);
+    let conn = world.connect(0, 9);
+    let sorts = |count: u32| format!("for i = 1, {count} do redis.pcall('sort', 'list', 'alpha', 'store', 'out') end");
+    assert_has(world.eval(conn, &sorts(25)), "-LIMIT the request would block the log");
+    world.check(conn, "EXISTS out", ":0");
+    assert_eq!(world.eval(conn, &sorts(8)), "$-1");
     world.check(conn, "LLEN out", ":40");
 }
 
 #[test]
 fn a_script_does_not_lift_the_limit_on_work_for_the_rest_of_its_multi() {
     let mut world = World::with_list(0);
-    world.log.replica.set_work_max(10_000);
+    world.log.replica.set_work_max(100_000);
     let conn = world.connect(0, 9);
-    let sorts = "SORT list ALPHA STORE out;".repeat(20);
+    let sorts = "SORT list ALPHA STORE out;".repeat(8);
     world.cluster.send(conn, &format!("MULTI;EVAL return 0;{sorts}EXEC"));
     assert_has(world.output(conn), "LIMIT the request would block the log");
     world.check(conn, "EXISTS out", ":0");

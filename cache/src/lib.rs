@@ -40,7 +40,7 @@
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
 //! - `SETRANGE`, `SETBIT` and `APPEND` answer OOM if the string alone would exceed both `maxmemory` and 1 MiB.
 //! - The result of `SORT` is at most 512 MiB.
-//! - In a durable database a string grows in place up to 32 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
+//! - In a durable database a string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
 //!   commands that add data answer OOM.
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 //! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.

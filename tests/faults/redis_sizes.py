@@ -103,7 +103,7 @@ def script_changes(redis):
 
 
 def string_changed_in_place(redis):
-    assert redis.setrange("k", 32 * MIB - 1, "x") == 32 * MIB
+    assert redis.setrange("k", 64 * MIB - 1, "x") == 64 * MIB
 
 
 def multi_work(redis):

@@ -274,7 +274,23 @@ fn a_pipeline_stops_at_a_blocked_command_and_a_transaction_runs_whole_or_not_at_
 
 #[test]
 fn a_string_cannot_outgrow_a_row() {
-    assert!(Replica::default().run("SETRANGE k 33554432 x").contains("32 MiB"));
+    assert!(Replica::default().run("SETRANGE k 67108864 x").contains("64 MiB"));
+}
+
+#[test]
+fn a_string_grows_beyond_32_mib_except_in_an_entry_of_revision_7() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE k 33554431 x");
+    for (command, reply) in [
+        ("APPEND k x", ":33554433"),
+        ("SETRANGE k 33554433 x", ":33554434"),
+        ("SETBIT k 268435472 1", ":0"),
+        ("BITFIELD k SET u8 #33554435 1", "*1 :0"),
+    ] {
+        let old = replica.state.apply(&Batch { revision: 7, ..batch(command) }, STAMP, true);
+        assert!(old.bytes.starts_with(b"-LIMIT"), "{command}");
+        assert_eq!(replica.run(command), reply);
+    }
 }
 
 #[test]

@@ -6,7 +6,6 @@
 //! The *limit on work* bounds how long one write may hold up the replicated log.
 
 use super::args::{exactly, int, leading};
-use super::strings::DURABLE_BYTES_MAX;
 use super::{Args, Context};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
@@ -52,7 +51,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let payload_bytes = payload.len();
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
 
-    let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
+    let string_bytes = if cx.db.class() == Class::Durable { cx.db.durable_string_bytes_max() } else { BULK_BYTES_MAX };
     // Only decoding tells what a compressed payload expands to. So the decoder stops at the size that the remaining
     // work pays for.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);

@@ -226,8 +226,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    if offset + bytes.len() > DURABLE_BYTES_MAX && cx.db.class() == Class::Durable {
-        return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 32 MiB"));
+    if offset + bytes.len() > cx.db.durable_string_bytes_max() && cx.db.class() == Class::Durable {
+        return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 64 MiB"));
     }
     // Without this check, a `SETRANGE` of 30 bytes with a large offset could take 512 MiB, whatever `maxmemory` is. A
     // limit of 0 means none.
@@ -388,7 +388,5 @@ impl<'a> Expiry<'a> {
 
 const NOT_STRING: Error = Error::new("ERR Key should be of string type if conditions are specified");
 const NO_CONDITION: Error = Error::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-/// The limit on a durable string. It is saved in one piece, which must fit into one message when a snapshot is sent.
-pub(crate) const DURABLE_BYTES_MAX: usize = 32 << 20;
 /// A string may grow to this size even under a lower `maxmemory`.
 const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

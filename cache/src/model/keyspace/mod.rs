@@ -78,6 +78,9 @@ use crate::model::value::{Element, Hash};
 
 /// Redis' default `stream-node-max-entries`.
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
+/// The size to which a durable string can grow. It may be saved in one row with its key, and that row must fit into one
+/// message when a snapshot is sent.
+pub(crate) const DURABLE_STRING_BYTES_MAX: usize = 64 << 20;
 
 /// Keys and their values.
 ///
@@ -95,6 +98,8 @@ pub struct Keyspace {
     notices: Notices,
     /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
     pub(crate) stream_node_entries: u32,
+    /// [`DURABLE_STRING_BYTES_MAX`], or less while a command from the log of an earlier release runs.
+    pub(crate) durable_string_bytes_max: usize,
     /// Whether the running command has waited before. A value of another type at its key is then no error.
     pub(crate) has_blocked: bool,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
@@ -195,6 +200,7 @@ impl Keyspace {
             hasher: Hasher(seed),
             notices: Notices::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
+            durable_string_bytes_max: DURABLE_STRING_BYTES_MAX,
             has_blocked: false,
             no_touch: false,
             loaded_at_ms: None,

@@ -85,6 +85,10 @@ impl View<'_> {
         self.keyspace.stream_node_entries as usize
     }
 
+    pub(crate) fn durable_string_bytes_max(&self) -> usize {
+        self.keyspace.durable_string_bytes_max
+    }
+
     /// Whether this is a later attempt of a command that has blocked.
     pub(crate) fn has_blocked(&self) -> bool {
         self.keyspace.has_blocked

@@ -24,9 +24,8 @@ use std::ops::Add;
 use crate::model::classes::DATABASES;
 use crate::model::command::{Call, Command, Flags};
 use crate::model::families::args::index_range;
-use crate::model::families::strings::DURABLE_BYTES_MAX;
 use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
-use crate::model::keyspace::{Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};
+use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};
 use crate::model::number::parse_int;
 use crate::model::value::{Stream, Value, Variant};
 
@@ -439,7 +438,7 @@ impl<'a> Estimate<'a> {
         let Call { command, args, .. } = self.call;
         let up_to = |end: u64| Size {
             len: 0,
-            bytes: end.min(DURABLE_BYTES_MAX as u64).saturating_sub(self.first().size.bytes),
+            bytes: end.min(string_bytes_max(self.forecast.revision) as u64).saturating_sub(self.first().size.bytes),
         };
         match command.name {
             "setrange" => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
@@ -659,6 +658,14 @@ impl<'a> std::iter::Sum<Operand<'a>> for Size {
 /// Estimates a command that runs next, in a batch of this revision.
 pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>, revision: u32) -> Cost {
     Estimate { keyspace, forecast: &Forecast::new(revision), call }.cost()
+}
+
+/// The size to which a command in a batch of this revision can grow a string.
+pub(super) const fn string_bytes_max(revision: u32) -> usize {
+    match revision {
+        ..=7 => 32 << 20,
+        _ => DURABLE_STRING_BYTES_MAX,
+    }
 }
 
 /// Estimates the removal of a key.

@@ -26,7 +26,7 @@ use std::mem;
 
 use bytes::Buf as _;
 
-use super::cost::{Cost, copy_cost, cost_of, only_removes};
+use super::cost::{Cost, copy_cost, cost_of, only_removes, string_bytes_max};
 use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::classes::Class;
@@ -499,10 +499,12 @@ impl Run {
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch;
+                keyspace.durable_string_bytes_max = string_bytes_max(self.batch.revision);
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
                 }
                 keyspace.no_touch = false;
+                keyspace.durable_string_bytes_max = string_bytes_max(Batch::REVISION);
             }
         }
     }

@@ -14,8 +14,11 @@
 /// The highest value that any limit on requests can be set to.
 pub const REQUEST_BYTES_CEILING: usize = 128 << 20;
 
+/// The largest entry of a transaction across stores. It leaves room for the results that the leader adds.
+pub const TRANSACTION_BYTES_MAX: usize = REQUEST_BYTES_CEILING / 2;
+
 /// The largest write: one request plus what its store adds to it.
-pub(crate) const WRITE_BYTES_MAX: usize = REQUEST_BYTES_CEILING + (4 << 20);
+pub const WRITE_BYTES_MAX: usize = REQUEST_BYTES_CEILING + (4 << 20);
 
 /// The largest frame between members and the largest row of a snapshot: one write plus its headers.
 pub const MESSAGE_BYTES_MAX: usize = WRITE_BYTES_MAX + (1 << 20);

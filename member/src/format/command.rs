@@ -118,6 +118,8 @@ impl Envelope {
 #[derive(Debug, Default)]
 pub struct Body {
     head: Vec<u8>,
+    /// The bytes of the head that belong to operations with their own size limit.
+    pub(crate) exempt_bytes: usize,
     /// Large values. They reach the log and the other members without a copy.
     pub sections: Vec<Bytes>,
 }
@@ -125,7 +127,11 @@ pub struct Body {
 impl Body {
     /// Starts a body with room for a head of `bytes`.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
-        Self { head: Vec::with_capacity(bytes), sections: Vec::new() }
+        Self { head: Vec::with_capacity(bytes), ..Self::default() }
+    }
+
+    pub(crate) const fn head_bytes(&self) -> usize {
+        self.head.len()
     }
 
     /// Adds a field of another head, as [`take_any_field`] has returned it.

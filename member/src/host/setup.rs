@@ -118,7 +118,7 @@ impl Host {
     }
 
     /// Makes the room for waiting writes large enough for a request of this size, beside ordinary traffic. It is for
-    /// operations with [their own size limit](crate::store::Operation::has_own_size_limit).
+    /// operations with [their own size limit](crate::store::Operation::own_size_limit).
     pub fn reserve_request_bytes(&mut self, bytes: usize) {
         self.reserved_request_bytes = self.reserved_request_bytes.max(bytes);
     }

@@ -324,10 +324,11 @@ pub trait Operation: Message {
     fn passes_read_only(&self) -> bool {
         false
     }
-    /// Whether the store's API limits its size. [`Host::request_bytes_max`](crate::host::Host::request_bytes_max) then
-    /// does not apply. Announce the limit with [`Host::reserve_request_bytes`](crate::host::Host::reserve_request_bytes).
-    fn has_own_size_limit(&self) -> bool {
-        false
+    /// The size of the largest entry that may carry the operation, if its API limits the size of requests. It then does
+    /// not count towards [`Host::request_bytes_max`](crate::host::Host::request_bytes_max). Announce the API's limit with
+    /// [`Host::reserve_request_bytes`](crate::host::Host::reserve_request_bytes).
+    fn own_size_limit(&self) -> Option<usize> {
+        None
     }
 }
 

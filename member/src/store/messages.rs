@@ -53,8 +53,8 @@ impl Op {
         self.0.passes_read_only()
     }
 
-    pub(crate) fn has_own_size_limit(&self) -> bool {
-        self.0.has_own_size_limit()
+    pub(crate) fn own_size_limit(&self) -> Option<usize> {
+        self.0.own_size_limit()
     }
 
     pub(crate) fn needs_prepare(&self) -> bool {
@@ -62,7 +62,12 @@ impl Op {
     }
 
     pub(crate) fn encode(self, body: &mut Body) {
+        let is_exempt = self.own_size_limit().is_some();
+        let start = body.head_bytes();
         self.0.encode(body);
+        if is_exempt {
+            body.exempt_bytes += body.head_bytes() - start;
+        }
     }
 }
 
@@ -289,7 +294,7 @@ trait AnyOperation: Any + fmt::Debug + Send + Sync {
     fn since(&self) -> ClusterVersion;
     fn space(&self) -> Space;
     fn passes_read_only(&self) -> bool;
-    fn has_own_size_limit(&self) -> bool;
+    fn own_size_limit(&self) -> Option<usize>;
     fn needs_prepare(&self) -> bool;
     fn encode(self: Box<Self>, body: &mut Body);
     fn to_op(&self) -> Op;
@@ -317,8 +322,8 @@ impl<O: Operation> AnyOperation for O {
         Operation::passes_read_only(self)
     }
 
-    fn has_own_size_limit(&self) -> bool {
-        Operation::has_own_size_limit(self)
+    fn own_size_limit(&self) -> Option<usize> {
+        Operation::own_size_limit(self)
     }
 
     fn needs_prepare(&self) -> bool {

@@ -114,6 +114,11 @@ impl Commits {
             Origin::Client => self.metrics.redis.begin(),
             Origin::Source => self.metrics.source.begin(),
         };
+        let command_args: usize = exec.commands.iter().map(|(_, args)| args.len()).sum();
+        if command_args + exec.watches.len() > ARGS_MAX {
+            let error = format!("LIMIT a transaction across stores, classes or groups may have {ARGS_MAX} arguments");
+            return Err(CommitError::Rejected(error));
+        }
         // A client without a login is anonymous. `None` would give it all rights.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
         let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
@@ -220,3 +225,6 @@ fn exceeds_limit(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::TooLarge { .. })
         || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::refusal).contains(refusal)
 }
+
+/// Every member decodes and checks a transaction without a pause, so millions of short commands could cause an election.
+const ARGS_MAX: usize = 500_000;

@@ -136,6 +136,38 @@ fn a_transaction_with_bad_input_says_why_and_changes_nothing() {
 }
 
 #[test]
+fn the_request_limit_of_etcd_bounds_only_the_etcd_part_of_a_multi() {
+    let (cluster, addr) = one_member(&["--etcd-request-bytes-max=1KiB", "--cache-request-bytes-max=2MiB"]);
+    let mut redis = Redis::connect(&addr);
+    kafka(&cluster).create("orders");
+    redis.call("SELECT 8");
+    let value = "x".repeat(50_000);
+    for (command, reply) in [
+        (format!("APPEND k {value}"), ":50000"),
+        (format!("EVAL \"return redis.call('append', 'k', ARGV[1])\" 0 {value}"), ":100000"),
+        (format!("MQ.PRODUCE orders k {value} PARTITION 0"), "*2 :0 :0"),
+    ] {
+        assert_eq!(exec(&mut redis, &format!("KV.GET row;{command}")), format!("*2 $-1 {reply}"));
+    }
+
+    let reply = exec(&mut redis, &format!("KV.PUT row {value};DEL k"));
+    assert!(reply.starts_with(&format!("{ABORTED}LIMIT")), "{reply}");
+    let reply = exec(&mut redis, &format!("KV.GET row{}", format!(";SET k {value}").repeat(42)));
+    assert!(reply.ends_with("raise --cache-request-bytes-max"), "{reply}");
+    assert_eq!(redis.call("STRLEN k"), ":100000");
+}
+
+#[test]
+fn a_transaction_with_too_many_arguments_is_refused() {
+    let (_cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    redis.call("SELECT 8");
+    let pushes = format!(";RPUSH list{}", " x".repeat(25_000)).repeat(20);
+    let reply = exec(&mut redis, &format!("KV.GET row{pushes}"));
+    assert!(reply.ends_with("may have 500000 arguments"), "{reply}");
+}
+
+#[test]
 fn each_store_checks_the_rights_of_the_connections_user() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);

@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_member::sizes::{TRANSACTION_BYTES_MAX, WRITE_BYTES_MAX};
 use triune_member::store::{Body, CommandError, Operation, Payload, Weight};
 use triune_txn::global::Branch;
 
@@ -110,9 +111,9 @@ impl Operation for Op {
         }
     }
 
-    /// The server applies `--cache-request-bytes-max`. A transaction across stores has one limit for all of them.
-    fn has_own_size_limit(&self) -> bool {
-        !matches!(self, Self::Txn(_))
+    /// The server applies `--cache-request-bytes-max`.
+    fn own_size_limit(&self) -> Option<usize> {
+        Some(if matches!(self, Self::Txn(_)) { TRANSACTION_BYTES_MAX } else { WRITE_BYTES_MAX })
     }
 
     /// Says what a full disk does to the operation: `Growing` ones are refused, and `Essential` ones pass every alarm.

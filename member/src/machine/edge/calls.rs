@@ -315,21 +315,19 @@ impl Edge {
 
         let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
         let bytes_min = stores.write_bytes_min(ops.as_slice().iter().map(Op::store));
-        let has_own_size_limit = ops.as_slice().iter().all(Op::has_own_size_limit);
+        let own_size_limit = ops.as_slice().iter().filter_map(Op::own_size_limit).min();
         let weight = ops.weight();
         let has_quota = ops.needs(Space::Quota);
         let pending = Pending::of(Waiter::Call(caller.id), ops, by, self.deadline(now, caller, wait_max));
 
-        let head_bytes = pending.command.head.len();
-        if has_own_size_limit {
-            check_size(pending.command.bytes(), limits.waiting_bytes_max.min(WRITE_BYTES_MAX))?;
-        } else {
-            check_size(head_bytes, limits.request_bytes_max)?;
-            if !pending.command.sections.is_empty() {
-                // One write may take half of the room for waiting writes, or more if its store needs that.
-                let bytes_max = bytes_min.clamp(limits.waiting_bytes_max / 2, limits.waiting_bytes_max);
-                check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
-            }
+        let head_bytes = pending.command.head.len() - pending.exempt_bytes;
+        check_size(head_bytes, limits.request_bytes_max)?;
+        if let Some(bytes_max) = own_size_limit {
+            check_size(pending.command.bytes(), bytes_max.min(limits.waiting_bytes_max).min(WRITE_BYTES_MAX))?;
+        } else if !pending.command.sections.is_empty() {
+            // One write may take half of the room for waiting writes, or more if its store needs that.
+            let bytes_max = bytes_min.clamp(limits.waiting_bytes_max / 2, limits.waiting_bytes_max);
+            check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
         }
 
         // An `Essential` write is one that the cluster needs to recover, so no alarm refuses it. A `Growing` one adds

@@ -29,6 +29,8 @@ pub(super) struct Pending {
     pub(super) command: Command,
     /// The store of the command's first operation, or 0 for an operation on the group itself.
     pub(super) store: u32,
+    /// See [`Body::exempt_bytes`].
+    pub(super) exempt_bytes: usize,
     pub(super) deadline: Nanos,
     /// When the last copy was sent.
     pub(super) sent_at: Nanos,
@@ -58,6 +60,7 @@ impl Pending {
             waiter,
             command,
             store: 0,
+            exempt_bytes: 0,
             deadline,
             sent_at: Nanos::ZERO,
             first_sent: None,
@@ -73,7 +76,9 @@ impl Pending {
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
         let store = ops.as_slice().first().map_or(0, Op::store);
-        let mut pending = Self { store, ..Self::new(waiter, ops.encode(principal), deadline) };
+        let body = ops.encode(principal);
+        let exempt_bytes = body.exempt_bytes;
+        let mut pending = Self { store, exempt_bytes, ..Self::new(waiter, body, deadline) };
         pending.command.envelope.needs_prepare = needs_prepare;
         pending
     }

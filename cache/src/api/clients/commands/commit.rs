@@ -47,6 +47,8 @@ impl Clients {
         if let Some(reply) = conn.pending.reply(Class::Durable) {
             return accepted(reply);
         }
+        let request_bytes = commands.iter().flat_map(|(_, args)| args).map(Bytes::len).sum();
+        self.router.settings.request_limit.check(request_bytes)?;
         conn.pending.group = FIRST;
         self.require_leader(conn)?;
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use triune_kv::pb::etcdserverpb::PutRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
@@ -89,6 +90,30 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
     cluster.kill_all();
     (0..3).for_each(|member| cluster.launch(member));
     assert_eq!(Redis::connect(&addrs[leader]).call("FCALL f 0;SELECT 9;FCALL f 0"), ":1 +OK :3");
+}
+
+#[test]
+#[ignore = "it waits for the timeout of a write; the gate runs it"]
+fn a_write_that_a_script_has_held_for_long_runs_only_if_its_client_still_waits() {
+    let (cluster, addr) = one_member(&["--cache-memory-databases=none"]);
+    let [mut looping, mut early, mut late, mut other] = [(); 4].map(|()| Redis::connect(&addr));
+    assert_eq!(other.call("CONFIG SET busy-reply-threshold 60000;SET k 0"), "+OK +OK");
+    // A first attempt may not do this much work, so only the second reaches the loop.
+    let work = "for _ = 1, 30000 do redis.call('incr', 'k') end";
+    looping.send(format!("EVAL \"{work} redis.log(redis.LOG_WARNING, 'second attempt') while true do end\" 0\r\n"));
+    cluster.await_log(0, "second attempt");
+
+    early.send("INCRBY k 100\r\n");
+    // A write is stale after 2 s, and times out after 7 s. So the later one is stale when the earlier one times out.
+    thread::sleep(Duration::from_secs(4));
+    late.send("INCR k\r\n");
+    assert_eq!(other.call("KV.PUT row v"), ":2");
+    assert_eq!(other.call("MQ.PRODUCE orders k v PARTITION 0"), "*2 :0 :0");
+    assert_eq!(early.reply(), "CLOSED");
+
+    assert_eq!(other.call("SCRIPT KILL"), "+OK");
+    assert_eq!(late.reply(), ":1");
+    assert_eq!(other.call("GET k"), "$1 1");
 }
 
 #[test]

@@ -14,11 +14,14 @@ use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
 use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::Listeners;
+use triune_listener::requests::{AuditKind, Caller, Name, Record, Subject};
 use triune_member::api::{Call, Header, Refusal};
-use triune_member::host::Host;
+use triune_member::clock::boot_time;
+use triune_member::host::{End, Host};
 
 use crate::admin::api::AdminApi;
 use crate::admin::metrics::placement::PlacementMetrics;
+use crate::backup::restore::is_promotion;
 use crate::backup::serve::{self, Backups};
 use crate::commit::Commits;
 use crate::config::{Listener, Resolved};
@@ -67,6 +70,30 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     };
     let backups = Backups::add(host);
     AllStores { etcd_extension: Arc::new(EtcdExtension { commits, backups }), admin }
+}
+
+/// Makes the audit entry for `triune restore`, `promote` or `recover`, if this is the first start after one. Those
+/// commands run while there is no cluster to write to.
+pub(crate) fn audit_first_start(host: &mut Host, listeners: &Listeners) -> Result<(), End> {
+    // A read-only copy could never write the entry.
+    if host.is_read_only {
+        return Ok(());
+    }
+    let backup = host.restored_from()?;
+    let (operation, target) = match backup.as_deref() {
+        Some(backup) if is_promotion(backup) => ("promote", backup),
+        Some(backup) => ("restore", backup),
+        None if host.is_newly_recovered() => ("recover", host.settings().name.as_str()),
+        None => return Ok(()),
+    };
+    let subject = Some(Subject::Text(Name::new(target.trim_end().as_bytes())));
+    let audit_log = listeners.logins().audit_log().clone();
+    // The task runs only once the cluster has formed. A start that ends earlier leaves the entry to the next one.
+    host.spawn(async move {
+        let record = Record { subject, ..Record::new(operation, Caller::default(), boot_time()) };
+        audit_log.add(AuditKind::Administration, None, &record);
+    });
+    Ok(())
 }
 
 /// Serves the requests of the etcd port that also concern the cache or the queue.

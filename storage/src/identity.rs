@@ -79,6 +79,9 @@ pub struct Identity {
     /// Whether the log has been created. A directory that then lacks it has lost its votes.
     #[prost(bool, tag = "17")]
     pub has_log: bool,
+    /// Set from the end of a forced recovery until the member first starts.
+    #[prost(bool, tag = "18")]
+    pub is_newly_recovered: bool,
 }
 
 /// The ids that a directory gets when it is forced into a new single-member cluster.

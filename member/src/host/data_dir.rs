@@ -377,8 +377,8 @@ pub(super) fn open(
         error => End::Refused(error.into()),
     })?;
 
-    if !identity.has_log {
-        match (Identity { has_log: true, ..identity.clone() }).save(&**disk) {
+    if !identity.has_log || identity.is_newly_recovered {
+        match (Identity { has_log: true, is_newly_recovered: false, ..identity.clone() }).save(&**disk) {
             // A full disk must not prevent the start. The next one tries again.
             Ok(()) | Err(DiskError::NoSpace { .. }) => {}
             Err(error) => return Err(End::Poisoned(error.to_string())),

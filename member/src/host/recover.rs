@@ -117,7 +117,7 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
     };
     let found = force_log(disk, stores, &identity, NodeId(forcing.disk), options.is_exact, record_start)?;
     if !dry_run {
-        identity.forced(forcing).save(&**disk)?;
+        Identity { is_newly_recovered: true, ..identity.forced(forcing) }.save(&**disk)?;
     }
     Ok(Report { identity, forcing, found, was_interrupted, dry_run })
 }

@@ -209,6 +209,11 @@ impl Host {
         restore::pending(&*self.disk)
     }
 
+    /// Whether the directory was [recovered](super::recover::recover) and has not run since.
+    pub const fn is_newly_recovered(&self) -> bool {
+        self.identity.is_newly_recovered
+    }
+
     /// Whether the directory holds data without saying of which stores, as it does after a restore. The member then takes
     /// the stores that were added for the right ones.
     ///

@@ -77,7 +77,7 @@ impl Origin {
     pub(crate) fn describe(&self, revision: i64, rewind: Rewind) -> String {
         let Self { name, groups, data_groups, .. } = self;
         let exact = if rewind.is_exact { " exact" } else { "" };
-        let promoted = if rewind.is_promotion { " promoted" } else { "" };
+        let promoted = if rewind.is_promotion { PROMOTED_LABEL } else { "" };
         let data = if data_groups.is_empty() { String::new() } else { format!("{DATA_LABEL}{}", data_groups.len()) };
         format!("{name} revision {revision}{exact}{promoted}{data}{GROUPS_LABEL}{groups}")
     }
@@ -127,5 +127,11 @@ pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     Ok(())
 }
 
+/// Whether the data is that of a promoted standby. `backup` is from [`Origin::describe`].
+pub(crate) fn is_promotion(backup: &str) -> bool {
+    backup.contains(PROMOTED_LABEL)
+}
+
+const PROMOTED_LABEL: &str = " promoted";
 const DATA_LABEL: &str = " data ";
 const GROUPS_LABEL: &str = " groups ";

@@ -106,6 +106,8 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     // `etcd_extension` adds transactions across stores and backups to the etcd port.
     #[cfg(feature = "all-stores")]
     let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
+    #[cfg(feature = "all-stores")]
+    all_stores::audit_first_start(host, listeners)?;
 
     #[cfg(feature = "kv")]
     if let Some(port) = config.port(Listener::Etcd) {

@@ -225,6 +225,7 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
     assert_eq!(new.get("n").unwrap(), n.to_string());
     assert_eq!(new.get("while the standby is down").unwrap(), "yes");
     assert_eq!(new.put("next", "").unwrap(), revision + 1);
+    crate::audit::entry(&new.cluster, 0, "audit", &[("operation", "promote")]);
 
     for at in 0..3 {
         until("the old member stops", || old.cluster.exited(at));

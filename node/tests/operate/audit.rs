@@ -12,7 +12,7 @@ use triune_mq::AUDIT_TOPIC;
 use triune_mq::wire::{ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 
 use crate::admin_api::{etcd_call_as, try_etcd_call_as};
-use crate::harness::{Cluster, Server, until};
+use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::records::{command, find, json, secured_member};
 use crate::redis::{Redis, one_member};
@@ -21,7 +21,7 @@ use crate::{channel, put, runtime};
 const ROOT: &str = "--user=root:hunter2";
 
 /// Waits for an entry with these fields, and returns it. `line` is the command that lists the entries.
-fn entry(cluster: &Cluster, at: usize, line: &str, fields: &[(&str, &str)]) -> Value {
+pub fn entry(cluster: &Cluster, at: usize, line: &str, fields: &[(&str, &str)]) -> Value {
     until(&format!("an entry has {fields:?}"), || find(&json(cluster, at, line)["entries"], fields))
 }
 
@@ -265,4 +265,32 @@ fn a_flood_of_changes_evicts_no_entry_of_another_user() {
     assert_eq!(records.lines().next().map(offset), Some(0));
     assert_eq!(records.lines().last().map(offset), Some(6_001));
     assert!(records.lines().count() < 6_000);
+}
+
+#[test]
+fn a_restore_and_a_recovery_have_one_entry_each() {
+    let (mut old, _) = one_member(&[]);
+    old.await_ready(0);
+    let file = old.dir().join("backup");
+    triune(&[&"backup", &file, &"--endpoints", &old.endpoints()[0]]).unwrap();
+    let mut cluster = Cluster::restore(&file, 1, &[]);
+    let restore = entry(&cluster, 0, "audit", &[("operation", "restore")]);
+    assert!(restore["target"].as_str().unwrap().starts_with("sha256 "), "{restore}");
+
+    cluster.kill(0);
+    triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &cluster.data(0)]).unwrap();
+    cluster.start_by(0, &[]);
+    cluster.launch(0);
+    cluster.await_ready(0);
+    entry(&cluster, 0, "audit", &[("operation", "recover"), ("target", "m0")]);
+
+    cluster.kill(0);
+    cluster.launch(0);
+    cluster.await_ready(0);
+    // An entry for this start would precede that of the change.
+    command(&cluster, 0, "cluster-name shop").unwrap();
+    entry(&cluster, 0, "audit", &[("operation", "POST")]);
+    for line in ["audit restore", "audit recover"] {
+        assert_eq!(json(&cluster, 0, line)["entries"].as_array().unwrap().len(), 1, "{line}");
+    }
 }

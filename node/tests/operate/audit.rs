@@ -91,7 +91,7 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
     run("audit", "anna").unwrap_err();
     let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
     redis.call("AUTH ida wrong;AUTH hunter2 ida;AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*");
-    redis.call("ACL SETUSER cy >correct hunter2;CONFIG SET maxmemory correct hunter2 1");
+    redis.call("ACL SETUSER cy >correct hunter2;CONFIG SET maxmemory correct hunter2 1 timeout hunter2");
     assert!(redis.call("AUTH ben hunter2;GET secret").contains("NOPERM"));
 
     for [operation, user, outcome, target] in [
@@ -101,6 +101,7 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
         ["acl|setuser", "root", "ok", "ben on +get ~ben*"],
         ["acl|setuser", "root", "failed", "cy"],
         ["config|set", "root", "failed", "maxmemory"],
+        ["config|set", "root", "failed", "timeout"],
         ["GET", "anna", "denied", "/api/audit"],
         ["get", "ben", "denied", "secret"],
     ] {

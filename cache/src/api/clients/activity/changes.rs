@@ -3,6 +3,7 @@
 
 use super::batches::ChangeKind;
 use crate::api::clients::Clients;
+use crate::api::clients::commands::is_config_parameter;
 use crate::api::clients::connection::Connection;
 use crate::memory::messages::Tally;
 use crate::model::command::{slices, split_command};
@@ -11,10 +12,10 @@ use crate::{Command, Parser};
 impl Clients {
     /// Reports a command that has its reply, if it is such a change. `error` is that reply without the leading `-`.
     pub(super) fn audit(&mut self, conn: &Connection, command: &'static Command, args: &[&[u8]], error: Option<&[u8]>) {
-        let args = if error.is_some() { without_secrets(command, args) } else { args };
         let Some((kind, target)) = change_of(command, args, conn.db) else { return };
         // A target is short, so each parameter gets an entry of its own.
         let targets = match command.name {
+            _ if error.is_some() => without_secrets(command, args, target),
             "config|set" => args.chunks(2).skip(1).map(|pair| join(pair.iter())).collect(),
             _ => vec![target],
         };
@@ -42,9 +43,11 @@ impl Clients {
         }
         let now = self.router.time.now;
         let mut report = |command: &'static Command, args: &[&[u8]]| {
-            let change = change_of(command, without_secrets(command, args), conn.db);
+            let change = change_of(command, args, conn.db);
             if let Some((kind, target)) = change.filter(|_| conn.may_run(command, args)) {
-                self.activity.batches.change(conn, now, (kind, command, &target), None);
+                for target in without_secrets(command, args, target) {
+                    self.activity.batches.change(conn, now, (kind, command, &target), None);
+                }
             }
         };
         for (command, args) in conn.multi.iter().flat_map(|multi| &multi.commands) {
@@ -74,7 +77,7 @@ impl Clients {
     }
 }
 
-/// Returns the kind of a change, and what it changes. That is never an argument which may be a password.
+/// Returns the kind of a change, and what it changes. That has no password if the command has succeeded.
 fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, String)> {
     // Ordinary commands leave here.
     if command.has_keys() {
@@ -105,10 +108,18 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
     })
 }
 
-/// Cuts `ACL SETUSER` and `CONFIG SET` after their first operand. Unless they have succeeded, a part of an unquoted
-/// password can stand in any later place.
-fn without_secrets<'a>(command: &Command, args: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
-    if matches!(command.name, "acl|setuser" | "config|set") { args.get(..3).unwrap_or(args) } else { args }
+/// Returns the targets of a change that has not succeeded. In `ACL SETUSER` and `CONFIG SET`, a part of an unquoted
+/// password can then stand anywhere after the first operand. Of the later ones, only the names of parameters are kept.
+fn without_secrets(command: &Command, args: &[&[u8]], target: String) -> Vec<String> {
+    let first = args.get(2).into_iter();
+    match command.name {
+        "acl|setuser" => vec![join(first.filter(|name| !is_password_rule(name)))],
+        "config|set" => {
+            let later = args.iter().skip(4).step_by(2).take(PARAMETERS_MAX).filter(|name| is_config_parameter(name));
+            first.chain(later).map(|name| join(std::iter::once(name))).collect()
+        }
+        _ => vec![target],
+    }
 }
 
 /// Whether a rule of `ACL SETUSER` adds or removes a password or its hash.
@@ -132,5 +143,7 @@ fn join<'a>(args: impl Iterator<Item = &'a &'a [u8]>) -> String {
     Vec::from_iter(beginnings).join(" ")
 }
 
+/// More than a valid `CONFIG SET` can name.
+const PARAMETERS_MAX: usize = 64;
 const ARGS_MAX: usize = 32;
 const ARG_BYTES_MAX: usize = 128;

@@ -127,6 +127,11 @@ impl Clients {
     }
 }
 
+/// Whether `CONFIG` has a parameter with this name, in any case.
+pub(crate) fn is_config_parameter(name: &[u8]) -> bool {
+    Parameter::find(&keyword(name)).is_some()
+}
+
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.
 fn validate(
     mut trial: Settings,

@@ -393,6 +393,15 @@ mod tests {
     }
 
     #[test]
+    fn an_obsolete_flag_names_its_replacement() {
+        let Ok(Action::Start(settings)) = parse("triune start --mq-scrub-interval-ms 0") else {
+            panic!("start parses")
+        };
+        let error = settings.layers().expect_err("refused").to_string();
+        assert_eq!(error, "--mq-scrub-interval-ms (flag) no longer exists; use --storage-scrub-interval-ms");
+    }
+
+    #[test]
     fn a_stray_url_is_not_repeated() {
         let error = without_url(parse("triune dev --source shop postgres://me:secret@db/a").unwrap_err()).to_string();
         assert!(error.contains("<URL>") && !error.contains("secret"), "{error}");

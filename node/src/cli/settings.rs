@@ -8,23 +8,27 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use triune_member::settings::Key;
 
 use crate::config::keys::{KEYS, heading, value_name};
-use crate::config::{ConfigError, Layers, Resolved};
+use crate::config::{ConfigError, Layers, Obsolete, Origin, Resolved};
 
 pub(super) type StartSettings = Settings<true>;
 pub(super) type DevSettings = Settings<false>;
 
 /// The settings given as flags, and the file given by `--config`.
 ///
-/// Flags that do not apply to the command are parsed but hidden, so that the error can explain why they do not.
+/// Flags that are obsolete or do not apply to the command are parsed but hidden, so that the error can explain that.
 #[derive(Debug)]
 pub(super) struct Settings<const IS_START: bool> {
     file: Option<PathBuf>,
     pub(super) flags: Vec<(&'static Key, String)>,
+    obsolete_flag: Option<&'static Obsolete>,
 }
 
 impl<const IS_START: bool> Settings<IS_START> {
     /// Merges the flags with the environment and the file.
     pub(super) fn layers(self) -> Result<Layers, ConfigError> {
+        if let Some(old) = self.obsolete_flag {
+            return Err(old.error(Origin::Flag));
+        }
         let environment = std::env::vars_os()
             .filter_map(|(name, text)| Some((name.into_string().ok()?, text.to_string_lossy().into_owned())));
         let file = self.file.or_else(|| std::env::var_os("TRIUNE_CONFIG").map(PathBuf::from));
@@ -73,7 +77,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
                 arg.action(ArgAction::Set).value_name(value_name(key))
             });
         }
-        command
+        command.args(Obsolete::flags().map(|old| Arg::new(old.flag).long(old.flag).num_args(0..=1).hide(true)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -85,7 +89,8 @@ impl<const IS_START: bool> FromArgMatches for Settings<IS_START> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let text = |key: &Key| Some(Vec::from_iter(matches.get_many::<String>(key.path)?.cloned()).join(","));
         let flags = KEYS.iter().filter_map(|key| Some((key, text(key)?))).collect();
-        Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags })
+        let obsolete_flag = Obsolete::flags().find(|old| matches.contains_id(old.flag));
+        Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags, obsolete_flag })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -19,6 +19,12 @@ pub(crate) enum ConfigError {
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },
+    /// Use the new setting.
+    #[error("{key} ({origin}) no longer exists; use {replacement}")]
+    Replaced { key: String, origin: Origin, replacement: String },
+    /// Remove the setting.
+    #[error("{key} ({origin}) no longer exists and has no replacement; remove it")]
+    Removed { key: String, origin: Origin },
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },

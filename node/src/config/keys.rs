@@ -49,7 +49,11 @@ pub(crate) fn find(path: &str) -> Option<&'static Key> {
 
 /// The environment variable of a key.
 pub(crate) fn variable(key: &Key) -> String {
-    format!("TRIUNE_{}", key.flag.replace('-', "_").to_uppercase())
+    variable_of_flag(key.flag)
+}
+
+pub(super) fn variable_of_flag(flag: &str) -> String {
+    format!("TRIUNE_{}", flag.replace('-', "_").to_uppercase())
 }
 
 /// What `--help` calls the value of a key.

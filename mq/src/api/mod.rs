@@ -61,6 +61,7 @@ mod topic_ids;
 mod topics;
 mod transactions;
 mod users;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -92,6 +93,7 @@ use self::progress::Progress;
 use self::queue_metrics::QueueMetrics;
 use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
+use self::warnings::RecentWarnings;
 use crate::config::Settings;
 use crate::store::{MqStore, Op, Query, QueueReply, limits};
 use crate::{GroupLayout, tasks};
@@ -172,7 +174,7 @@ struct KafkaApi {
     disk: Option<Weak<dyn Disk>>,
     metrics: Arc<KafkaMetrics>,
     recorder: Recorder,
-    bad_request_warned_at: Mutex<Option<Instant>>,
+    recent_warnings: Mutex<RecentWarnings>,
     /// The memory that all connections share for large requests. A permit is a byte.
     large_frames: Semaphore,
     /// The shared memory for large Fetch requests while they wait.
@@ -211,7 +213,7 @@ impl KafkaApi {
             disk: None,
             metrics: Arc::default(),
             recorder: Recorder::default(),
-            bad_request_warned_at: Mutex::default(),
+            recent_warnings: Mutex::default(),
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
@@ -242,9 +244,7 @@ impl KafkaApi {
 
     /// Logs the reason, because the client sees only a closed connection. Clients retry, so most repeats are left out.
     fn warn_of_bad_request(&self, client: &Client, reason: &frames::Closed) {
-        let mut warned_at = self.bad_request_warned_at.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            *warned_at = Some(Instant::now());
+        if self.recent_warnings.lock().admit(reason, Instant::now()) {
             tracing::warn!(client = %client.remote, %reason, "closed a Kafka connection after a bad request");
         }
     }
@@ -359,5 +359,3 @@ fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause before a busy member is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
-/// The least time between two warnings about bad requests.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);

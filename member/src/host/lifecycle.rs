@@ -241,7 +241,7 @@ impl Lifecycle {
         self.transport.set_cluster(ClusterId(identity.cluster));
         // A member that has just joined has no member table on disk, only the one from the answer to its request.
         let known = if stored.members.is_empty() { members } else { stored.members };
-        let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder)));
+        let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder), settings));
         peers.add_founders(&identity, settings);
         peers.set_members(&known);
         // The observers start with what the disk holds. The member reports only what changes from there.

@@ -24,6 +24,8 @@ use crate::system::{FormedMember, MemberRecord};
 pub(super) struct Peers {
     transport: Arc<dyn Transport>,
     responder: Arc<Responder>,
+    own_name: String,
+    own_addr: String,
     set: Mutex<PeerSet>,
 }
 
@@ -36,8 +38,14 @@ struct PeerSet {
 }
 
 impl Peers {
-    pub(super) fn new(transport: Arc<dyn Transport>, responder: Arc<Responder>) -> Self {
-        Self { transport, responder, set: Mutex::default() }
+    pub(super) fn new(transport: Arc<dyn Transport>, responder: Arc<Responder>, settings: &Settings) -> Self {
+        Self {
+            transport,
+            responder,
+            own_name: settings.name.clone(),
+            own_addr: settings.peer_addr.clone(),
+            set: Mutex::default(),
+        }
     }
 
     /// Connects to the members that formed the cluster.
@@ -99,7 +107,9 @@ impl Peers {
         }
         names::learn_all(members);
         self.responder.set_members(members);
-        let peers = members.iter().flat_map(MemberRecord::peers).filter(|(_, addr)| !addr.is_empty());
+        let peers = members.iter().flat_map(|member| {
+            member.peers().filter(move |(node, addr)| !addr.is_empty() && !self.is_predecessor(member, *node, addr))
+        });
         let mut set = self.set.lock();
         let before = std::mem::take(&mut set.current);
         for (node, addr) in peers {
@@ -110,7 +120,19 @@ impl Peers {
         let PeerSet { current, guests } = &mut *set;
         guests.retain(|node, _| !current.contains_key(node));
         let until = Instant::now() + GUEST_GRACE;
-        guests.extend(before.into_keys().filter(|node| !current.contains_key(node)).map(|node| (node, until)));
+        for (node, addr) in before.into_iter().filter(|(node, _)| !current.contains_key(node)) {
+            if current.values().any(|listed| *listed == addr) {
+                // Another disk has taken over the address, and would refuse each connection for this one.
+                self.transport.remove_peer(node);
+            } else {
+                guests.insert(node, until);
+            }
+        }
+    }
+
+    /// Whether `node` is an earlier disk of this member at the same address. Dialing it would reach this process.
+    fn is_predecessor(&self, member: &MemberRecord, node: NodeId, addr: &str) -> bool {
+        member.name == self.own_name && addr == self.own_addr && node != self.transport.local()
     }
 
     /// Disconnects the guests whose deadline has passed.

@@ -78,6 +78,10 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
         // Its vote counts: with another member gone the two that are left serve.
         cluster.kill(1);
         until_async("the cluster serves with its vote", || async { put(&wiped, "after", b"1").await.ok() }).await;
+
+        let log = cluster.log_text(2);
+        let from_itself = log.lines().find(|line| line.contains("wrong node id") && line.contains(r#"name="m2""#));
+        assert_eq!(from_itself, None, "it has dialed its old disk ID");
     });
 }
 

@@ -147,13 +147,18 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
         "granted --consume order* (read)",
         "granted --produce orders (write)",
         "revoked --topic orders (readwrite)",
-        "user emma is up to date",
+        "updated user emma",
     ];
     assert_eq!(Vec::from_iter(changes.lines()), expected);
     let emma = |line: &str| shell(&cluster, &format!("{line} --user emma:secret"));
     emma("echo sent | triune produce orders").unwrap();
     assert!(emma("triune consume orders").unwrap().contains("sent"));
     assert!(emma("triune topic delete orders").unwrap_err().contains("TOPIC_AUTHORIZATION_FAILED"));
+
+    assert_eq!(root("role set clerk --topic orders --cache jobs").unwrap().trim_end(), "added role clerk");
+    let changes = root("role set clerk --cache jobs").unwrap();
+    assert_eq!(Vec::from_iter(changes.lines()), ["revoked --topic orders (readwrite)", "updated role clerk"]);
+    assert_eq!(root("role set clerk --cache jobs").unwrap().trim_end(), "role clerk is up to date");
 }
 
 #[test]

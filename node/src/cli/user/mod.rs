@@ -128,19 +128,24 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     let rights = auth.set_rights(name, &permissions, &user.rights.roles).await;
     rights.with_context(|| format!("cannot change the rights of user {name}"))?;
     let after = describe_rights(&permissions, &user.rights.roles);
-    for right in after.difference(&before) {
+    print_changes(&before, &after);
+    let mut has_changed = before != after;
+    if let Some(password) = password {
+        let changed = auth.set_password(name, password).await;
+        has_changed |= changed.with_context(|| format!("cannot change the password of user {name}"))?;
+    }
+    print_line(&if has_changed { format!("updated user {name}") } else { format!("user {name} is up to date") });
+    Ok(())
+}
+
+/// Prints the difference between two results of [`describe_rights`].
+fn print_changes(before: &BTreeSet<String>, after: &BTreeSet<String>) {
+    for right in after.difference(before) {
         print_line(&format!("granted {right}"));
     }
-    for right in before.difference(&after) {
+    for right in before.difference(after) {
         print_line(&format!("revoked {right}"));
     }
-    if let Some(password) = password {
-        auth.set_password(name, password)
-            .await
-            .with_context(|| format!("cannot change the password of user {name}"))?;
-    }
-    print_line(&format!("user {name} is up to date"));
-    Ok(())
 }
 
 /// Returns a line for each of a user's own permissions, and for each of its other roles.
@@ -250,24 +255,29 @@ impl<'a> Auth<'a> {
         self.check(self.client().user_grant_role(request).await).map(drop).with_context(|| format!("role {role}"))
     }
 
+    async fn has_role(&self, role: &str) -> anyhow::Result<bool> {
+        Ok(self.check(self.client().role_list(AuthRequest {}).await)?.roles.iter().any(|it| it == role))
+    }
+
     async fn ensure_role(&self, role: &str) -> anyhow::Result<()> {
         // A failed attempt to add it would appear in the audit log.
-        if self.check(self.client().role_list(AuthRequest {}).await)?.roles.iter().any(|it| it == role) {
+        if self.has_role(role).await? {
             return Ok(());
         }
         let added = self.client().role_add(AuthNameRequest { name: role.into() }).await;
         self.check_unless(added, "role name already exists")
     }
 
-    /// An empty `password` leaves the user without one.
-    async fn set_password(&self, user: &str, password: String) -> anyhow::Result<()> {
+    /// An empty `password` leaves the user without one. Returns false if the user is known to have it already.
+    async fn set_password(&self, user: &str, password: String) -> anyhow::Result<bool> {
         // Setting a password ends the user's logins, even if it is the same one. Only a login can tell whether it is.
         let login = AuthenticateRequest { name: user.into(), password: password.clone() };
         if !password.is_empty() && self.client().authenticate(login).await.is_ok() {
-            return Ok(());
+            return Ok(false);
         }
         let request = AuthUserChangePasswordRequest { name: user.into(), password, hashed_password: String::new() };
-        self.check(self.client().user_change_password(request).await).map(drop)
+        self.check(self.client().user_change_password(request).await)?;
+        Ok(true)
     }
 
     async fn remove(&self, user: &str) -> anyhow::Result<()> {

@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use triune_kv::pb::etcdserverpb::{AuthNameRequest, AuthRequest, AuthRoleRequest, Permission};
 use triune_member::users::ROOT;
 
-use super::Auth;
 use super::rights::Rights;
+use super::{Auth, describe_rights, print_changes};
 use crate::cli::client::Target;
 use crate::cli::listing::{Format, Listing};
 use crate::cli::output::print_line;
@@ -58,10 +58,7 @@ pub(in crate::cli) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             role.add().await.with_context(|| format!("cannot add role {}", role.name))?;
             print_line(&format!("added role {}", role.name));
         }
-        Action::Set(role) => {
-            role.set().await.with_context(|| format!("cannot change role {}", role.name))?;
-            print_line(&format!("role {} is up to date", role.name));
-        }
+        Action::Set(role) => role.set().await.with_context(|| format!("cannot change role {}", role.name))?,
         Action::List { format, target } => print_line(&list(&Auth::connect(&target).await?).await?.render(format)),
         Action::Remove { name, target } => {
             let auth = Auth::connect(&target).await?;
@@ -85,7 +82,26 @@ impl Role {
         let permissions = self.permissions()?;
         let needs_no_rights = matches!(self.name.as_str(), "monitor" | "auditor");
         ensure!(needs_no_rights || !permissions.is_empty(), "name all rights that it should have, such as --prefix");
-        Auth::connect(&self.target).await?.set_permissions(&self.name, &permissions).await
+
+        let name = &self.name;
+        let auth = Auth::connect(&self.target).await?;
+        if !auth.has_role(name).await? {
+            auth.set_permissions(name, &permissions).await?;
+            print_line(&format!("added role {name}"));
+            return Ok(());
+        }
+        let held = auth.check(auth.client().role_get(AuthRoleRequest { role: name.clone() }).await)?.perm;
+        auth.set_permissions(name, &permissions).await?;
+
+        let before = describe_rights(&held, &[]);
+        let after = describe_rights(&permissions, &[]);
+        print_changes(&before, &after);
+        print_line(&if before == after {
+            format!("role {name} is up to date")
+        } else {
+            format!("updated role {name}")
+        });
+        Ok(())
     }
 
     fn permissions(&self) -> anyhow::Result<Vec<Permission>> {

@@ -137,7 +137,8 @@ impl Sessions {
         let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
         let group_family = family(&name.0);
         let old_size = session.size();
-        let fits = sizes.has_room(group_family, added.len(), *size_max) && old_size + added.len() <= SESSION_SIZE_MAX;
+        let fits = sizes.has_room(group_family, added.len(), *size_max)
+            && session.wanted.len() + added.len() <= SESSION_PARTITIONS_MAX;
         if !added.is_empty() && !fits {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
@@ -216,7 +217,7 @@ pub(super) const CLOSE: i32 = -1;
 const PARTITION_BYTES: usize = 50;
 /// The size of a session without partitions.
 const EMPTY_SIZE: usize = 100;
-const SESSION_SIZE_MAX: usize = 50_000;
+const SESSION_PARTITIONS_MAX: usize = 50_000;
 /// The most sessions of one connection. A consumer needs one.
 const CONNECTION_SESSIONS_MAX: usize = 4;
 /// The most partitions of a session that were missing or forbidden when it added them.
@@ -250,6 +251,18 @@ mod tests {
         let open = |name| sessions.open(&name, ConnectionId::new());
         assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);
         assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
+    }
+
+    #[test]
+    fn locks_do_not_count_against_the_partitions_of_a_session() {
+        let sessions = Sessions::new(100 << 20);
+        sessions.open(&name(0), ConnectionId::new()).unwrap();
+        let add = |epoch, added| sessions.advance(name(0), Change { epoch, added, ..Change::default() }).map(drop);
+        let all_but_one: Vec<Partition> = (1..50_000).map(|index| (1, index)).collect();
+        assert_eq!(add(0, all_but_one.clone()), Ok(()));
+        sessions.will_lock(&name(0), all_but_one.into_iter());
+        assert_eq!(add(1, vec![(1, 0)]), Ok(()));
+        assert_eq!(add(2, vec![(2, 0)]), REFUSED);
     }
 
     #[test]

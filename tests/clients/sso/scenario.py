@@ -53,13 +53,13 @@ class Issuer(ThreadingHTTPServer):
         modulus = output("openssl", "rsa", "-in", self.directory / kid, "-noout", "-modulus").decode().split("=")[1]
         self.keys.append({"kty": "RSA", "use": "sig", "kid": kid, "n": base64url(bytes.fromhex(modulus)), "e": "AQAB"})
 
-    def token(self, subject):
+    def token(self, subject, **overrides):
         kid, now = self.keys[-1]["kid"], int(time.time())
         self.issued[subject, kid] += 1
         # With these groups, the token has more than 16 KiB.
         groups = ["app", *(f"{n:040}" for n in range(400))]
         claims = {"iss": self.url, "aud": "triune", "sub": subject, "iat": now, "exp": now + LIFETIME_SECONDS, "groups": groups}
-        signed = ".".join(base64url(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": kid}, claims))
+        signed = ".".join(base64url(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": kid}, claims | overrides))
         return f"{signed}.{base64url(output('openssl', 'dgst', '-sha256', '-sign', self.directory / kid, input=signed.encode()))}"
 
 

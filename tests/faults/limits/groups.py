@@ -1,0 +1,174 @@
+"""The limits on consumer groups and share groups."""
+
+from types import new_class
+
+from kafka.protocol.admin import DescribeGroupsRequest
+from kafka.protocol.api_message import ApiMessage
+from kafka.protocol.consumer import JoinGroupRequest, OffsetCommitRequest, SyncGroupRequest
+from kafka.protocol.producer import AddOffsetsToTxnRequest, TxnOffsetCommitRequest
+
+from . import FAMILIES, KIB, MIB, await_usage, fill, refused
+from .broker import HOUR_MS, Broker, raise_for_each
+
+# kafka-python lacks these messages. It finds a response's class by itself, as long as that class exists.
+MESSAGES = {
+    api + kind: new_class(api + kind, (ApiMessage,), {"load_json": "java_client.common.message"})
+    for api in ("ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "ShareFetch")
+    for kind in ("Request", "Response")
+}
+SESSION_MS_MAX = 30 * 60_000
+
+
+def join(group, instance="i", protocol="range", metadata=b"", session_ms=SESSION_MS_MAX):
+    return JoinGroupRequest[5](group, session_ms, HOUR_MS, "", instance, "test", [(protocol, metadata)])
+
+
+def consumer_join(group, member, **subscription):
+    request = MESSAGES["ConsumerGroupHeartbeatRequest"][1]
+    return request(group_id=group, member_id=str(member), rebalance_timeout_ms=HOUR_MS, topic_partitions=[], **subscription)
+
+
+def share_join(group, member, topics):
+    return MESSAGES["ShareGroupHeartbeatRequest"][1](group_id=group, member_id=str(member), subscribed_topic_names=topics)
+
+
+def share_session(group, member, topic_ids, partitions):
+    topics = [(topic_id, [(number, []) for number in range(partitions)]) for topic_id in topic_ids]
+    return MESSAGES["ShareFetchRequest"][1](group_id=group, member_id=str(member), topics=topics)
+
+
+def commit(broker, group, partitions, metadata):
+    offsets = [(partition, 0, metadata) for partition in partitions]
+    raise_for_each(broker.call(OffsetCommitRequest[5](group, -1, "", [("t", offsets)])).topics[0].partitions)
+
+
+def check_fields(cluster):
+    broker = Broker.start(cluster)
+    broker.call(join("g" * KIB, instance="i" * 249, protocol="p" * 249))
+    broker.call(join("short", session_ms=6_000))
+    broker.call(join("large", metadata=bytes(4 * MIB - KIB)))
+    broker.call(consumer_join("pattern", 0, subscribed_topic_regex="(a)" * 255))
+    broker.call(share_join("share", 0, [f"t{number}" for number in range(1_000)]))
+    for error, request in [
+        ("INVALID_GROUP_ID", join("g" * (KIB + 1))),
+        ("INCONSISTENT_GROUP_PROTOCOL", join("g", instance="i" * 250)),
+        ("INCONSISTENT_GROUP_PROTOCOL", join("g", protocol="p" * 250)),
+        ("INVALID_SESSION_TIMEOUT", join("g", session_ms=5_999)),
+        ("INVALID_SESSION_TIMEOUT", join("g", session_ms=SESSION_MS_MAX + 1)),
+        ("INVALID_REQUEST", join("g", metadata=bytes(4 * MIB))),
+        ("INVALID_REGULAR_EXPRESSION", consumer_join("g", 0, subscribed_topic_regex="(a)" * 256)),
+        ("INVALID_REQUEST", share_join("g", 0, [f"t{number}" for number in range(1_001)])),
+    ]:
+        with refused(error):
+            broker.call(request)
+
+
+def check_classic_members(cluster):
+    """The most members, with nearly 64 MiB together, complete a rebalance."""
+    broker = Broker.start(cluster)
+    leader = broker.call(join("g"))
+    others = [broker.another() for _ in range(999)]
+    for number, other in enumerate(others):
+        other.send(join("g", instance=str(number), metadata=bytes(64 * KIB)))
+    cluster.until("all have joined", lambda: len(broker.call(DescribeGroupsRequest[0](["g"])).groups[0].members) == 1_000)
+    with refused("GROUP_MAX_SIZE_REACHED"):
+        broker.call(join("g", instance="more"))
+    again = join("g")
+    again.member_id = leader.member_id
+    leader = broker.call(again)
+    assert len(leader.members) == 1_000
+    raise_for_each(other.receive() for other in others)
+    assignments = [(member.member_id, b"part") for member in leader.members]
+    assert broker.call(SyncGroupRequest[3]("g", leader.generation_id, leader.member_id, "i", assignments)).assignment == b"part"
+
+
+def join_all(broker, requests):
+    """Sends them side by side, because these members send no heartbeats and will expire."""
+    clients = [broker.another() for _ in requests]
+    for client, request in zip(clients, requests):
+        client.send(request)
+    raise_for_each(client.receive() for client in clients)
+
+
+def check_consumer_members(cluster):
+    broker = Broker.start(cluster)
+    topics = [f"t{number}" for number in range(2_000)]
+    broker.create(topics)
+    # The most members, and the most pairs of a member and a topic.
+    for group, members, subscription in ("members", 1_000, topics[:1]), ("pairs", 50, topics):
+        join_all(broker, [consumer_join(group, member, subscribed_topic_names=subscription) for member in range(members)])
+        with refused("GROUP_MAX_SIZE_REACHED"):
+            broker.call(consumer_join(group, "more", subscribed_topic_names=topics[:1]))
+
+
+def check_share_members(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"])
+    join_all(broker, [share_join("g", member, ["t"]) for member in range(1_000)])
+    with refused("GROUP_MAX_SIZE_REACHED"):
+        broker.call(share_join("g", "more", ["t"]))
+
+
+def check_members_size(cluster):
+    broker = Broker.start(cluster)
+    fill(lambda group: broker.call(join(group, metadata=bytes(MIB))), "COORDINATOR_LOAD_IN_PROGRESS", 256)
+    await_usage(cluster, broker.member, "mq.members_bytes_max", 254 * MIB)
+
+
+def check_offsets_size(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"], 10_000)
+    metadata = "m" * 4_096
+    with refused("OFFSET_METADATA_TOO_LARGE"):
+        commit(broker, "g", [0], metadata + "m")
+    with refused("INVALID_COMMIT_OFFSET_SIZE"):
+        for first in range(0, 8_200, 100):
+            commit(broker, "g", range(first, first + 100), metadata)
+    await_usage(cluster, broker.member, "mq.offsets_bytes_max", 31 * MIB)
+    fill(lambda group: commit(broker, group, range(100), metadata), "COORDINATOR_LOAD_IN_PROGRESS", 250)
+    await_usage(cluster, broker.member, "mq.offsets_bytes_max", 127 * MIB)
+
+
+def check_pending_offsets(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"])
+
+    def send_offset(name):
+        producer = broker.producer(name)
+        broker.call(AddOffsetsToTxnRequest[1](name, *producer, "g"))
+        raise_for_each(broker.call(TxnOffsetCommitRequest[1](name, "g", *producer, [("t", [(0, 0, "")])])).topics[0].partitions)
+
+    for number in range(16):
+        send_offset(str(number))
+    with refused("INVALID_COMMIT_OFFSET_SIZE"):
+        send_offset("more")
+
+
+def check_share_sessions(cluster):
+    broker = Broker.start(cluster)
+    topic = broker.create(["t"])
+    with refused("SHARE_SESSION_LIMIT_REACHED"):
+        broker.another().call(share_session("g", "unknown", topic, 1 + 101))
+    for member in range(4):
+        broker.call(share_session("g", member, topic, 1 + 100))
+    with refused("SHARE_SESSION_LIMIT_REACHED"):
+        broker.call(share_session("g", "more", topic, 1))
+
+    wide = broker.create(FAMILIES[:6], 10_000)
+    broker.another().call(share_session("g", "wide", wide[:5], 10_000))
+    with refused("SHARE_SESSION_LIMIT_REACHED"):
+        broker.another().call(share_session("g", "wider", wide, 8_334))
+
+
+def check_share_sessions_size(cluster):
+    broker = Broker.start(cluster)
+    topic = broker.create(["t"])
+    clients = []
+
+    def open_sessions(group):
+        clients.append(broker.another())
+        for member in range(4):
+            clients[-1].call(share_session(group, member, topic, 1))
+
+    fill(open_sessions, "SHARE_SESSION_LIMIT_REACHED", 5_200)
+    await_usage(cluster, broker.member, "kafka.share_sessions_bytes_max", 99 * MIB)

@@ -1,0 +1,163 @@
+"""The limits on Kafka's requests, topics, producers and transactions."""
+
+import os
+
+from cluster import PATIENCE_SECONDS
+from kafka import KafkaConsumer, KafkaProducer, TopicPartition
+from kafka.protocol.admin import AlterClientQuotasRequest
+from kafka.protocol.consumer import OffsetFetchRequest
+from kafka.protocol.metadata import MetadataRequest
+from kafka.protocol.producer import AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest
+from kafka.record.memory_records import MemoryRecordsBuilder
+
+from . import FAMILIES, KIB, MIB, await_usage, refused, triune
+from .broker import HOUR_MS, Broker, raise_for, raise_for_each
+
+LARGEST_BATCHES = [("max.message.bytes", str(32 * MIB))]
+GZIP = 1
+
+
+def batch(value, compression=0, **producer):
+    builder = MemoryRecordsBuilder(2, compression, 64 * MIB, **producer)
+    builder.append(None, None, value)
+    builder.close()
+    return bytes(builder.buffer())
+
+
+def produce(broker, topic, batches):
+    """Sends one batch to each partition, in one request."""
+    response = broker.call(ProduceRequest[7](None, -1, HOUR_MS, [(topic, list(enumerate(batches)))]))
+    raise_for_each(response.responses[0].partition_responses)
+
+
+def check_batch_size(cluster):
+    broker = Broker.start(cluster)
+    servers = cluster.addresses("kafka")
+    for topic, size, settings in ("default", 1_048_588, []), ("largest", 32 * MIB, LARGEST_BATCHES):
+        broker.create([topic], 1, settings)
+        # The rest is for the headers of the batch and the record.
+        value = os.urandom(size - 74)
+        producer = KafkaProducer(bootstrap_servers=servers, max_request_size=64 * MIB)
+        producer.send(topic, value).get(PATIENCE_SECONDS)
+        producer.close()
+        consumer = KafkaConsumer(bootstrap_servers=servers, auto_offset_reset="earliest", consumer_timeout_ms=PATIENCE_SECONDS * 1000)
+        consumer.assign([TopicPartition(topic, 0)])
+        assert next(consumer).value == value
+        consumer.close()
+        with refused("TOO_LARGE"):
+            produce(broker, topic, [batch(value + b"more")])
+
+
+def check_decompressed_size(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"], 18)
+    largest = batch(bytes(32 * MIB - 74), GZIP)
+    produce(broker, "t", [largest] * 16)
+    # The batch that crosses the limit is still accepted.
+    with refused("TOO_LARGE"):
+        produce(broker, "t", [largest] * 18)
+    with refused("TOO_LARGE"):
+        produce(broker, "t", [batch(bytes(32 * MIB), GZIP)])
+
+
+def check_request_size(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"], 100)
+    produce(broker, "t", [batch(bytes(MIB - 100))] * 100)
+
+
+def check_request_elements(cluster):
+    broker = Broker.start(cluster)
+    response = broker.call(OffsetFetchRequest[5]("g", [("t", list(range(99_999)))]))
+    assert len(response.topics[0].partitions) == 99_999
+    with refused("the connection is closed"):
+        broker.call(OffsetFetchRequest[5]("g", [("t", list(range(100_000)))]))
+
+
+def check_partitions(cluster):
+    broker = Broker.start(cluster)
+    with refused("INVALID_PARTITIONS"):
+        broker.create(["t"], 10_001)
+    broker.create(FAMILIES, 10_000)
+    assert sum(len(topic.partitions) for topic in broker.call(MetadataRequest[4](FAMILIES)).topics) == 100_000
+    with refused("POLICY_VIOLATION"):
+        broker.create(["t"])
+
+
+def check_delay_partitions(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"])
+    broker.create(FAMILIES, 100, [("triune.delay.target", "t")])
+    with refused("POLICY_VIOLATION"):
+        broker.create(["more"], 1, [("triune.delay.target", "t")])
+
+
+def check_topic_copies(cluster):
+    """It also has the most data groups."""
+    cluster.start_all()
+    triune(cluster, "group", "add", "256", f"--timeout={PATIENCE_SECONDS}")
+    broker = Broker(cluster, cluster.leader())
+    # Together they are 1,945.
+    for family, count in zip(FAMILIES, [1_700, 220, 22, 2, 1]):
+        broker.create(f"{family}-{number}" for number in range(count))
+    with refused("POLICY_VIOLATION"):
+        broker.create(["more"])
+
+
+def check_client_quotas(cluster):
+    broker = Broker.start(cluster)
+
+    def set_quotas(clients):
+        entries = [([("client-id", str(client))], [("producer_byte_rate", 1e6, False)]) for client in clients]
+        raise_for_each(broker.call(AlterClientQuotasRequest[0](entries, False)).entries)
+
+    set_quotas(range(10_000))
+    with refused("POLICY_VIOLATION"):
+        set_quotas(["more"])
+
+
+def check_producer_states(cluster):
+    broker = Broker.start(cluster)
+    broker.create(FAMILIES, 1_000)
+    for _ in range(99):
+        producer_id, epoch = broker.producer()
+        first = batch(b"v", producer_id=producer_id, producer_epoch=epoch, base_sequence=0)
+        for topic in FAMILIES:
+            produce(broker, topic, [first] * 1_000)
+    await_usage(cluster, broker.member, "mq.producer_states_max", 990_000)
+
+
+def check_transactional_ids(cluster):
+    broker = Broker.start(cluster)
+    with refused("INVALID_REQUEST"):
+        broker.producer("x" * (KIB + 1))
+    with refused("INVALID_TRANSACTION_TIMEOUT"):
+        broker.producer("x", HOUR_MS + 1)
+    # An id of 1 KiB counts 17 times.
+    clients = [(broker.another(), family) for family in FAMILIES * 20]
+    for turn in range(291):
+        for number, (client, family) in enumerate(clients):
+            client.send(InitProducerIdRequest[1](f"{family}-{turn}-{number}-".ljust(KIB, "0"), HOUR_MS))
+        raise_for_each(client.receive() for client, _ in clients)
+    await_usage(cluster, broker.member, "mq.transactional_ids_max", 989_400)
+
+
+def check_transaction_partitions(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"], 10_000)
+
+    def begin(name, partitions):
+        transaction = (name, *broker.producer(name))
+        response = broker.call(AddPartitionsToTxnRequest[1](*transaction, [("t", list(range(partitions)))]))
+        for result in response.results_by_topic_v3_and_below[0].results_by_partition:
+            raise_for(result.partition_error_code)
+        return transaction
+
+    first = begin("first", 10_000)
+    with refused("POLICY_VIOLATION"):
+        broker.call(AddOffsetsToTxnRequest[1](*first, "g"))
+    for name in [*(f"many-{number}" for number in range(14)), *FAMILIES]:
+        begin(name, 10_000)
+    with refused("COORDINATOR_LOAD_IN_PROGRESS"):
+        begin("more", 1)
+    broker.call(EndTxnRequest[1](*first, True))

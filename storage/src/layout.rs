@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_power_loss_while_a_state_is_retired_loses_no_file() {
-        let (state, segment) = ("groups/0/state", "mq/1-1.log");
+        let state = "groups/0/state";
+        let segment = "mq/1-1.log";
         for stop in 0..20 {
             let disk = populated();
             disk.create_dir_all(MQ).unwrap();

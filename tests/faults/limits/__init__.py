@@ -1,4 +1,4 @@
-"""Tries the limits that the book documents, at their default values. `scripts/limits` runs it.
+"""Tries the limits that the book documents, at their default values unless a check says otherwise. `scripts/limits` runs it.
 
 Each function `check_NAME` gets a new cluster of three members, which it starts. The numbers are those of the book.
 """

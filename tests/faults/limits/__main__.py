@@ -8,11 +8,11 @@ import traceback
 
 from cluster import Cluster
 
-from . import access, commit, etcd, groups, kafka
+from . import access, cache, commit, etcd, groups, kafka, operations
 
 CHECKS = {
     f"{area.__name__.removeprefix('limits.')}.{name.removeprefix('check_')}": check
-    for area in (etcd, kafka, groups, commit, access)
+    for area in (etcd, cache, kafka, groups, commit, access, operations)
     for name, check in vars(area).items()
     if name.startswith("check_")
 }

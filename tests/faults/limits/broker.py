@@ -21,8 +21,9 @@ class Broker:
         self.protocol = KafkaProtocol()
 
     @classmethod
-    def start(cls, cluster):
+    def start(cls, cluster, *flags):
         """Starts the members, and connects to the leader."""
+        cluster.flags += flags
         cluster.start_all()
         return cls(cluster, cluster.leader())
 

@@ -1,11 +1,16 @@
 """The limits on transactions across stores, and on SQL sources."""
 
+import json
+import subprocess
 from contextlib import contextmanager
+from pathlib import Path
 
 from postgres import Postgres
 
 from . import KIB, MIB, await_usage, redis_client, refused, start, triune
 from .etcd import REQUEST_BYTES
+
+MARIADB_MIGRATION = Path(__file__).resolve().parents[3] / "txn/src/mariadb/migration.sql"
 
 
 def transact(redis, *commands):
@@ -23,27 +28,52 @@ def with_three_groups(cluster):
 
 
 def check_size(cluster):
+    """The limit of a Redis request is raised, so that the refusal is that of the log entry."""
+    redis = redis_client(cluster, start(cluster, "--cache-request-bytes-max=128MiB"))
+
+    def write(size):
+        transact(redis, ["KV.PUT", "k", bytes(MIB)], ["MQ.PRODUCE", "t", "k", bytes(MIB - KIB)], ["SET", "k", bytes(size)])
+
+    write(62 * MIB)
+    with refused("too large"):
+        write(62 * MIB + KIB)
+    assert redis.strlen("k") == 62 * MIB
+
+
+def check_size_across_groups(cluster):
+    redis = with_three_groups(cluster)
+    transact(redis, ["KV.PUT", "k", "v"], ["SET", "a", bytes(64 * MIB - KIB)], ["SET", "c", "v"])
+    with refused("too large"):
+        transact(redis, ["KV.PUT", "k", "v"], *(["SET", key, bytes(32 * MIB)] for key in "ac"))
+    assert redis.strlen("a") == 64 * MIB - KIB
+
+
+def check_key_value_size(cluster):
     redis = redis_client(cluster, start(cluster))
 
     def write(size):
-        value = bytes(size // 3)
-        transact(redis, ["KV.PUT", "k", value], ["SET", "k", value], ["MQ.PRODUCE", "t", "k", value])
+        transact(redis, ["KV.PUT", "k", bytes(size)], ["SET", "k", bytes(size)])
 
     write(REQUEST_BYTES - KIB)
     with refused("too large"):
-        write(REQUEST_BYTES + KIB)
-    assert redis.strlen("k") == (REQUEST_BYTES - KIB) // 3
+        write(REQUEST_BYTES)
+    assert redis.strlen("k") == REQUEST_BYTES - KIB
 
 
-def check_size_in_each_group(cluster):
-    redis = with_three_groups(cluster)
-    value = bytes(REQUEST_BYTES - KIB)
-    transact(redis, ["KV.PUT", "k", "v"], *(["SET", key, value] for key in "abc"))
-    assert [redis.get(key) for key in "abc"] == [value] * 3
+def check_arguments(cluster):
+    """The names of the commands count too."""
+    redis = redis_client(cluster, start(cluster))
+
+    def push(count):
+        return transact(redis, ["KV.PUT", "k", "v"], ["RPUSH", "k", *["v"] * count])[1]
+
+    assert push(499_995) == 499_995
+    with refused("500000 arguments"):
+        push(499_996)
 
 
 def check_many_commands(cluster):
-    """Only its size limits the transaction of a Redis client."""
+    """etcd's limit on operations does not apply to a Redis client."""
     redis = redis_client(cluster, start(cluster))
     for command in ["KV.PUT"], ["MQ.PRODUCE", "t"]:
         assert len(transact(redis, *([*command, number, bytes(100)] for number in range(10_000)))) == 10_000
@@ -133,6 +163,31 @@ def check_tracked_row(cluster):
         postgres.sql("CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)")
         apply(cluster, postgres, redis, "INSERT INTO t VALUES (1, repeat('x', 999800))")
         assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
+
+
+def check_mariadb_call(cluster):
+    """It tries only the stored procedure, because a default build has no driver for MariaDB."""
+    cluster.start_all()
+    options = ["--no-defaults", f"--datadir={cluster.directory}/mariadb", f"--tmpdir={cluster.directory}"]
+    socket = f"--socket={cluster.directory}/socket"
+    subprocess.check_output(["mariadb-install-db", *options, "--auth-root-authentication-method=normal"])
+    cluster.spawn("mariadb", ["mariadbd", *options, socket, "--user=root", "--skip-networking"])
+    cluster.until("MariaDB serves", lambda: "ready for connections" in cluster.log("mariadb"))
+
+    def sql(script):
+        result = subprocess.run(["mariadb", "--no-defaults", "--user=root", socket], input=script, text=True, capture_output=True)
+        assert result.returncode == 0, result.stderr[-200:]
+
+    def call(commands, size):
+        text = json.dumps([["KV.PUT", "k", "x" * 970]] * commands).ljust(size)
+        sql(f"CALL triune.apply('{text}')")
+
+    sql(MARIADB_MIGRATION.read_text())
+    call(1_000, 1_000_000)
+    with refused("1 to 1000 commands"):
+        call(1_001, 1_000_000)
+    with refused("the limit is 1000000"):
+        call(1_000, 1_000_001)
 
 
 def check_sources(cluster):

@@ -2,21 +2,24 @@
 
 from types import new_class
 
-from kafka.protocol.admin import DescribeGroupsRequest
+from kafka.protocol.admin import DescribeGroupsRequest, IncrementalAlterConfigsRequest
 from kafka.protocol.api_message import ApiMessage
-from kafka.protocol.consumer import JoinGroupRequest, OffsetCommitRequest, SyncGroupRequest
+from kafka.protocol.consumer import JoinGroupRequest, ListOffsetsRequest, OffsetCommitRequest, SyncGroupRequest
 from kafka.protocol.producer import AddOffsetsToTxnRequest, TxnOffsetCommitRequest
 
 from . import FAMILIES, KIB, MIB, await_usage, fill, refused
 from .broker import HOUR_MS, Broker, raise_for_each
+from .kafka import batch, produce
 
 # kafka-python lacks these messages. It finds a response's class by itself, as long as that class exists.
 MESSAGES = {
     api + kind: new_class(api + kind, (ApiMessage,), {"load_json": "java_client.common.message"})
-    for api in ("ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "ShareFetch")
+    for api in ("ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "ShareFetch", "ShareAcknowledge")
     for kind in ("Request", "Response")
 }
 SESSION_MS_MAX = 30 * 60_000
+GROUP_RESOURCE = 32
+REJECT = 3
 
 
 def join(group, instance="i", protocol="range", metadata=b"", session_ms=SESSION_MS_MAX):
@@ -48,6 +51,8 @@ def check_fields(cluster):
     broker.call(join("short", session_ms=6_000))
     broker.call(join("large", metadata=bytes(4 * MIB - KIB)))
     broker.call(consumer_join("pattern", 0, subscribed_topic_regex="(a)" * 255))
+    # Each letter takes 32 bytes when compiled.
+    broker.call(consumer_join("long-pattern", 0, subscribed_topic_regex="a" * 8_100))
     broker.call(share_join("share", 0, [f"t{number}" for number in range(1_000)]))
     for error, request in [
         ("INVALID_GROUP_ID", join("g" * (KIB + 1))),
@@ -57,6 +62,7 @@ def check_fields(cluster):
         ("INVALID_SESSION_TIMEOUT", join("g", session_ms=SESSION_MS_MAX + 1)),
         ("INVALID_REQUEST", join("g", metadata=bytes(4 * MIB))),
         ("INVALID_REGULAR_EXPRESSION", consumer_join("g", 0, subscribed_topic_regex="(a)" * 256)),
+        ("INVALID_REGULAR_EXPRESSION", consumer_join("g", 0, subscribed_topic_regex="a" * 8_200)),
         ("INVALID_REQUEST", share_join("g", 0, [f"t{number}" for number in range(1_001)])),
     ]:
         with refused(error):
@@ -115,6 +121,14 @@ def check_members_size(cluster):
     await_usage(cluster, broker.member, "mq.members_bytes_max", 254 * MIB)
 
 
+def check_share_members_size(cluster):
+    """The limit is lowered to 16 MiB, because these members send no heartbeats and will expire."""
+    broker = Broker.start(cluster, "--mq-members-bytes-max=16MiB")
+    topics = [f"t{number:0248}" for number in range(1_000)]
+    fill(lambda group: broker.call(share_join(group, 0, topics)), "COORDINATOR_LOAD_IN_PROGRESS", 70)
+    await_usage(cluster, broker.member, "mq.members_bytes_max", 15 * MIB)
+
+
 def check_offsets_size(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 10_000)
@@ -142,6 +156,33 @@ def check_pending_offsets(cluster):
         send_offset(str(number))
     with refused("INVALID_COMMIT_OFFSET_SIZE"):
         send_offset("more")
+
+
+def check_locks_and_dead_letters(cluster):
+    """A consumer locks the most records, and rejects them at once. Their dead letters need ten log entries."""
+    broker = Broker.start(cluster)
+    [topic] = broker.create(["t"])
+    broker.create(["dead"], 1, [("errors.deadletterqueue.group.enable", "true")])
+    settings = [
+        ("share.auto.offset.reset", 0, "earliest"),
+        ("share.partition.max.record.locks", 0, "10000"),
+        ("errors.deadletterqueue.topic.name", 0, "dead"),
+        ("errors.deadletterqueue.copy.record.enable", 0, "true"),
+    ]
+    raise_for_each(broker.call(IncrementalAlterConfigsRequest[0]([(GROUP_RESOURCE, "g", settings)], False)).responses)
+    produce(broker, "t", [batch(b"v", count=10_001)])
+
+    broker.call(share_join("g", "m", ["t"]))
+    fetch = share_session("g", "m", [topic], 1)
+    fetch.max_records = 10_001
+    fetch.max_wait_ms = HOUR_MS
+    acquired = broker.call(fetch).responses[0].partitions[0].acquired_records
+    assert sum(part.last_offset + 1 - part.first_offset for part in acquired) == 10_000
+
+    rejections = [(topic, [(0, [(0, 9_999, [REJECT])])])]
+    acknowledge = MESSAGES["ShareAcknowledgeRequest"][1](group_id="g", member_id="m", share_session_epoch=1, topics=rejections)
+    raise_for_each(broker.call(acknowledge).responses[0].partitions)
+    assert broker.call(ListOffsetsRequest[1](-1, [("dead", [(0, -1)])])).topics[0].partitions[0].offset == 10_000
 
 
 def check_share_sessions(cluster):

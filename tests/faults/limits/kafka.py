@@ -5,7 +5,7 @@ import os
 from cluster import PATIENCE_SECONDS
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.protocol.admin import AlterClientQuotasRequest
-from kafka.protocol.consumer import OffsetFetchRequest
+from kafka.protocol.consumer import FetchRequest, OffsetFetchRequest
 from kafka.protocol.metadata import MetadataRequest
 from kafka.protocol.producer import AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest
 from kafka.record.memory_records import MemoryRecordsBuilder
@@ -17,9 +17,10 @@ LARGEST_BATCHES = [("max.message.bytes", str(32 * MIB))]
 GZIP = 1
 
 
-def batch(value, compression=0, **producer):
+def batch(value, compression=0, count=1, **producer):
     builder = MemoryRecordsBuilder(2, compression, 64 * MIB, **producer)
-    builder.append(None, None, value)
+    for _ in range(count):
+        builder.append(None, None, value)
     builder.close()
     return bytes(builder.buffer())
 
@@ -74,6 +75,28 @@ def check_request_elements(cluster):
         broker.call(OffsetFetchRequest[5]("g", [("t", list(range(100_000)))]))
 
 
+def check_fetch_size(cluster):
+    broker = Broker.start(cluster)
+    broker.create(["t"])
+    records = batch(bytes(MIB - KIB))
+    for _ in range(18):
+        produce(broker, "t", [records])
+    response = broker.call(FetchRequest[4](-1, 0, 1, 64 * MIB, 0, [("t", [(0, 0, 64 * MIB)])]))
+    assert len(response.responses[0].partitions[0].records) == 16 * len(records)
+
+
+def check_waiting_fetches(cluster):
+    """The limit is lowered to 1 MiB, which each of these fetches fills. They take turns, although each asks to wait for an hour."""
+    broker = Broker.start(cluster, "--kafka-fetch-requests-bytes-max=1MiB")
+    broker.create(["t"], 10_000)
+    clients = [broker.another() for _ in range(8)]
+    for client in clients:
+        client.send(FetchRequest[4](-1, HOUR_MS, 1, MIB, 0, [("t", [(number, 0, MIB) for number in range(10_000)])]))
+    await_usage(cluster, broker.member, "kafka.fetch_requests_bytes_max", MIB)
+    for client in clients:
+        raise_for_each(client.receive().responses[0].partitions)
+
+
 def check_partitions(cluster):
     broker = Broker.start(cluster)
     with refused("INVALID_PARTITIONS"):
@@ -99,7 +122,9 @@ def check_topic_copies(cluster):
     broker = Broker(cluster, cluster.leader())
     # Together they are 1,945.
     for family, count in zip(FAMILIES, [1_700, 220, 22, 2, 1]):
-        broker.create(f"{family}-{number}" for number in range(count))
+        # A request waits until every group has its topics, so a large one can time out.
+        for first in range(0, count, 50):
+            broker.create(f"{family}-{number}" for number in range(first, min(first + 50, count)))
     with refused("POLICY_VIOLATION"):
         broker.create(["more"])
 

@@ -108,11 +108,12 @@ impl Router {
     pub(crate) fn new(settings: Settings, time: Reading) -> Self {
         Self {
             by_group: PerGroup::new(settings.groups),
+            // Owners remember the calls of this member's previous process, and must not confuse them with new ones.
+            sequence: settings.seed >> 32,
             settings,
             time,
             effects: Vec::new(),
             needs_flush: false,
-            sequence: 0,
             members: Vec::new(),
             awaits_users: false,
             layout: Layout::default(),

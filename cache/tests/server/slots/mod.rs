@@ -232,6 +232,40 @@ fn a_write_whose_reply_is_lost_in_a_handover_does_not_run_again() {
     assert_eq!(world.call(conn, "GET c"), "$1 4");
 }
 
+/// Sends 200 writes from member 0, while group 1 moves from member 1 to member 2 and one direction of a link is down.
+fn write_during_handover(world: &mut World, lost: (usize, usize)) -> Vec<String> {
+    let conns = Vec::from_iter((0..200).map(|_| world.connect(0, Mode::Standalone)));
+    for conn in &conns {
+        world.send(*conn, "INCR c");
+    }
+    let lose_frames = |world: &mut World| world.frames.retain(|(from, to, _)| (*from, *to) != lost);
+    lose_frames(world);
+    world.step();
+    world.hand_over(1);
+    world.until(|world| {
+        lose_frames(world);
+        world.groups[1].leader == Some(2)
+    });
+    conns.into_iter().map(|conn| world.reply(conn)).collect()
+}
+
+#[test]
+fn a_reply_that_was_lost_before_a_restart_disconnects_no_later_client() {
+    let (mut world, _) = start(0);
+    assert_eq!(write_during_handover(&mut world, (1, 0)), ["CLOSED"; 200]);
+    world.restart(0, &[]);
+    let conn = world.connect(0, Mode::Standalone);
+    for successor in [0, 1] {
+        world.hand_over(1);
+        world.until(|world| world.groups[1].leader == Some(successor));
+        assert_eq!(world.call(conn, "GET c"), "$3 203");
+    }
+
+    for reply in write_during_handover(&mut world, (0, 1)) {
+        assert!(reply.starts_with(':'), "{reply}");
+    }
+}
+
 #[test]
 fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
     let (mut world, conn) = start(0);

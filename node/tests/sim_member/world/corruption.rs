@@ -77,7 +77,10 @@ impl World {
         for node in &mut self.nodes {
             if node.is_state_corrupt && has_all_state(node) {
                 node.is_state_corrupt = false;
-                self.chaos.repaired(node.drawn_as);
+                // A new disk counts as lost until it has replaced the old one as a voter.
+                if node.drawn_as == node.id {
+                    self.chaos.repaired(node.id);
+                }
                 self.counters.hit("state repaired");
             }
             if self.damage.is_repaired() && self.rng.below(8) == 0 {

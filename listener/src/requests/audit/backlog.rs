@@ -36,12 +36,6 @@ impl Event {
         Self { began_at, port, operation, caller, subject, outcome, count: outcome_count.max(1) }
     }
 
-    /// Returns the name of the quota that the entry counts against in the store.
-    pub(super) fn quota(&self) -> String {
-        // Any user can cause these entries, so they must not evict those without a login. No name is displayed like this.
-        if self.operation == DROPPED { r"\dropped".to_owned() } else { self.caller.user.to_string() }
-    }
-
     /// Returns the host's address. One machine can use all addresses of an IPv6 /64, so those count as one host.
     fn host(&self) -> IpAddr {
         match self.caller.addr.ip().to_canonical() {
@@ -94,32 +88,29 @@ impl Backlog {
         }
         if self.dropped > 0 {
             let outcome_count = std::mem::take(&mut self.dropped);
-            let record = Record::new(DROPPED, Caller::default(), now);
+            let record = Record::new("dropped", Caller::default(), now);
             events.push(Event::new(None, &Record { outcome: Outcome::Failed, outcome_count, ..record }));
         }
         events
     }
 
     fn has_room_for(&self, kind: AuditKind, event: &Event) -> bool {
-        let user = event.caller.user;
         if kind != AuditKind::Refusal {
-            return self.by_user.get(&user).is_none_or(|count| *count < USER_CHANGES_MAX);
+            // A user may hold only as much as is still free, so its flood leaves room for the others.
+            let own = self.by_user.get(&event.caller.user).copied().unwrap_or(0);
+            return own < CHANGES_MAX - self.events.len();
         }
-        // Failed logins count separately, so that cheap requests cannot hide guessed passwords.
-        let alike = || self.events.iter().filter(|it| it.caller.user == user && it.is_login() == event.is_login());
-        if !user.is_empty() {
-            return alike().count() < CLIENT_REFUSALS_MAX;
-        }
-        // Anyone can connect from many hosts, so the clients without a login also share a limit.
-        alike().count() < REFUSALS_MAX && alike().filter(|it| it.host() == event.host()).count() < CLIENT_REFUSALS_MAX
+        // One client's flood must not hide the refusals of another, and cheap requests must not hide guessed passwords.
+        let alike = || self.events.iter().filter(|it| it.is_login() == event.is_login());
+        let user = event.caller.user;
+        let own = alike().filter(|it| it.caller.user == user && (!user.is_empty() || it.host() == event.host()));
+        alike().count() < REFUSALS_MAX && own.count() < CLIENT_REFUSALS_MAX
     }
 }
 
-/// The operation of the event that counts the dropped ones.
-const DROPPED: &str = "dropped";
 /// An event takes about 500 bytes.
-const USER_CHANGES_MAX: usize = 10_000;
-/// The most failed logins, and the most other refusals, of all clients without a login.
+const CHANGES_MAX: usize = 20_000;
+/// The most failed logins, and the most other refusals.
 const REFUSALS_MAX: usize = 64;
 /// The same for one user, or without a login for one host.
 const CLIENT_REFUSALS_MAX: usize = 16;
@@ -148,7 +139,6 @@ mod tests {
         assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; CLIENT_REFUSALS_MAX]);
         assert!(other_host.is_repeated_by(&event(2, 0)));
         assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
-        assert_ne!(dropped.quota(), other_host.quota());
         assert!(backlog.take(Nanos::ZERO).is_empty());
     }
 
@@ -170,21 +160,6 @@ mod tests {
     }
 
     #[test]
-    fn many_users_together_take_no_room_from_another() {
-        for (kind, room) in [(AuditKind::Administration, USER_CHANGES_MAX), (AuditKind::Refusal, CLIENT_REFUSALS_MAX)] {
-            let mut backlog = Backlog::default();
-            for user in b'a'..=b'e' {
-                for target in 0..=room {
-                    let mut event = event(1, target as u32);
-                    event.caller.user = Name::new(&[user]);
-                    backlog.add(kind, event);
-                }
-            }
-            assert_eq!(backlog.len(), 5 * room, "{kind:?}");
-        }
-    }
-
-    #[test]
     fn changes_keep_their_order() {
         let mut backlog = Backlog::default();
         for target in [1, 1, 2, 1] {
@@ -197,7 +172,7 @@ mod tests {
     fn a_flood_of_one_user_leaves_room_for_another_on_the_same_host() {
         for kind in AuditKind::ALL {
             let mut backlog = Backlog::default();
-            for (target, user) in (0..).zip(std::iter::repeat_n("shop", 2 * USER_CHANGES_MAX).chain(["root"])) {
+            for (target, user) in (0..).zip(std::iter::repeat_n("shop", CHANGES_MAX).chain(["root"])) {
                 let mut event = event(1, target);
                 event.caller.user = Name::new(user.as_bytes());
                 backlog.add(kind, event);

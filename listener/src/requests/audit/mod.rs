@@ -3,7 +3,7 @@
 //! ```text
 //! Record ─▶ AuditLog::add ─▶ backlog ─ writer, in batches ─▶ log of group 0 ─▶ store ─▶ AuditLog::read
 //!           at the end of    bounded                                           bounded
-//!           the request      for each user                                     for each user
+//!           the request      for each kind                                     for each kind
 //! ```
 //! 1. No request waits for its entry, or fails because of it. While the cluster takes no writes, entries wait in the
 //!    backlog. So the audit log never blocks a repair, and a member that crashes loses its backlog.
@@ -192,7 +192,7 @@ impl Writer {
             "tcp_port": (addr.port() != 0).then(|| addr.port()),
             "client_name": text(event.caller.name),
         });
-        AuditEntry { time_ms, json: Bytes::from(json.to_string()), user: Some(event.quota()) }
+        AuditEntry { time_ms, json: Bytes::from(json.to_string()), user: Some(event.caller.user.to_string()) }
     }
 }
 

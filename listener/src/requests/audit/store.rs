@@ -1,7 +1,7 @@
 //! The replicated entries of the audit log. Each kind has its own offsets.
 //!
-//! Each user has a quota in each kind, above which it loses its own oldest entries. So the offsets can have gaps.
-//! There is no limit for all users together, because it would let some of them evict or block the entries of another.
+//! Each user has a quota in each kind, above which it loses its own oldest entries. So the offsets can have gaps. If many
+//! users fill a kind together, the one with the most bytes loses entries first.
 //!
 //! | key | value |
 //! |---|---|
@@ -10,6 +10,8 @@
 //! | `u`, the kind, a user's name | the size of that user's entries |
 //! | `r`, the kind | the [`Range`] of its entries |
 //! | `w`, the kind, a member's name | the ID of that member's last batch |
+
+use std::collections::BinaryHeap;
 
 use bytes::Bytes;
 use prost::Message;
@@ -89,6 +91,9 @@ struct Range {
     /// The size of the entries of release 0.3, which precede all others and share one quota.
     #[prost(uint64, tag = "3")]
     legacy_bytes: u64,
+    /// The size of the other entries.
+    #[prost(uint64, tag = "4")]
+    bytes: u64,
 }
 
 /// Changes the entries of one kind.
@@ -115,6 +120,8 @@ impl PlainStore for AuditStore {
         put(rows, last_id_key, id.to_vec());
 
         let mut partition = Partition { range: range_of(rows, kind), rows, kind };
+        // This comes first, so that the newest entry always exists. A consumer needs it to reach the end.
+        partition.evict_from_largest_users();
         for entry in &batch.entries {
             partition.append(entry);
         }
@@ -159,6 +166,7 @@ impl Partition<'_> {
 
     fn charge(&mut self, user: &[u8], offset: u64, bytes: u64) {
         put(self.rows, [&index_prefix(self.kind, user)[..], &offset.to_be_bytes()].concat(), Vec::new());
+        self.range.bytes += bytes;
         self.set_usage(user, self.usage(user) + bytes);
         while self.usage(user) > USER_BYTES_MAX {
             self.evict_oldest(user);
@@ -176,11 +184,28 @@ impl Partition<'_> {
         }
     }
 
+    /// Brings a full kind back to its limit. That takes O(users).
+    fn evict_from_largest_users(&mut self) {
+        if self.range.bytes <= KIND_BYTES_MAX {
+            return;
+        }
+        let prefix = usage_key(self.kind, b"");
+        let users = self.rows.scan(&prefix).map(|(key, bytes)| (last_u64(bytes), key.slice(prefix.len()..)));
+        let mut users = BinaryHeap::from_iter(users);
+        while self.range.bytes > KIND_BYTES_MAX
+            && let Some((_, user)) = users.pop()
+        {
+            self.evict_oldest(&user);
+            users.push((self.usage(&user), user));
+        }
+    }
+
     fn evict_oldest(&mut self, user: &[u8]) {
         let oldest = self.rows.scan(index_prefix(self.kind, user)).next().map(|(key, _)| key.clone());
         let index_key = oldest.expect("a user with bytes has an entry");
         self.rows.remove(&index_key);
         let entry = self.rows.remove(entry_key(self.kind, last_u64(&index_key))).expect("the index names an entry");
+        self.range.bytes -= entry.len() as u64;
         self.set_usage(user, self.usage(user) - entry.len() as u64);
     }
 
@@ -228,6 +253,8 @@ fn put(rows: &mut Rows, key: Vec<u8>, value: Vec<u8>) {
 
 /// The size that a user keeps in each kind. It decides the result of a write, so it is a part of the log's format.
 const USER_BYTES_MAX: u64 = 4 << 20;
+/// The same for all users together. The last batch may exceed it.
+const KIND_BYTES_MAX: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -281,13 +308,16 @@ mod tests {
     }
 
     #[test]
-    fn many_users_together_evict_no_entry_of_another() {
+    fn many_users_are_bounded_together_and_spare_a_smaller_one() {
         let mut rows = Rows::default();
-        write_as(&mut rows, Some("root"), AuditKind::Deletion, 0, 4_000_000);
-        for id in 1..10 {
-            write_as(&mut rows, Some(&id.to_string()), AuditKind::Deletion, id, 3_000_000);
+        write_as(&mut rows, Some("root"), AuditKind::Deletion, 0, 500_000);
+        for id in 1..50 {
+            write_as(&mut rows, Some(&id.to_string()), AuditKind::Deletion, id, 4_000_000);
         }
-        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), Vec::from_iter(0..10_u64));
+        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0))[0], 0);
+        for table in ["e", "i", "u"] {
+            assert_eq!(rows.scan(table).count(), 18, "{table}");
+        }
     }
 
     #[test]

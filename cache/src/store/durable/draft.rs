@@ -10,7 +10,7 @@
 //! 4. A script is not refused for its reads, its removals or the number of its writes. A library's script often handles a
 //!    whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual limit on work.
 //! 5. All stores wait while the commit is applied. So there is a limit on the work that its size does not bound, such as
-//!    that of `SORT … STORE` in a loop.
+//!    that of `SORT … STORE`, or the search of `LREM`, in a loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

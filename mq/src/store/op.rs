@@ -18,7 +18,6 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::sizes::TRANSACTION_BYTES_MAX;
 use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
 
 use super::txn_format::LoggedTxn;
@@ -219,11 +218,6 @@ impl Operation for Op {
                 body.sections.push(op.to_bytes());
             }
         }
-    }
-
-    /// A transaction across stores has the size limit of the port that received it.
-    fn own_size_limit(&self) -> Option<usize> {
-        matches!(self, Self::Txn(_)).then_some(TRANSACTION_BYTES_MAX)
     }
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {

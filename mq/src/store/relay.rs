@@ -171,7 +171,7 @@ impl<G: Groups<MqStore>> Round<'_, G> {
         }
 
         let Some(op) = make(self) else { return };
-        self.findings.attempts.insert(route, Attempt { again_at: self.now.after(PROPOSE_EVERY), progress });
+        self.findings.attempts.insert(route, Attempt { again_at: self.now.after(retry_interval(&op)), progress });
         self.findings.proposals.push((to, op));
     }
 
@@ -185,5 +185,13 @@ impl<G: Groups<MqStore>> Round<'_, G> {
     }
 }
 
-/// The time after which a delivery counts as lost, and between two trims.
+/// A large delivery waits longer, because its copies would otherwise fill a slow link.
+fn retry_interval(op: &Op) -> Nanos {
+    let Op::Deliver(delivery) = op else { return PROPOSE_EVERY };
+    PROPOSE_EVERY.after(Nanos(delivery.bytes() as u64 * NANOS_PER_BYTE))
+}
+
+/// The transfer time at 4 Mbit/s.
+const NANOS_PER_BYTE: u64 = 2_000;
+/// The time after which a small delivery counts as lost, and between two trims.
 const PROPOSE_EVERY: Nanos = Nanos::from_millis(250);

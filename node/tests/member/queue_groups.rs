@@ -120,6 +120,22 @@ fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_ti
 }
 
 #[test]
+fn a_large_delivery_crosses_a_slow_link_once() {
+    const VALUE_BYTES: usize = 1_000_000;
+    let c = &mut Cluster::with_groups(3, 3, Limits::default(), 10_000);
+    c.run_for(Nanos::from_secs(10));
+    write(c, 0, Op::CreateTopics(vec![NewTopic::new("t", 3)])).unwrap();
+    c.bytes_per_s = Some(1_000_000);
+    let success = vec![Publish { partition: Some(2), ..Publish::new("t", "v".repeat(VALUE_BYTES)) }.into()];
+    c.call(c.leader().unwrap(), Call::write(Op::Txn(Txn { success, ..Txn::default() }))).unwrap();
+    c.run_for(Nanos::from_secs(10));
+
+    assert_eq!(stable_offsets(c), [0, 0, 1]);
+    let copies: usize = c.nodes.iter().map(|node| node.sent_bytes / VALUE_BYTES).sum();
+    assert_eq!(copies, 4, "once to each follower in both groups");
+}
+
+#[test]
 fn a_flush_waits_for_the_transactions_of_other_members() {
     let c = &mut spread();
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();

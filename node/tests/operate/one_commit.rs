@@ -136,16 +136,14 @@ fn a_transaction_with_bad_input_says_why_and_changes_nothing() {
 }
 
 #[test]
-fn the_request_limit_of_etcd_bounds_only_the_etcd_part_of_a_multi() {
-    let (cluster, addr) = one_member(&["--etcd-request-bytes-max=1KiB", "--cache-request-bytes-max=2MiB"]);
+fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
+    let (_cluster, addr) = one_member(&["--etcd-request-bytes-max=1KiB", "--cache-request-bytes-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
-    kafka(&cluster).create("orders");
     redis.call("SELECT 8");
     let value = "x".repeat(50_000);
     for (command, reply) in [
         (format!("APPEND k {value}"), ":50000"),
         (format!("EVAL \"return redis.call('append', 'k', ARGV[1])\" 0 {value}"), ":100000"),
-        (format!("MQ.PRODUCE orders k {value} PARTITION 0"), "*2 :0 :0"),
     ] {
         assert_eq!(exec(&mut redis, &format!("KV.GET row;{command}")), format!("*2 $-1 {reply}"));
     }

@@ -32,12 +32,12 @@ def check_size(cluster):
     redis = redis_client(cluster, start(cluster, "--cache-request-bytes-max=128MiB"))
 
     def write(size):
-        transact(redis, ["KV.PUT", "k", bytes(MIB)], ["MQ.PRODUCE", "t", "k", bytes(MIB - KIB)], ["SET", "k", bytes(size)])
+        transact(redis, ["KV.PUT", "k", bytes(512 * KIB)], ["MQ.PRODUCE", "t", "k", bytes(511 * KIB)], ["SET", "k", bytes(size)])
 
-    write(62 * MIB)
+    write(63 * MIB)
     with refused("too large"):
-        write(62 * MIB + KIB)
-    assert redis.strlen("k") == 62 * MIB
+        write(63 * MIB + KIB)
+    assert redis.strlen("k") == 63 * MIB
 
 
 def check_size_across_groups(cluster):

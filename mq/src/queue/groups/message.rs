@@ -72,6 +72,11 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Returns the size of the messages.
+    pub(crate) fn bytes(&self) -> usize {
+        self.messages.iter().map(Bytes::len).sum()
+    }
+
     /// Returns the group that has sent the messages, unless they are about topics.
     pub(crate) const fn sender(&self) -> u32 {
         self.stream

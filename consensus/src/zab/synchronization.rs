@@ -157,16 +157,22 @@ impl Zab {
         let diff = diff(epoch, sync, hole);
         peer.progress.send_appends_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
         let is_diff_sent = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
+        if !is_diff_sent {
+            return;
+        }
         // A snapshot, or what an observer kept of an aborted change, may end beyond the goal.
-        if is_diff_sent && let Some(last) = self.log.position_at(peer.progress.next.prev()) {
-            let round = self.reads.last_round();
-            let msg = ZabMsg::NewLeader { epoch, sync, last, round };
-            self.send(node, Channel::Log, msg, IoSeq::NONE, out);
-            peer.announced = true;
-            peer.progress.moved_at = self.now;
-            if has_bug!(self.cfg, ZabProposalsOvertake) {
-                peer.progress.next = self.log.last().index.next();
-            }
+        let Some(last) = self.log.position_at(peer.progress.next.prev()) else {
+            // The log was compacted beyond the peer's history. Nothing is in flight, so no loss probe would notice.
+            peer.abandon_sync();
+            return;
+        };
+        let round = self.reads.last_round();
+        let msg = ZabMsg::NewLeader { epoch, sync, last, round };
+        self.send(node, Channel::Log, msg, IoSeq::NONE, out);
+        peer.announced = true;
+        peer.progress.moved_at = self.now;
+        if has_bug!(self.cfg, ZabProposalsOvertake) {
+            peer.progress.next = self.log.last().index.next();
         }
     }
 

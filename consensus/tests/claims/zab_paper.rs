@@ -448,6 +448,31 @@ fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_a
 }
 
 #[test]
+fn a_follower_catches_up_if_the_log_is_compacted_beyond_its_snapshot() {
+    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    pump.elect_this(1);
+    pump.isolate(C);
+    pump.put(A, 0, 1);
+    pump.settle();
+    pump.crash(A, usize::MAX);
+    pump.checkpoint(B);
+    pump.restart(A);
+    pump.cut.clear();
+    let is_held = |f: &pump::InFlight<ZabMsg>| f.from == C && matches!(f.msg, ZabMsg::Ack { .. });
+    pump.campaign(2);
+    pump.settle_until(is_held);
+    assert_eq!(pump.view(C).base.index, Index(1));
+
+    pump.put(B, 0, 2);
+    pump.settle_until(is_held);
+    pump.nodes.get_mut(&B).unwrap().squeeze();
+    pump.finish_all_io(B);
+    assert_eq!(pump.view(B).base.index, Index(2));
+    pump.pass(T);
+    assert_eq!(pump.nodes[&C].machine.value(0), 2);
+}
+
+#[test]
 fn l_3_3_a_late_follower_gets_new_proposals_after_its_diff() {
     let mut pump = Pump::with(3, |cfg| (cfg.append_bytes_max, cfg.inflight_msgs_max) = (1, 1));
     pump.elect_this(1);

@@ -334,7 +334,9 @@ impl Paxos {
         }
 
         self.connectivity.note_candidate(promised, self.now);
-        let can_outbid = self.role == Role::Leader && !led;
+        // Once a successor was asked to campaign, the higher ballot is most likely its own.
+        let has_asked_successor = self.transfer.is_under_way() && self.transfer.unnotified_target().is_none();
+        let can_outbid = self.role == Role::Leader && !led && !has_asked_successor;
         if can_outbid && self.pick_ballot() {
             self.renew(out);
         } else if self.role != Role::Follower {

@@ -571,6 +571,25 @@ fn a_transfer_to_the_dead_is_given_up() {
     assert_eq!(values(&pump, A), [1, 2]);
 }
 
+/// A third replica's rejection can overtake the successor's `Prepare`.
+#[test]
+fn a_leader_does_not_outbid_its_successor() {
+    let mut pump = led_by(3, A);
+    pump.pass(Nanos::from_millis(500));
+    let old_ballot = pump.view(A).epoch;
+    let transfer = pump.admin(A, AdminOp::Transfer { to: Some(B) });
+    pump.settle_until(|f| matches!(f.msg, PaxosMsg::Prepare { .. }));
+    let promised = pump.view(B).epoch;
+    assert!(promised > old_ballot);
+
+    let stopped = pump.view(C).base;
+    hear(&mut pump, C, A, PaxosMsg::NotAccepted { promised, led: false, stopped });
+    pump.settle();
+    assert_eq!(pump.leader(), Some(B));
+    assert_eq!(pump.view(B).epoch, promised);
+    assert_eq!(admin(&pump, transfer), Some(Ok(())));
+}
+
 /// A replica that is far behind is sent a snapshot, and the log after it.
 #[test]
 fn a_lagging_replica_gets_a_snapshot() {

@@ -9,6 +9,7 @@
 //!    So does a commit of scripts. These clients build it by hand, without a loan, so that it often has a conflict.
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
 //! 6. A key with a time to live expires after that time, neither early nor late. Half of the keys have a time of day.
+//! 7. A batch is turned away only after a long wait for the log, and then does not run.
 //!
 //! Writes also count in two distant places of a long string, whose rows are saved separately. They pop random members of a set. The world compares the digests.
 
@@ -142,6 +143,10 @@ impl CacheClients {
         let (_, client) = self.open.remove(&id).expect("the caller checked");
         let history = self.histories.entry(client.group).or_default();
         let step = match (&result, client.step) {
+            (Ok(Reply::Cache(CacheReply::Replies(replies))), step) if replies.end == End::TurnedAway => {
+                counters.hit("cache batch was stale");
+                history.check_stale(&client, replies, clocks).map(|()| step)
+            }
             (Ok(Reply::Cache(answer)), _) => {
                 history.check_time(&client, answer, clocks).and(history.check(&client, answer, counters))
             }
@@ -241,6 +246,17 @@ impl History {
         }
     }
 
+    /// Checks a batch that was turned away. Nothing locks or moves these keys, so it must have waited behind a script.
+    fn check_stale(&mut self, client: &Client, replies: &Replies, clocks: &Clocks) -> Result<(), &'static str> {
+        require(clocks.true_ms() >= client.sent_ms + STALE_MS_MIN, "turned away without a long wait")?;
+        require(replies.bytes.is_empty(), "turned away with replies")?;
+        match client.step {
+            Step::Write | Step::GuardedWrite { .. } => self.place(client.token, None),
+            Step::Read { logged: true, .. } => Ok(()),
+            _ => Err("turned away although it cannot be stale"),
+        }
+    }
+
     /// Returns the list's length.
     fn check_read(&mut self, client: &Client, replies: &Replies, counters: &mut Counters) -> Result<u64, &'static str> {
         let [len, exists, ref tail @ ..] = numbers(replies)[..] else { return Err("malformed replies") };
@@ -289,3 +305,5 @@ fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str>
 
 const DB: u8 = 8;
 const TTL_MS: u64 = 150;
+/// The gate's `PATIENCE_MAX`, less a margin for the drift of the leader's clock.
+pub const STALE_MS_MIN: u64 = 1_990;

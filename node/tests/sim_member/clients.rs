@@ -15,7 +15,9 @@ use triune_sim::checker::Operation;
 use triune_sim::checker::order::{self, Act, ActResult, Compare, Event, KeyRange, Kv, Op, Relation, Target};
 use triune_sim::checker::register::{self, Expect, RegisterOp, RegisterRet, Seen};
 use triune_transport::Nanos;
+use triune_txn::global::RetryReason;
 
+use crate::cache::STALE_MS_MIN;
 use crate::orders::Orders;
 use crate::typed::{Reply, read_call};
 
@@ -272,6 +274,11 @@ impl Clients {
             // Never carried out.
             Err(Refusal::NoLeader | Refusal::NeverProposed | Refusal::Busy | Refusal::NoSpace | Refusal::Stopped) => {}
             Err(refusal) if refusal.as_own() == Some(&KvError::LeaseNotFound) => {}
+            // It has waited too long behind a script of the cache.
+            Err(refusal)
+                if matches!(asked.kind, Kind::Order(_))
+                    && refusal == Refusal::from(RetryReason::Stale)
+                    && now.since(at) >= Nanos::from_millis(STALE_MS_MIN) => {}
             Err(refusal)
                 if asked.kind == Kind::Compact
                     && matches!(refusal.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}

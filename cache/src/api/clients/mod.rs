@@ -30,6 +30,7 @@ mod durable;
 mod login;
 mod memory;
 mod near;
+mod parameters;
 mod progress;
 mod pubsub;
 mod route;

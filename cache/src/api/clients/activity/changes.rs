@@ -3,8 +3,8 @@
 
 use super::batches::ChangeKind;
 use crate::api::clients::Clients;
-use crate::api::clients::commands::is_config_parameter;
 use crate::api::clients::connection::Connection;
+use crate::api::clients::parameters::Parameter;
 use crate::memory::messages::Tally;
 use crate::model::command::{slices, split_command};
 use crate::{Command, Parser};
@@ -120,6 +120,10 @@ fn without_secrets(command: &Command, args: &[&[u8]], target: String) -> Vec<Str
         }
         _ => vec![target],
     }
+}
+
+fn is_config_parameter(name: &[u8]) -> bool {
+    Parameter::find(&String::from_utf8_lossy(name).to_ascii_lowercase()).is_some()
 }
 
 /// Whether a rule of `ACL SETUSER` adds or removes a password or its hash.

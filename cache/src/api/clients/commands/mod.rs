@@ -20,7 +20,7 @@ mod session;
 mod spanning;
 
 pub(crate) use self::acl_log::{AclLog, Refusal};
-pub(crate) use self::config::{Assignments, is_config_parameter};
+pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::Figures;
 use super::Clients;

@@ -5,16 +5,14 @@
 //! assignment that is new to it on over all its links, and both ends of a new link send all that they have. Nothing
 //! here is replicated state: a command that goes through the log carries the settings that it depends on.
 
-mod parameters;
-
 use std::collections::BTreeMap;
 
 use triune_transport::GroupId;
 
-use self::parameters::{DURABLE_POLICY, PARAMETERS, Parameter};
 use super::{SYNTAX, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
+use crate::api::clients::parameters::{DURABLE_POLICY, PARAMETERS, Parameter};
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
 use crate::memory::messages::{Assignment, Settings, ToClients, ToOwner};
@@ -125,11 +123,6 @@ impl Clients {
         // Inside a transaction no handler waits.
         if conn.multi.is_some() { Err(LOADING.into()) } else { self.require_leader(conn) }
     }
-}
-
-/// Whether `CONFIG` has a parameter with this name, in any case.
-pub(crate) fn is_config_parameter(name: &[u8]) -> bool {
-    Parameter::find(&keyword(name)).is_some()
 }
 
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.

@@ -99,7 +99,9 @@ def print_speeds(works):
     head += ["ratio of p99", "CPU in µs", "peer", "ratio of CPU"]
     head += ["bytes written (at the disk)", "peer", "syncs before the reply", "peer"]
     print_table(head, (line(work, *both) for work, sides in works.items() for both in pairs(sides)))
-    print("Rates, ratios and latencies are medians. CPU time covers all servers, and bytes are for one member. Both are")
+    print(
+        "Rates, ratios and latencies are medians. CPU time covers all servers, and bytes are for one member. Both are"
+    )
     print("totals of all runs, divided by their operations. The disk's own count includes the file system's journal.\n")
 
 
@@ -159,4 +161,6 @@ def plot(figure, works):
             shapes.append(text(high + 6, number(value)))
     size = f'width="{left + length + 80}" height="{y + 16}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
-    return "\n".join([head, f"<title>{escape(figure.title)}</title>", f'<rect {size} fill="white"/>', *shapes, "</svg>\n"])
+    return "\n".join(
+        [head, f"<title>{escape(figure.title)}</title>", f'<rect {size} fill="white"/>', *shapes, "</svg>\n"]
+    )

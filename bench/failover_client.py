@@ -20,7 +20,9 @@ def produce(brokers, topic):
 
 
 def consume(brokers, topic):
-    consumer = Consumer({"bootstrap.servers": brokers, "group.id": f"{topic}-librdkafka", "auto.offset.reset": "earliest"})
+    consumer = Consumer(
+        {"bootstrap.servers": brokers, "group.id": f"{topic}-librdkafka", "auto.offset.reset": "earliest"}
+    )
     consumer.subscribe([topic])
     while True:
         if (record := consumer.poll(1)) is not None:

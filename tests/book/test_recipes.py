@@ -140,7 +140,9 @@ class Run:
         self.require_logins()
         password = subprocess.check_output(["bash", "-euc", add_users], text=True).partition("password: ")[2].strip()
         redis_url = os.environ["REDIS_URL"].replace("//", f"//app:{password}@")
-        os.environ.update(REDIS_URL=redis_url, KAFKA_USER="app", KAFKA_PASSWORD=password, SPRING_PROFILES_ACTIVE="login")
+        os.environ.update(
+            REDIS_URL=redis_url, KAFKA_USER="app", KAFKA_PASSWORD=password, SPRING_PROFILES_ACTIVE="login"
+        )
         for number in range(len(commands)):
             self.start(commands, number)
 
@@ -162,7 +164,9 @@ class Run:
         password_file = self.servers.dir / "root-password"
         password_file.write_text("secret")
         endpoint = f"{HOST}:{self.servers.ports('etcd')[0]}"
-        os.environ.update(TRIUNE_ROOT_PASSWORD_FILE=str(password_file), TRIUNE_USER="root:secret", TRIUNE_ENDPOINTS=endpoint)
+        os.environ.update(
+            TRIUNE_ROOT_PASSWORD_FILE=str(password_file), TRIUNE_USER="root:secret", TRIUNE_ENDPOINTS=endpoint
+        )
         for name in MEMBERS:
             self.servers.kill(name)
             self.servers.start_member(name)
@@ -216,7 +220,9 @@ def main(name):
     example = REPOSITORY / "examples" / name
     page = (REPOSITORY / f"docs/recipes/{name}.md").read_text()
     check_excerpts(page, example)
-    install, start, add_users = re.findall(r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S)
+    install, start, add_users = re.findall(
+        r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S
+    )
     with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
         servers.start()
         run = Run(servers, RECIPES[name], example)

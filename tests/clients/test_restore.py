@@ -62,7 +62,9 @@ class Consumers:
         for name in self.commands:
             for partition in range(3):
                 lines = "".join(f"{value}\n" for value in values[partition::3])
-                self.host.until(f"{name} is written", lambda: self.triune("produce", name, f"--partition={partition}", stdin=lines))
+                self.host.until(
+                    f"{name} is written", lambda: self.triune("produce", name, f"--partition={partition}", stdin=lines)
+                )
 
     def received(self, name):
         return set((self.host.directory / f"{name}.out").read_text().split())
@@ -78,7 +80,9 @@ class Consumers:
             rows = [line.split() for line in (self.triune("consumer-group", "describe", name) or "").splitlines()]
             return sum(row[:1] == [name] and row[2].isdigit() for row in rows) == 3
 
-        self.host.until("all have offsets", lambda: self.write(names("kept", 3)) or all(map(has_committed, self.commands)))
+        self.host.until(
+            "all have offsets", lambda: self.write(names("kept", 3)) or all(map(has_committed, self.commands))
+        )
 
 
 class Watch:
@@ -173,7 +177,9 @@ class Clients:
         api_seconds = time.monotonic() - began
         self.consumers.await_values(new)
         seconds = time.monotonic() - began
-        print(f"ok: {event}: kube-apiserver is right after {api_seconds:.1f} s, and all consumers have all after {seconds:.1f} s")
+        print(
+            f"ok: {event}: kube-apiserver is right after {api_seconds:.1f} s, and all consumers have all after {seconds:.1f} s"
+        )
         error = self.watch.await_values_or_error(new)
         # etcdctl also gives up if it reconnects to a member that has no leader at that moment.
         assert "no leader" in (error or "") or ("compacted" in (error or "") if lost else not error), error
@@ -205,7 +211,9 @@ def start_standby(standby, primary, url):
     standby.flags += [f"--standby={url}", f"--archive={url}"]
     for member in standby.founders:
         standby.start(member)
-    standby.until("it follows", lambda: triune(standby, "archive", "list", url).count("s behind") == len(standby.founders))
+    standby.until(
+        "it follows", lambda: triune(standby, "archive", "list", url).count("s behind") == len(standby.founders)
+    )
 
 
 def restore(cluster, clients, url):
@@ -247,7 +255,12 @@ def switch(primary, standby, clients, url):
 
 
 def main():
-    with Cluster(size=0) as host, Cluster(FLAGS, False) as first, Cluster(FLAGS, False) as second, Cluster(FLAGS, False) as third:
+    with (
+        Cluster(size=0) as host,
+        Cluster(FLAGS, False) as first,
+        Cluster(FLAGS, False) as second,
+        Cluster(FLAGS, False) as third,
+    ):
         (url := host.directory / "archive").mkdir()
         first.flags.append(f"--archive={url}")
         first.start_all()

@@ -92,7 +92,9 @@ class Load:
         keys = sorted(self.etcdctl(host, "get", "--prefix", f"{self.noun}/", "--keys-only").split())
         assert not (lost := self.acknowledged - set(keys)), f"{host} lost {len(lost)} commits, such as {min(lost)}"
         assert sorted(sh(*redis, "keys", f"{self.noun}/*").split()) == keys, f"the cache of {host} differs"
-        assert sorted(sh(*kafka, "-C", "-t", f"{self.noun}s", "-e", "-q").split()) == keys, f"the queue of {host} differs"
+        assert sorted(sh(*kafka, "-C", "-t", f"{self.noun}s", "-e", "-q").split()) == keys, (
+            f"the queue of {host} differs"
+        )
 
     def _write(self):
         while not self.stopping.wait(0.1):

@@ -150,7 +150,9 @@ class Pod:
 
     def _start(self, container):
         env = self._env(container)
-        self.process = self.sandbox.start([expand(text, env) for text in container["args"]], env, self._mounts(container))
+        self.process = self.sandbox.start(
+            [expand(text, env) for text in container["args"]], env, self._mounts(container)
+        )
         return self.process
 
     def _watch(self):

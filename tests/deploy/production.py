@@ -124,7 +124,9 @@ def check_monitoring(chart):
 def check_upgrade(chart, load):
     """Changes a user and opens the cluster to the outside. Clients keep the CA that they have."""
     set_secret("web", "password=second")
-    chart.upgrade("--set=users.web.rights={--prefix=other},external.domain=example.test,external.sourceRanges={10.0.0.0/8}")
+    chart.upgrade(
+        "--set=users.web.rights={--prefix=other},external.domain=example.test,external.sourceRanges={10.0.0.0/8}"
+    )
     assert can_put(chart, "other", "--user=web:second")
     assert not can_put(chart, "order-1", "--user=web:second") and not can_put(chart, "other", "--user=web:first")
 
@@ -225,7 +227,9 @@ def revision(chart):
 
 def can_put(chart, key, *login):
     done = etcdctl(chart, "put", key, "value", *login)
-    assert done.returncode == 0 or re.search("permission denied|authentication failed|no role", done.stderr), done.stderr
+    assert done.returncode == 0 or re.search("permission denied|authentication failed|no role", done.stderr), (
+        done.stderr
+    )
     return done.returncode == 0
 
 

@@ -48,9 +48,17 @@ def check_files(directory, release):
     other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
     other += ",archive.url=s3://a/c,archive.recipient=age1a,archive.identitySecret=f,serviceAccount.annotations.g=h"
     other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.rights={--all},sources.k.secret=m"
-    other += ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
+    other += (
+        ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
+    )
     restore, standby = f"{other},restore.from=s3://a/d", f"{other},standby.url=s3://a/c"
-    for values in "replicas=1", "replicas=6,separateNodes=true", "replicas=7,dataGroups=24,zones=true", restore, standby:
+    for values in (
+        "replicas=1",
+        "replicas=6,separateNodes=true",
+        "replicas=7,dataGroups=24,zones=true",
+        restore,
+        standby,
+    ):
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
     # Tools that only render the chart must get the same objects each time.
@@ -145,7 +153,15 @@ def check_chart(chart):
     settled("Kubernetes refused to scale to 3", 5)
     chart.pod(3).lose_machine()
     until("it is not ready", lambda: len(chart.hosts()) == 4)
-    restart = ["helm", "upgrade", "triune", CHART, "--reuse-values", "--set=podAnnotations.restart=early", "--timeout=20s"]
+    restart = [
+        "helm",
+        "upgrade",
+        "triune",
+        CHART,
+        "--reuse-values",
+        "--set=podAnnotations.restart=early",
+        "--timeout=20s",
+    ]
     assert subprocess.run(restart, capture_output=True).returncode and chart.pod(4).starts == 1
     refusal, logs = "triune-3; nothing was changed", "*before-upgrade*.log"
     until("the Job says why", lambda: any(refusal in log.read_text() for log in chart.directory.glob(logs)))

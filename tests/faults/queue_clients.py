@@ -13,7 +13,15 @@ import select
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Producer,
+    ShareConsumer,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 ROLE, BROKERS, TOPIC, NAME = sys.argv[1:]
@@ -122,8 +130,15 @@ def group():
 
 def share():
     """It may read a record twice, if a member is lost with the acknowledgement."""
-    settings = {"auto.offset.reset": "earliest", "isolation.level": "read_committed", "record.lock.duration.ms": "15000"}
-    edits = [ConfigEntry(f"share.{name}", value, incremental_operation=AlterConfigOpType.SET) for name, value in settings.items()]
+    settings = {
+        "auto.offset.reset": "earliest",
+        "isolation.level": "read_committed",
+        "record.lock.duration.ms": "15000",
+    }
+    edits = [
+        ConfigEntry(f"share.{name}", value, incremental_operation=AlterConfigOpType.SET)
+        for name, value in settings.items()
+    ]
     admin, resource = AdminClient(COMMON), ConfigResource("group", NAME, incremental_configs=edits)
     while error := admin.incremental_alter_configs([resource])[resource].exception():
         assert error.args[0].code() in (KafkaError.NOT_CONTROLLER, KafkaError.REQUEST_TIMED_OUT), error
@@ -142,7 +157,9 @@ def copier():
     consumer, rebalanced = new_consumer({"enable.auto.commit": False, "heartbeat.interval.ms": 500}), []
     consumer.subscribe([TOPIC], on_revoke=lambda *_: rebalanced.append(True))
     # An abort that meets a batch's retry waits until that batch times out.
-    producer = Producer(COMMON | {"transactional.id": f"{NAME}-{os.getpid()}", "message.timeout.ms": 20_000} | OVERRIDES)
+    producer = Producer(
+        COMMON | {"transactional.id": f"{NAME}-{os.getpid()}", "message.timeout.ms": 20_000} | OVERRIDES
+    )
     retry(producer.init_transactions)
     while runs_after(0):
         rebalanced.clear()

@@ -75,7 +75,12 @@ class Writer:
 
 
 def connect(cluster):
-    config = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "auto.offset.reset": "error"}
+    config = {
+        "group.id": "reader",
+        "enable.auto.commit": False,
+        "enable.partition.eof": True,
+        "auto.offset.reset": "error",
+    }
     return closing(Consumer({"bootstrap.servers": ",".join(cluster.addresses("kafka"))} | config))
 
 
@@ -184,12 +189,16 @@ def write_through(primary, writer, what, seconds):
         writer.await_progress(primary)
     cause = primary.until("the status has the cause", error)
     assert writer.failures == failures, f"{writer.failures - failures} writes have failed"
-    print(f"{len(writer.acknowledged) - count} writes and no failure while the bucket is {what}; the status says: {cause}")
+    print(
+        f"{len(writer.acknowledged) - count} writes and no failure while the bucket is {what}; the status says: {cause}"
+    )
 
 
 def await_standby(standby, url):
     def follows():
-        return len(re.findall(r"m\d is [01] s behind", triune(standby, "archive", "list", url))) == len(standby.founders)
+        return len(re.findall(r"m\d is [01] s behind", triune(standby, "archive", "list", url))) == len(
+            standby.founders
+        )
 
     standby.until("the standby follows", follows)
 
@@ -198,7 +207,9 @@ def switch(primary, url):
     with Cluster([*FLAGS, f"--standby={url}"], proxied=False) as standby:
         standby.env = primary.env
         writer = Writer(primary)
-        primary.until("the new primary has an archive", lambda: "restored from" in triune(primary, "archive", "list", url))
+        primary.until(
+            "the new primary has an archive", lambda: "restored from" in triune(primary, "archive", "list", url)
+        )
         for member in standby.founders:
             standby.start(member)
         await_standby(standby, url)
@@ -212,7 +223,9 @@ def switch(primary, url):
         for name in list(primary.processes):
             primary.processes.pop(name).wait(PATIENCE_SECONDS)
         assert writer.acknowledged.keys() <= names_in_all_stores(standby)
-        print(f"switched from {len(primary.founders)} members to {len(standby.founders)} in {seconds:.1f} s; nothing is lost")
+        print(
+            f"switched from {len(primary.founders)} members to {len(standby.founders)} in {seconds:.1f} s; nothing is lost"
+        )
 
 
 def promote(primary, standby, url, writer):

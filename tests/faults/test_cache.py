@@ -82,7 +82,9 @@ class Workload:
         self.cluster, self.errors, self.done, self.stopped = cluster, [], Counter(), False
         self.retired, self.appended, self.caches = [], [[] for _ in MEMBERS], {}
         self.values = itertools.count(1)
-        self.roles = [(role, member, kind) for role in (self.write, self.read) for member in MEMBERS for kind in DATABASES]
+        self.roles = [
+            (role, member, kind) for role in (self.write, self.read) for member in MEMBERS for kind in DATABASES
+        ]
         self.roles += [(role, member, "durable") for role in (self.append, self.track) for member in MEMBERS]
         self.registers = {(member, kind): Register(kind) for member in MEMBERS for kind in DATABASES}
         self.threads = [background(self.run, *role) for role in self.roles]
@@ -183,7 +185,9 @@ class Workload:
                 stored = [int(value) for value in redis.call(f"LRANGE list:{writer} 0 -1")]
                 assert len(stored) == len(set(stored)), f"list:{writer} has a duplicate"
                 acknowledged = set(self.appended[writer])
-                assert [n for n in stored if n in acknowledged] == self.appended[writer], f"list:{writer} lost an element"
+                assert [n for n in stored if n in acknowledged] == self.appended[writer], (
+                    f"list:{writer} lost an element"
+                )
 
     def finish(self):
         self.stopped = True
@@ -208,10 +212,19 @@ def near_hits(cluster):
 
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 FAULTS, GROUPS = sys.argv[1:]
-FLAGS = ["--listeners=etcd,redis,admin", f"--groups={GROUPS}", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
+FLAGS = [
+    "--listeners=etcd,redis,admin",
+    f"--groups={GROUPS}",
+    "--cache-memory-databases=8-15",
+    "--cache-bind=8/bound:=/rows/",
+]
 with Cluster(FLAGS) as cluster:
     cluster.start_all()
-    subprocess.run([cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]], check=True, capture_output=True)
+    subprocess.run(
+        [cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]],
+        check=True,
+        capture_output=True,
+    )
     workload = Workload(cluster)
     for _ in itertools.chain([None], cluster.faults(int(FAULTS))):
         hits = near_hits(cluster)

@@ -90,12 +90,16 @@ class Growing(Cluster):
 
     def fill(self, mib, *settings):
         """Returns the number of records. All batches have one size, however fast the cluster is."""
-        assert self.triune("topic", "create", "filled", f"--partitions={PARTITIONS}", *(f"--set={it}" for it in settings))
+        assert self.triune(
+            "topic", "create", "filled", f"--partitions={PARTITIONS}", *(f"--set={it}" for it in settings)
+        )
         config = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
         producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | config)
         count, value, errors = (mib << 20) // RECORD_BYTES, os.urandom(RECORD_BYTES), []
         for number in range(count):
-            producer.produce("filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error))
+            producer.produce(
+                "filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error)
+            )
             while len(producer) > 30_000:
                 producer.poll(0.05)
         assert producer.flush(600) == 0 and not errors, errors
@@ -125,7 +129,9 @@ def measure(size, is_placed, mib):
             cluster.await_balance()
         before = cluster.cpu_seconds()
         count, copies = cluster.fill(mib), 3 if is_placed else size
-        cluster.until("all replicas have all records", lambda: cluster.total("triune_mq_records_total") == copies * count)
+        cluster.until(
+            "all replicas have all records", lambda: cluster.total("triune_mq_records_total") == copies * count
+        )
         cluster.until("all records are in files", lambda: cluster.total("triune_mq_unwritten_bytes") == 0)
         micros = (cluster.cpu_seconds() - before) / count * 1e6
         records = {member: du(cluster.directory / f"m{member}" / "mq") for member in cluster.members}
@@ -137,13 +143,20 @@ def capacity(mib=1024, rounds=3):
     results = defaultdict(list)
     for number, is_placed, size in itertools.product(range(rounds), [True, False], SHARE_MAX):
         results[is_placed, size].append(found := measure(size, is_placed, mib))
-        print(f"round {number + 1}, {size} members, data groups: {is_placed}: {found[0]:.3f}, {found[1]:.1f} µs", flush=True)
+        print(
+            f"round {number + 1}, {size} members, data groups: {is_placed}: {found[0]:.3f}, {found[1]:.1f} µs",
+            flush=True,
+        )
     medians = {key: list(map(median, zip(*found))) for key, found in results.items()}
     print(f"\n{mib} MiB in records of {RECORD_BYTES} bytes, median of {rounds} rounds")
-    print("data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members  log and others")
+    print(
+        "data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members  log and others"
+    )
     for (is_placed, size), (share, micros, other) in medians.items():
         ratio = micros / medians[is_placed, 3][1]
-        print(f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}  {other:10.0f} MiB")
+        print(
+            f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}  {other:10.0f} MiB"
+        )
     for size, share_max in SHARE_MAX.items():
         assert medians[True, size][0] <= share_max, f"one of {size} members stores more than {share_max}"
         assert medians[True, size][2] <= OTHER_MIB_MAX, f"one of {size} members has too much beside its records"
@@ -190,7 +203,8 @@ class Resizing:
 
     def remove(self, name):
         self.cluster.until(
-            f"{name} is removed", lambda: self.cluster.triune("member", "remove", name) or name not in self.cluster.names()
+            f"{name} is removed",
+            lambda: self.cluster.triune("member", "remove", name) or name not in self.cluster.names(),
         )
 
     def inject_faults(self):
@@ -214,7 +228,9 @@ class Resizing:
         victim = chance.choice([member for member in running if f"m{member}" in busy] or running)
         seconds, self.injected = chance.uniform(*FAULT_SECONDS), self.injected + 1
         now = time.strftime("%T", time.gmtime())
-        print(f"{now} fault {self.injected} of {self.faults}: {action} m{victim}, during {len(moves)} moves", flush=True)
+        print(
+            f"{now} fault {self.injected} of {self.faults}: {action} m{victim}, during {len(moves)} moves", flush=True
+        )
         if action == "pause":
             return cluster.inject(action, [victim], seconds)
         victims = [victim] if action == "kill" else [member for member in running if member % ZONES == victim % ZONES]
@@ -245,7 +261,9 @@ class Resizing:
             return
         gone = {f"m{member}" for member in old - set(cluster.members)}
         least = sum(size * len(gone & set(voters)) for size, voters in sizes.values())
-        least = least or sum(size * len(voters) for size, voters in sizes.values()) * (1 - len(old) / len(cluster.members))
+        least = least or sum(size * len(voters) for size, voters in sizes.values()) * (
+            1 - len(old) / len(cluster.members)
+        )
         moved = sum(sizes[group][0] * (count - copies[group]) for group, count in self.copies().items())
         traffic = sum(count - received.get(member, 0) for member, count in self.received().items())
         print(f"  {least / 2**20:.1f} MiB had to move, and {moved / least:.2f} times that did.", end=" ")
@@ -274,7 +292,9 @@ class Resizing:
         self.queue.stop(self.share)
         records = self.queue.finish()
         errors = [name for name in self.queue.producers if "KafkaError" in self.cluster.log(name)]
-        assert self.faults or not (unknown or errors), f"{unknown} outcomes were unknown, and these saw errors: {errors}"
+        assert self.faults or not (unknown or errors), (
+            f"{unknown} outcomes were unknown, and these saw errors: {errors}"
+        )
         return f"{records}, no rebalance; {commits} commits across stores, {unknown} outcomes were unknown"
 
 
@@ -314,7 +334,9 @@ def tiered(mib=2048):
             fetched = lambda: cluster.metric(3, 'triune_mq_bucket_downloaded_bytes_total{purpose="fetch"}')
             assert fetched() == 0
             # Consumers read from leaders, and a member is given no leadership in its first seconds.
-            cluster.until("m3 leads a group", lambda: any(group["leader"] == "m3" for group in cluster.data_groups().values()))
+            cluster.until(
+                "m3 leads a group", lambda: any(group["leader"] == "m3" for group in cluster.data_groups().values())
+            )
             read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
             found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
             assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))

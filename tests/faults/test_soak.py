@@ -108,7 +108,11 @@ class Records(Load):
         self.is_complete = True
 
     def consume(self, delay_seconds):
-        settings = {"group.id": f"after-{delay_seconds}", "auto.offset.reset": "error", "queued.max.messages.kbytes": 16384}
+        settings = {
+            "group.id": f"after-{delay_seconds}",
+            "auto.offset.reset": "error",
+            "queued.max.messages.kbytes": 16384,
+        }
         consumer = Consumer(self.brokers | settings)
         consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
         offsets = self.offsets[delay_seconds]
@@ -124,8 +128,12 @@ class Records(Load):
                 continue
             assert record.error() is None, record.error()
             partition = record.partition()
-            assert record.offset() == offsets[partition], f"lost: partition {partition} skips offset {offsets[partition]}"
-            assert record.value() == self.value(partition, record.offset()), f"{partition}/{record.offset()} is another record"
+            assert record.offset() == offsets[partition], (
+                f"lost: partition {partition} skips offset {offsets[partition]}"
+            )
+            assert record.value() == self.value(partition, record.offset()), (
+                f"{partition}/{record.offset()} is another record"
+            )
             offsets[partition] += 1
             self.read[delay_seconds] += 1
             due = record.timestamp()[1] / 1000 + delay_seconds
@@ -204,7 +212,9 @@ class Usage:
 
     def __str__(self):
         memory = f"memory {self.memory / MEGABYTE:.0f} MB, of m0 {self.memory_of_m0 / MEGABYTE:.0f} MB"
-        return f"{memory}; open files {self.open_files}, of m0 {self.open_files_of_m0}; disk {self.disk / MEGABYTE:.0f} MB"
+        return (
+            f"{memory}; open files {self.open_files}, of m0 {self.open_files_of_m0}; disk {self.disk / MEGABYTE:.0f} MB"
+        )
 
 
 class Soak:
@@ -221,12 +231,21 @@ class Soak:
         self.has_needed_bucket = False
 
     def run(self, minutes):
-        kinds = [self.kill_one, self.pause_one, self.kill_a_zone, self.slow_one_down, self.crash_postgres, self.hide_the_bucket]
+        kinds = [
+            self.kill_one,
+            self.pause_one,
+            self.kill_a_zone,
+            self.slow_one_down,
+            self.crash_postgres,
+            self.hide_the_bucket,
+        ]
         began = time.monotonic()
         for minute, fault in zip(range(1, minutes + 1), itertools.cycle(kinds)):
             self.cluster.until("the next fault is due", lambda: time.monotonic() > began + minute * 60 - 30)
             self.measure()
-            print(f"{time.strftime('%T', time.gmtime())} minute {minute}: {self.usages[-1]}; {fault.__name__}", flush=True)
+            print(
+                f"{time.strftime('%T', time.gmtime())} minute {minute}: {self.usages[-1]}; {fault.__name__}", flush=True
+            )
             fault(self.cluster.random.uniform(*FAULT_SECONDS))
             self.cluster.await_service()
             self.await_progress()
@@ -285,7 +304,9 @@ class Soak:
         for partition, *_, first_local, _ in (line.split() for line in table.splitlines()[1:]):
             self.has_needed_bucket |= offsets[int(partition)] + PREFETCHED_RECORDS < int(first_local)
         behind = (max(self.records.offsets[0]) - min(offsets)) * PARTITIONS / RECORDS_PER_SECOND
-        assert behind < RETENTION_SECONDS - PAUSE_SECONDS, f"the late reader is {behind:.0f} s behind, so retention will overtake it"
+        assert behind < RETENTION_SECONDS - PAUSE_SECONDS, (
+            f"the late reader is {behind:.0f} s behind, so retention will overtake it"
+        )
 
     def finish(self):
         self.watch_late_reader()
@@ -296,7 +317,9 @@ class Soak:
         # A million keys take longer than one wait may.
         while not self.rewrites.is_over():
             checked = self.rewrites.checked
-            self.cluster.until("more keys are checked", lambda: self.rewrites.checked > checked or self.rewrites.is_over())
+            self.cluster.until(
+                "more keys are checked", lambda: self.rewrites.checked > checked or self.rewrites.is_over()
+            )
         assert self.has_needed_bucket, "no record was read from the bucket"
         produced = f"{self.records.acknowledged * RECORD_BYTES / 1e9:.1f} GB of records"
         return f"{produced}, {self.rewrites.keys} keys written {ROUNDS} times, {commits} commits across stores"

@@ -75,7 +75,9 @@ class Shop:
         repeats = [run for run, count in runs.items() if count > 1]
         assert not repeats, f"ran again without a stall: {repeats}"
         rollbacks = self.lines(PRODUCERS).count("ROLLBACK")
-        return f"{len(orders)} orders with one job each, {len(runs) - len(ran)} runs after a stall, {rollbacks} rollbacks"
+        return (
+            f"{len(orders)} orders with one job each, {len(runs) - len(ran)} runs after a stall, {rollbacks} rollbacks"
+        )
 
 
 def run(faults, groups):
@@ -91,7 +93,9 @@ def run(faults, groups):
         cluster.start_all()
         if groups > 1:
             rebalance = [cluster.binary, "slots", "rebalance", f"--endpoints={cluster.addresses('etcd')[0]}"]
-            cluster.until("the slots are spread", lambda: subprocess.run(rebalance, capture_output=True).returncode == 0)
+            cluster.until(
+                "the slots are spread", lambda: subprocess.run(rebalance, capture_output=True).returncode == 0
+            )
 
         shop = Shop(cluster, postgres)
         shop.start_clients()

@@ -43,7 +43,12 @@ def value_of(partition, offset):
 
 def consumer_at(brokers, topic, starts):
     # By default librdkafka pauses for a second whenever its buffer is full.
-    config = {"group.id": "reader", "enable.auto.commit": False, "fetch.queue.backoff.ms": 5, "auto.offset.reset": "error"}
+    config = {
+        "group.id": "reader",
+        "enable.auto.commit": False,
+        "fetch.queue.backoff.ms": 5,
+        "auto.offset.reset": "error",
+    }
     consumer = Consumer({"bootstrap.servers": brokers} | config | QUIET)
     consumer.assign([TopicPartition(topic, partition, start) for partition, start in starts.items()])
     return consumer
@@ -120,7 +125,9 @@ class Check:
 
     def await_problem(self, text):
         command = [self.cluster.binary, "status", f"--endpoints={','.join(self.cluster.addresses('etcd'))}"]
-        self.cluster.until(f"the status says: {text}", lambda: text in run(command, capture_output=True, text=True).stdout)
+        self.cluster.until(
+            f"the status says: {text}", lambda: text in run(command, capture_output=True, text=True).stdout
+        )
 
     def restart(self):
         self.cluster.stop(*(f"m{member}" for member in MEMBERS))
@@ -179,9 +186,15 @@ class Check:
                     latencies[topic] += self.probe(producer, lambda: reader.poll() is None)
                     rates[topic].append(float(reader.stdout.read()))
         local, tiered = (statistics.median(found) for found in rates.values())
-        beside_local, beside_tiered, alone = (statistics.quantiles(found, n=100)[-1] * 1000 for found in latencies.values())
-        print(f"a backlog is read at {tiered:.0f} MiB/s from the bucket, {local:.0f} from the disk: {tiered / local:.2f} times")
-        print(f"a producer's p99 is {beside_tiered:.1f} ms meanwhile, {alone:.1f} alone: {beside_tiered / alone:.2f} times")
+        beside_local, beside_tiered, alone = (
+            statistics.quantiles(found, n=100)[-1] * 1000 for found in latencies.values()
+        )
+        print(
+            f"a backlog is read at {tiered:.0f} MiB/s from the bucket, {local:.0f} from the disk: {tiered / local:.2f} times"
+        )
+        print(
+            f"a producer's p99 is {beside_tiered:.1f} ms meanwhile, {alone:.1f} alone: {beside_tiered / alone:.2f} times"
+        )
         print(f"it is {beside_local:.1f} ms while the backlog is read from the disk")
         self.server.restart()
         self.triune("topic", "delete", "local")
@@ -224,7 +237,11 @@ class Check:
             self.server.start()
 
         usual = self.cluster.env
-        self.cluster.env = usual | {"AWS_ACCESS_KEY_ID": WRONG_KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_SESSION_TOKEN": TOKEN}
+        self.cluster.env = usual | {
+            "AWS_ACCESS_KEY_ID": WRONG_KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            "AWS_SESSION_TOKEN": TOKEN,
+        }
         self.restart()
         with self.outage("check the access key"):
             self.cluster.env = usual
@@ -239,7 +256,10 @@ class Check:
         get = lambda key, **part: self.server.client.get_object(BUCKET, key, **part).read()
         key = next(key for key in self.server.keys() if value_of(0, 0)[:100] in get(key, length=1000))
         intact = get(key)
-        for message, content in ("is damaged", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]), ("is missing", None):
+        for message, content in (
+            ("is damaged", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]),
+            ("is missing", None),
+        ):
             self.server.put(key, content) if content else self.server.client.remove_object(BUCKET, key)
             self.restart()
             if not content:
@@ -254,7 +274,9 @@ class Check:
 
     def kill_leaders(self, kills):
         """Small objects and a total retention keep uploads and deletions under way."""
-        self.triune("topic", "alter", "tiered", "--set=segment.bytes=1", f"--set=retention.bytes={4 * self.local_bytes}")
+        self.triune(
+            "topic", "alter", "tiered", "--set=segment.bytes=1", f"--set=retention.bytes={4 * self.local_bytes}"
+        )
         done, start = threading.Event(), self.ends["tiered"]
         writer = threading.Thread(target=self.write, args=("tiered", 1, lambda: not done.is_set()), daemon=True)
         writer.start()

@@ -32,7 +32,9 @@ def redis_client(cluster, member):
 
 
 def triune(cluster, *words):
-    return subprocess.check_output([cluster.binary, *words], env={"TRIUNE_ENDPOINTS": cluster.addresses("etcd")[0]}, text=True)
+    return subprocess.check_output(
+        [cluster.binary, *words], env={"TRIUNE_ENDPOINTS": cluster.addresses("etcd")[0]}, text=True
+    )
 
 
 def await_usage(cluster, member, limit, amount):

@@ -22,7 +22,9 @@ def try_connections(cluster, port, request, reply, refusal=b""):
     with ExitStack() as connections:
 
         def first_reply(number):
-            connection = connections.enter_context(dial(cluster, member, port, f"127.1.{number // 250}.{1 + number % 250}"))
+            connection = connections.enter_context(
+                dial(cluster, member, port, f"127.1.{number // 250}.{1 + number % 250}")
+            )
             with suppress(ConnectionError):
                 connection.sendall(request)
                 return connection.recv(4 * KIB)
@@ -34,7 +36,9 @@ def try_connections(cluster, port, request, reply, refusal=b""):
 
 
 def check_etcd_connections(cluster):
-    request = b'POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 34\r\n\r\n{"key":"a2V5","serializable":true}'
+    request = (
+        b'POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 34\r\n\r\n{"key":"a2V5","serializable":true}'
+    )
     try_connections(cluster, "etcd", request, b"200 OK")
 
 
@@ -98,7 +102,12 @@ def check_rules_and_passwords(cluster):
 
 async def check_token_size(cluster):
     issuer = Issuer(cluster)
-    flags = [f"--oidc-issuer={issuer.url}", "--oidc-audience=triune", "--oidc-roles-claim=groups", "--oidc-allow-root=true"]
+    flags = [
+        f"--oidc-issuer={issuer.url}",
+        "--oidc-audience=triune",
+        "--oidc-roles-claim=groups",
+        "--oidc-allow-root=true",
+    ]
     start_with_root(cluster, *flags)
 
     def token_with(roles):
@@ -110,7 +119,9 @@ async def check_token_size(cluster):
     log_in_to_kafka(cluster, "OAUTHBEARER", f"n,,\1auth=Bearer {token}\1\1")
     kv = rpc.KVStub(channel(cluster, 0))
     await kv.Put(rpc.PutRequest(key=b"k"), metadata=[("token", token)])
-    page = urllib.request.Request(f"http://{cluster.addresses('admin')[0]}/metrics", headers={"Authorization": f"Bearer {token}"})
+    page = urllib.request.Request(
+        f"http://{cluster.addresses('admin')[0]}/metrics", headers={"Authorization": f"Bearer {token}"}
+    )
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(page, timeout=PATIENCE_SECONDS).close()
     with refused("UNAUTHENTICATED"):
         await kv.Put(rpc.PutRequest(key=b"k"), metadata=[("token", token_with(830))])

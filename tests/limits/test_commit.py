@@ -32,7 +32,12 @@ def check_size(cluster):
     redis = redis_client(cluster, start(cluster, "--cache-request-bytes-max=128MiB"))
 
     def write(size):
-        transact(redis, ["KV.PUT", "k", bytes(512 * KIB)], ["MQ.PRODUCE", "t", "k", bytes(511 * KIB)], ["SET", "k", bytes(size)])
+        transact(
+            redis,
+            ["KV.PUT", "k", bytes(512 * KIB)],
+            ["MQ.PRODUCE", "t", "k", bytes(511 * KIB)],
+            ["SET", "k", bytes(size)],
+        )
 
     write(63 * MIB)
     with refused("too large"):
@@ -160,7 +165,9 @@ def check_source_transaction(cluster):
 
 def check_tracked_row(cluster):
     with source(cluster) as (postgres, redis):
-        postgres.sql("CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)")
+        postgres.sql(
+            "CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)"
+        )
         apply(cluster, postgres, redis, "INSERT INTO t VALUES (1, repeat('x', 999800))")
         assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
 
@@ -175,7 +182,9 @@ def check_mariadb_call(cluster):
     cluster.until("MariaDB serves", lambda: "ready for connections" in cluster.log("mariadb"))
 
     def sql(script):
-        result = subprocess.run(["mariadb", "--no-defaults", "--user=root", socket], input=script, text=True, capture_output=True)
+        result = subprocess.run(
+            ["mariadb", "--no-defaults", "--user=root", socket], input=script, text=True, capture_output=True
+        )
         assert result.returncode == 0, result.stderr[-200:]
 
     def call(commands, size):
@@ -197,7 +206,14 @@ def check_sources(cluster):
         for number in range(64):
             postgres.run("psql", "-X", postgres.url, f"--command=CREATE DATABASE db{number} STRATEGY FILE_COPY")
             url = postgres.url.replace("/postgres?", f"/db{number}?")
-            postgres.run("psql", "-qX1", "--set=ON_ERROR_STOP=1", "--file=-", url, input=f"{migration}; SELECT triune.redis(0, 'INCR', 'k')")
+            postgres.run(
+                "psql",
+                "-qX1",
+                "--set=ON_ERROR_STOP=1",
+                "--file=-",
+                url,
+                input=f"{migration}; SELECT triune.redis(0, 'INCR', 'k')",
+            )
             flags.append(f"--source=db{number}={url}")
         redis = redis_client(cluster, start(cluster, *flags))
         cluster.until("every source has applied its call", lambda: redis.get("k") == b"64")

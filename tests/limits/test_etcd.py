@@ -81,7 +81,10 @@ async def check_work(cluster):
         return kv.Txn(request)
 
     assert sum(len(step.response_range.kvs) for step in (await write_and_read(200_000)).responses) == 200_000
-    assert sum(step.response_range.count for step in (await write_and_read(6_000_000, count_only=True)).responses) == 6_000_000
+    assert (
+        sum(step.response_range.count for step in (await write_and_read(6_000_000, count_only=True)).responses)
+        == 6_000_000
+    )
     with refused("INVALID_ARGUMENT"):
         await write_and_read(300_000)
 

@@ -28,11 +28,15 @@ def join(group, instance="i", protocol="range", metadata=b"", session_ms=SESSION
 
 def consumer_join(group, member, **subscription):
     request = MESSAGES["ConsumerGroupHeartbeatRequest"][1]
-    return request(group_id=group, member_id=str(member), rebalance_timeout_ms=HOUR_MS, topic_partitions=[], **subscription)
+    return request(
+        group_id=group, member_id=str(member), rebalance_timeout_ms=HOUR_MS, topic_partitions=[], **subscription
+    )
 
 
 def share_join(group, member, topics):
-    return MESSAGES["ShareGroupHeartbeatRequest"][1](group_id=group, member_id=str(member), subscribed_topic_names=topics)
+    return MESSAGES["ShareGroupHeartbeatRequest"][1](
+        group_id=group, member_id=str(member), subscribed_topic_names=topics
+    )
 
 
 def share_session(group, member, topic_ids, partitions):
@@ -76,7 +80,9 @@ def check_classic_members(cluster):
     others = [broker.another() for _ in range(999)]
     for number, other in enumerate(others):
         other.send(join("g", instance=str(number), metadata=bytes(64 * KIB)))
-    cluster.until("all have joined", lambda: len(broker.call(DescribeGroupsRequest[0](["g"])).groups[0].members) == 1_000)
+    cluster.until(
+        "all have joined", lambda: len(broker.call(DescribeGroupsRequest[0](["g"])).groups[0].members) == 1_000
+    )
     with refused("GROUP_MAX_SIZE_REACHED"):
         broker.call(join("g", instance="more"))
     again = join("g")
@@ -85,7 +91,10 @@ def check_classic_members(cluster):
     assert len(leader.members) == 1_000
     raise_for_each(other.receive() for other in others)
     assignments = [(member.member_id, b"part") for member in leader.members]
-    assert broker.call(SyncGroupRequest[3]("g", leader.generation_id, leader.member_id, "i", assignments)).assignment == b"part"
+    assert (
+        broker.call(SyncGroupRequest[3]("g", leader.generation_id, leader.member_id, "i", assignments)).assignment
+        == b"part"
+    )
 
 
 def join_all(broker, requests):
@@ -102,7 +111,9 @@ def check_consumer_members(cluster):
     broker.create(topics)
     # The most members, and the most pairs of a member and a topic.
     for group, members, subscription in ("members", 1_000, topics[:1]), ("pairs", 50, topics):
-        join_all(broker, [consumer_join(group, member, subscribed_topic_names=subscription) for member in range(members)])
+        join_all(
+            broker, [consumer_join(group, member, subscribed_topic_names=subscription) for member in range(members)]
+        )
         with refused("GROUP_MAX_SIZE_REACHED"):
             broker.call(consumer_join(group, "more", subscribed_topic_names=topics[:1]))
 
@@ -150,7 +161,9 @@ def check_pending_offsets(cluster):
     def send_offset(name):
         producer = broker.producer(name)
         broker.call(AddOffsetsToTxnRequest[1](name, *producer, "g"))
-        raise_for_each(broker.call(TxnOffsetCommitRequest[1](name, "g", *producer, [("t", [(0, 0, "")])])).topics[0].partitions)
+        raise_for_each(
+            broker.call(TxnOffsetCommitRequest[1](name, "g", *producer, [("t", [(0, 0, "")])])).topics[0].partitions
+        )
 
     for number in range(16):
         send_offset(str(number))
@@ -180,7 +193,9 @@ def check_locks_and_dead_letters(cluster):
     assert sum(part.last_offset + 1 - part.first_offset for part in acquired) == 10_000
 
     rejections = [(topic, [(0, [(0, 9_999, [REJECT])])])]
-    acknowledge = MESSAGES["ShareAcknowledgeRequest"][1](group_id="g", member_id="m", share_session_epoch=1, topics=rejections)
+    acknowledge = MESSAGES["ShareAcknowledgeRequest"][1](
+        group_id="g", member_id="m", share_session_epoch=1, topics=rejections
+    )
     raise_for_each(broker.call(acknowledge).responses[0].partitions)
     assert broker.call(ListOffsetsRequest[1](-1, [("dead", [(0, -1)])])).topics[0].partitions[0].offset == 10_000
 

@@ -7,7 +7,13 @@ from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.protocol.admin import AlterClientQuotasRequest
 from kafka.protocol.consumer import FetchRequest, OffsetFetchRequest
 from kafka.protocol.metadata import MetadataRequest
-from kafka.protocol.producer import AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest
+from kafka.protocol.producer import (
+    AddOffsetsToTxnRequest,
+    AddPartitionsToTxnRequest,
+    EndTxnRequest,
+    InitProducerIdRequest,
+    ProduceRequest,
+)
 from kafka.record.memory_records import MemoryRecordsBuilder
 
 from . import FAMILIES, KIB, MIB, await_usage, refused, triune
@@ -41,7 +47,9 @@ def check_batch_size(cluster):
         producer = KafkaProducer(bootstrap_servers=servers, max_request_size=64 * MIB)
         producer.send(topic, value).get(PATIENCE_SECONDS)
         producer.close()
-        consumer = KafkaConsumer(bootstrap_servers=servers, auto_offset_reset="earliest", consumer_timeout_ms=PATIENCE_SECONDS * 1000)
+        consumer = KafkaConsumer(
+            bootstrap_servers=servers, auto_offset_reset="earliest", consumer_timeout_ms=PATIENCE_SECONDS * 1000
+        )
         consumer.assign([TopicPartition(topic, 0)])
         assert next(consumer).value == value
         consumer.close()

@@ -28,7 +28,9 @@ def check_admin_body(cluster):
     address = cluster.addresses("admin")[start(cluster)]
     for size, status in (16 * KIB, 200), (16 * KIB + 1, 413):
         with closing(HTTPConnection(address, timeout=PATIENCE_SECONDS)) as http:
-            http.request("POST", "/api/cluster-name", '{"name": "shop"}'.ljust(size), {"Content-Type": "application/json"})
+            http.request(
+                "POST", "/api/cluster-name", '{"name": "shop"}'.ljust(size), {"Content-Type": "application/json"}
+            )
             assert http.getresponse().status == status
 
 
@@ -71,7 +73,9 @@ def check_console_offsets(cluster):
         commit(broker, group, range(9_999), "")
     assert "too many partitions or offsets" not in cluster.page(broker.member, "/consumer-groups")
     commit(broker, FAMILIES[0], [9_999], "")
-    cluster.until("the list is cut", lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups"))
+    cluster.until(
+        "the list is cut", lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups")
+    )
 
 
 def check_traces_of_a_request(cluster):

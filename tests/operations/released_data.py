@@ -37,7 +37,10 @@ CACHE = {
     "large-list": (["RPUSH {} " + " ".join(map(str, range(700)))], "LRANGE {} 698 -1"),
     "large-hash": (["HSET {} " + " ".join(f"f{n} {n}" for n in range(700))], "HMGET {} f0 f699"),
     "large-sorted-set": (["ZADD {} " + " ".join(f"{n} m{n}" for n in range(700))], "ZRANK {} m699"),
-    "stream": (["XADD {} 1-1 a 1", "XADD {} 2-1 b 2", "XGROUP CREATE {} g 0", "XREADGROUP GROUP g c COUNT 1 STREAMS {} >"], "XPENDING {} g"),
+    "stream": (
+        ["XADD {} 1-1 a 1", "XADD {} 2-1 b 2", "XGROUP CREATE {} g 0", "XREADGROUP GROUP g c COUNT 1 STREAMS {} >"],
+        "XPENDING {} g",
+    ),
     "hyperloglog": (["PFADD {} a b c"], "PFCOUNT {}"),
 }
 # The first is in the state files, and the second only in the logs.
@@ -83,7 +86,14 @@ def commit_offset(cluster, group, topic):
 
     header = struct.pack(">hhi", 8, 2, 0) + string("fixture")
     partitions = struct.pack(">iiq", 1, 0, 1) + string("")
-    body = string(group) + struct.pack(">i", -1) + string("") + struct.pack(">qi", CENTURY_MS, 1) + string(topic) + partitions
+    body = (
+        string(group)
+        + struct.pack(">i", -1)
+        + string("")
+        + struct.pack(">qi", CENTURY_MS, 1)
+        + string(topic)
+        + partitions
+    )
 
     def is_committed_at(member):
         with socket.create_connection((HOST, cluster.ports[member]["kafka"])) as broker:
@@ -97,7 +107,13 @@ def commit_offset(cluster, group, topic):
 def fill(cluster, phase):
     """Writes to every store, under names that begin with `phase`."""
     lease = etcdctl(cluster, f"lease grant {CENTURY_MS // 1000}").split()[1]
-    for line in f"put {phase}/a old", f"put {phase}/a new", f"put {phase}/b 1 --lease={lease}", f"put {phase}/c 1", f"del {phase}/c":
+    for line in (
+        f"put {phase}/a old",
+        f"put {phase}/a new",
+        f"put {phase}/b 1 --lease={lease}",
+        f"put {phase}/c 1",
+        f"del {phase}/c",
+    ):
         etcdctl(cluster, line)
     triune(cluster, f"user add {phase} --prefix={phase} --no-password")
 
@@ -109,8 +125,15 @@ def fill(cluster, phase):
     commit_offset(cluster, phase, f"{phase}-plain")
 
     lines = [line.replace("{}", f"{phase}:{key}") for key, (writes, _) in CACHE.items() for line in writes]
-    lines += [f'FUNCTION LOAD "#!lua name={phase}\\nredis.register_function(\'{phase}\', function() return 7 end)"']
-    lines += ["MULTI", f"TXN.ADVANCE {phase} 0 5", f"KV.PUT {phase}/d 1", f"SET {phase}:d 1", f"MQ.PRODUCE {phase}-plain d 5", "EXEC"]
+    lines += [f"FUNCTION LOAD \"#!lua name={phase}\\nredis.register_function('{phase}', function() return 7 end)\""]
+    lines += [
+        "MULTI",
+        f"TXN.ADVANCE {phase} 0 5",
+        f"KV.PUT {phase}/d 1",
+        f"SET {phase}:d 1",
+        f"MQ.PRODUCE {phase}-plain d 5",
+        "EXEC",
+    ]
     replies = redis(cluster, lines)
     assert "ERROR" not in replies, replies
 
@@ -164,7 +187,9 @@ def make(fixture):
         triune(cluster, f"backup {fixture}/backup")
         # The archive must have a cut after the last write.
         files = set(archive.rglob("*"))
-        cluster.until("the archive goes on", lambda: etcdctl(cluster, "put tick 1") and len(set(archive.rglob("*")) - files) > 8)
+        cluster.until(
+            "the archive goes on", lambda: etcdctl(cluster, "put tick 1") and len(set(archive.rglob("*")) - files) > 8
+        )
         cluster.stop(*NAMES)
         flags = ["--owner=0", "--group=0", "--sort=name", f"--directory={cluster.directory}"]
         run("tar", "--create", "--xz", f"--file={fixture}/data.tar.xz", *flags, *NAMES, "archive")

@@ -25,7 +25,9 @@ expect.set_options(timeout=30_000)
 
 
 def run(*command, **options):
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=PATIENCE_SECONDS, **options).stdout
+    return subprocess.run(
+        command, check=True, capture_output=True, text=True, timeout=PATIENCE_SECONDS, **options
+    ).stdout
 
 
 def etcdctl(cluster, *words, **options):
@@ -42,7 +44,9 @@ class Visitor:
     def __init__(self, browser, cluster, member, user=None, scheme="light"):
         self.origin, self.faults = f"http://{cluster.addresses('admin')[member]}/", []
         login = user and {"username": user, "password": "secret"}
-        self.page = browser.new_page(http_credentials=login, color_scheme=scheme, viewport={"width": 1280, "height": 720})
+        self.page = browser.new_page(
+            http_credentials=login, color_scheme=scheme, viewport={"width": 1280, "height": 720}
+        )
         self.page.on("request", lambda it: it.url.startswith(self.origin) or self.faults.append(it.url))
         self.page.on("pageerror", lambda error: self.faults.append(error))
         self.page.on("console", lambda it: "Content Security Policy" in it.text and self.faults.append(it.text))
@@ -94,7 +98,10 @@ def fill(cluster, postgres):
     servers = create_topics(cluster)
     producer = Producer(servers | {"transactional.id": "shop", "compression.type": "lz4"})
     producer.init_transactions()
-    for values, end in ([f"order {n}" for n in range(300)], producer.commit_transaction), (["aborted"], producer.abort_transaction):
+    for values, end in (
+        ([f"order {n}" for n in range(300)], producer.commit_transaction),
+        (["aborted"], producer.abort_transaction),
+    ):
         producer.begin_transaction()
         for value in *values, MARKUP:
             producer.produce("orders", value, key=MARKUP, partition=0, headers={MARKUP: b"\xff"})
@@ -196,7 +203,15 @@ def rights(cluster, visit):
     for path in "/", "/placement", "/topics", "/keys", "/cache", "/sources", "/search", "/clients", "/slow", "/audit":
         assert cluster.page(0, path) is None, path
     anna, watcher = visit(1, "anna"), visit(2, "watcher")
-    for path in "", "placement", "sources", "keys?prefix=private", "topic?name=topic1", "cache?key=other", "cache?database=9&key=session":
+    for path in (
+        "",
+        "placement",
+        "sources",
+        "keys?prefix=private",
+        "topic?name=topic1",
+        "cache?key=other",
+        "cache?database=9&key=session",
+    ):
         anna.open(path, status=403)
     anna.open("consumer-group?id=billing", status=404)
     for path, expected in ("topics", ["orders"]), ("consumer-groups", ["audit"]), ("cache?key=order:1", ["state"]):
@@ -223,7 +238,11 @@ def faults(cluster, visit, leader):
     dark.open("")
     doomed.open("")
     for n in range(5):
-        subprocess.run(["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "put", f"large{n}"], input=b"x" * 10**6, capture_output=True)
+        subprocess.run(
+            ["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "put", f"large{n}"],
+            input=b"x" * 10**6,
+            capture_output=True,
+        )
     dark.sees("Alarm NOSPACE: the key-value store has reached its quota of 4 MiB", "etcdctl alarm disarm")
 
     cluster.processes[f"m{other}"].send_signal(signal.SIGSTOP)
@@ -246,7 +265,9 @@ def faults(cluster, visit, leader):
 
     cluster.stop(f"m{survivor}")
     cluster.start(survivor)
-    cluster.until("the member answers", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}"))
+    cluster.until(
+        "the member answers", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}")
+    )
     dark.open("keys?prefix=order/", "cannot check rights", status=503)
 
 
@@ -308,7 +329,10 @@ def cost(browser):
     """A fixed number of durable writes, in turn with and without the first page open at the leader. Then idle members."""
     with Cluster(proxied=False) as cluster:
         cluster.start_all()
-        visitor, port = Visitor(browser, cluster, cluster.leader(), "root"), str(cluster.ports[cluster.leader()]["redis"])
+        visitor, port = (
+            Visitor(browser, cluster, cluster.leader(), "root"),
+            str(cluster.ports[cluster.leader()]["redis"]),
+        )
 
         def cpu_seconds(work):
             def read():
@@ -327,8 +351,12 @@ def cost(browser):
 
         load = ["redis-benchmark", "-q", "-p", port, *"-t set -n 400000 -r 200000 -d 64 -P 16".split()]
         run(*load)
-        ratios = sorted(sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7)))
-        print(f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+        ratios = sorted(
+            sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7))
+        )
+        print(
+            f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+        )
         assert ratios[0] <= 1.02, "every run with the console open was more expensive"
 
         def idle(path):

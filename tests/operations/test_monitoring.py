@@ -74,7 +74,9 @@ class Prometheus:
 
     def get(self, path, **parameters):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}", timeout=30) as reply:
+        with opener.open(
+            f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}", timeout=30
+        ) as reply:
             return json.load(reply)["data"]
 
     def query(self, expression):
@@ -123,7 +125,18 @@ class EmptyKeySet(BaseHTTPRequestHandler):
 def start_secure(cluster):
     def new_certificate(name, *options):
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}-key.pem"]
-        run("openssl", "req", "-x509", *key, "-subj", f"/CN={name}", "-out", f"{name}.pem", *options, cwd=cluster.directory)
+        run(
+            "openssl",
+            "req",
+            "-x509",
+            *key,
+            "-subj",
+            f"/CN={name}",
+            "-out",
+            f"{name}.pem",
+            *options,
+            cwd=cluster.directory,
+        )
 
     new_certificate("ca")
     extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName=IP:{HOST},DNS:triune-member"]
@@ -133,10 +146,18 @@ def start_secure(cluster):
     cluster.flags += ["--root-password-file=root-password"]
     issuer = ThreadingHTTPServer((HOST, next(cluster.free_ports)), EmptyKeySet)
     background(issuer.serve_forever)
-    cluster.flags += ["--oidc-issuer=test", "--oidc-audience=triune", f"--oidc-jwks-url=http://{HOST}:{issuer.server_port}"]
+    cluster.flags += [
+        "--oidc-issuer=test",
+        "--oidc-audience=triune",
+        f"--oidc-jwks-url=http://{HOST}:{issuer.server_port}",
+    ]
     for member in MEMBERS:
         cluster.start(member, cwd=cluster.directory)
-    login = {"ETCDCTL_ENDPOINTS": cluster.addresses("etcd")[0], "ETCDCTL_CACERT": "ca.pem", "ETCDCTL_USER": "root:secret"}
+    login = {
+        "ETCDCTL_ENDPOINTS": cluster.addresses("etcd")[0],
+        "ETCDCTL_CACERT": "ca.pem",
+        "ETCDCTL_USER": "root:secret",
+    }
     login |= {name.replace("ETCDCTL", "TRIUNE"): value for name, value in login.items()}
     path = {"PATH": f"{Path(cluster.binary).resolve().parent}:{os.environ['PATH']}"}
     options = {"cwd": cluster.directory, "env": os.environ | login | path}
@@ -258,7 +279,10 @@ def main():
         plain.flags.append(f"--source=shop={postgres.url}")
         plain.start_all()
         # Only now, so that it finds the ports of the first cluster in use.
-        with Cluster(["--groups=3"], proxied=False) as secure, Cluster(["--groups=3"], proxied=False, size=1) as standby:
+        with (
+            Cluster(["--groups=3"], proxied=False) as secure,
+            Cluster(["--groups=3"], proxied=False, size=1) as standby,
+        ):
             archive = secure.directory / "archive"
             archive.mkdir()
             secure.flags.append(f"--archive={archive}")

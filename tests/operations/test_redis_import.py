@@ -199,7 +199,9 @@ def repeating(step, pause=0.01):
 def change(redis):
     """Also keeps two counters alive that would expire while the import lags."""
     words = random.choice(CHANGES).split()
-    numbered = (word[:-1] + str(random.randrange(5)) if len(word) <= 2 and word[-1] in "KLN" else word for word in words)
+    numbered = (
+        word[:-1] + str(random.randrange(5)) if len(word) <= 2 and word[-1] in "KLN" else word for word in words
+    )
     commands = [numbered, ["INCR", "session"], ["EXPIRE", "session", 2], ["HINCRBY", "sessions", "a", 1]]
     with suppress(RedisError):
         call_all(redis, [*commands, ["HEXPIRE", "sessions", 2, "FIELDS", 1, "a"]])
@@ -209,7 +211,9 @@ def triune(cluster, line, *expected, status=0, member=0, **options):
     command = [Path(cluster.binary).resolve(), *line.split(), "--redis-addr", cluster.addresses("redis")[member]]
     done = subprocess.run(command, cwd=cluster.directory, capture_output=True, text=True, timeout=600, **options)
     output = done.stdout + done.stderr
-    assert done.returncode == status and all(text in output for text in expected), f"{line}: {done.returncode}\n{output}"
+    assert done.returncode == status and all(text in output for text in expected), (
+        f"{line}: {done.returncode}\n{output}"
+    )
     return output
 
 
@@ -221,7 +225,9 @@ class Follower:
     def __init__(self, cluster, address, *flags, member=0, **options):
         self.cluster, self.name = cluster, f"import{next(self.numbers)}"
         command = [cluster.binary, "import", "redis", "--follow", address, *flags]
-        self.process = cluster.spawn(self.name, [*command, "--redis-addr", cluster.addresses("redis")[member]], **options)
+        self.process = cluster.spawn(
+            self.name, [*command, "--redis-addr", cluster.addresses("redis")[member]], **options
+        )
         self.await_line("following: ")
 
     def await_line(self, text):
@@ -250,7 +256,9 @@ def move(cluster, product, keys):
     replica = Server(cluster, product, "replica")
     with timed(seconds, "a replica's first synchronization"):
         replica.redis.execute_command("REPLICAOF", HOST, source.port)
-        cluster.until("the replica has all", lambda: b"link_status:up" in replica.redis.execute_command("INFO", "replication"))
+        cluster.until(
+            "the replica has all", lambda: b"link_status:up" in replica.redis.execute_command("INFO", "replication")
+        )
     cluster.stop("replica")
 
     done, queued = cluster.directory / "done", []
@@ -329,7 +337,9 @@ def busy_databases(cluster, source, address):
             clients[0].execute_command("COPY", "log", f"log{n}", "DB", 1)
             clients[1].execute_command("RPUSH", f"log{n}", "end")
             clients[1].execute_command("MOVE", f"log{n}", 2)
-            clients[2].eval("redis.call('LPOP', KEYS[1]) redis.call('SELECT', 0) redis.call('INCR', 'rounds')", 1, f"log{n}")
+            clients[2].eval(
+                "redis.call('LPOP', KEYS[1]) redis.call('SELECT', 0) redis.call('INCR', 'rounds')", 1, f"log{n}"
+            )
     with timed(seconds, "switch"):
         follower.switch()
     assert (count := selects() - before) < 100, f"{count} times SELECT"
@@ -417,7 +427,10 @@ def bad_keys(cluster, source, target):
     triune(cluster, "import redis source.rdb --replace", "no durable database 9", status=1)
     triune(cluster, "import redis source.rdb --database 9=9", "imported 1 keys")
     connect(source.address, 9).flushdb()
-    call_all(source.redis, [["ARSET", "array", 0, "a"], ["VADD", "vectors", "VALUES", 1, 1, "a"], ["SETRANGE", "long", 70 << 20, "a"]])
+    call_all(
+        source.redis,
+        [["ARSET", "array", 0, "a"], ["VADD", "vectors", "VALUES", 1, 1, "a"], ["SETRANGE", "long", 70 << 20, "a"]],
+    )
     follower = Follower(cluster, source.address, "--replace")
     source.redis.execute_command("ARSET", "later", 0, "a")
     names = "array", "vectors", "long", "later"
@@ -431,11 +444,15 @@ def bad_sources(cluster, source, target):
     triune(cluster, f"import redis --replace --follow {cluster.addresses('admin')[0]}", "check the port", status=1)
     source.redis.execute_command("ACL", "SETUSER", "mover", "on", ">secret", "+psync", "+replconf", "+ping", "+info")
     env = os.environ | {"REDISCLI_AUTH": "wrong"}
-    triune(cluster, f"import redis --replace --follow {source.address} --source-user mover", "WRONGPASS", status=1, env=env)
+    triune(
+        cluster, f"import redis --replace --follow {source.address} --source-user mover", "WRONGPASS", status=1, env=env
+    )
     assert "incomplete" not in triune(cluster, f"import redis --follow {source.address}", "has keys", status=1)
     assert target.dbsize() == 1000
 
-    follower = Follower(cluster, source.address, "--replace", "--source-user=mover", env=env | {"REDISCLI_AUTH": "secret"})
+    follower = Follower(
+        cluster, source.address, "--replace", "--source-user=mover", env=env | {"REDISCLI_AUTH": "secret"}
+    )
     with repeating(lambda: source.redis.incr("late"), pause=0):
         follower.switch("writes after the switch began", status=1)
 

@@ -85,7 +85,9 @@ class EtcdClient(Client):
 class RedisClient(Client):
     def connect(self):
         port, options = self.cluster.ports[self.member]["redis"], {"retry": Retry(NoBackoff(), 0)}
-        self.databases = [redis.Redis(HOST, port, db, socket_timeout=PATIENCE_SECONDS, **options) for db in (0, MEMORY_DATABASE)]
+        self.databases = [
+            redis.Redis(HOST, port, db, socket_timeout=PATIENCE_SECONDS, **options) for db in (0, MEMORY_DATABASE)
+        ]
 
     def step(self, number):
         counts = [database.incr(self.name) for database in self.databases]
@@ -102,7 +104,9 @@ class KafkaClient(Client):
 
     def step(self, number):
         errors = []
-        self.producer.produce(self.topic, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error))
+        self.producer.produce(
+            self.topic, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error)
+        )
         self.producer.flush(PATIENCE_SECONDS)
         assert errors == [None], errors
 
@@ -115,7 +119,10 @@ class Upgrade:
         self.create_topic(OLD_TOPIC)
         self.clients = [KafkaClient(cluster, None, "kafka")]
         for member in MEMBERS:
-            self.clients += [EtcdClient(cluster, member, f"etcd{member}"), RedisClient(cluster, member, f"redis{member}")]
+            self.clients += [
+                EtcdClient(cluster, member, f"etcd{member}"),
+                RedisClient(cluster, member, f"redis{member}"),
+            ]
         self.await_progress()
 
     def run(self):
@@ -144,7 +151,9 @@ class Upgrade:
         self.await_progress()
         for member in MEMBERS:
             assert self.cluster.metric(member, "triune_cluster_version") > before
-        self.cluster.until("each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS)
+        self.cluster.until(
+            "each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS
+        )
         self.check_the_earlier_build_is_refused()
         self.check_records()
         print("no call failed:", {client.name: client.done for client in self.clients})
@@ -161,7 +170,9 @@ class Upgrade:
 
     def create_topic(self, name):
         brokers = f"--brokers={self.cluster.addresses('kafka')[0]}"
-        subprocess.run([self.cluster.binary, "topic", "create", name, f"--partitions={PARTITIONS}", brokers], check=True)
+        subprocess.run(
+            [self.cluster.binary, "topic", "create", name, f"--partitions={PARTITIONS}", brokers], check=True
+        )
 
     def restart(self, member, binary):
         print(f"m{member} restarts with {binary}", flush=True)
@@ -189,7 +200,10 @@ class Upgrade:
         self.check_digests()
 
     def is_ready(self, member):
-        with suppress(OSError), closing(http.client.HTTPConnection(HOST, self.cluster.ports[member]["etcd"], 10)) as page:
+        with (
+            suppress(OSError),
+            closing(http.client.HTTPConnection(HOST, self.cluster.ports[member]["etcd"], 10)) as page,
+        ):
             page.request("GET", "/readyz")
             return page.getresponse().status == 200
 

@@ -31,7 +31,9 @@ def limit_open_files():
 
 
 def shares():
-    return (PARTITIONS[first : first + PARTITIONS_PER_CLIENT] for first in range(0, len(PARTITIONS), PARTITIONS_PER_CLIENT))
+    return (
+        PARTITIONS[first : first + PARTITIONS_PER_CLIENT] for first in range(0, len(PARTITIONS), PARTITIONS_PER_CLIENT)
+    )
 
 
 def value_of(topic, partition):
@@ -48,7 +50,9 @@ def create(servers):
 def produce(servers, partitions):
     producer, errors = Producer(servers | {"enable.idempotence": True}), []
     for topic, index in partitions:
-        producer.produce(topic, value_of(topic, index), partition=index, on_delivery=lambda error, _: errors.append(error))
+        producer.produce(
+            topic, value_of(topic, index), partition=index, on_delivery=lambda error, _: errors.append(error)
+        )
     assert producer.flush(PATIENCE_SECONDS) == 0 and not any(errors), set(map(str, errors))
 
 

@@ -160,7 +160,10 @@ class Bench:
         seconds = time.monotonic() - start
         time.sleep(AFTERMATH_SECONDS)
         waits = {name: bystander.take_longest(self.cluster) for name, bystander in self.bystanders.items()}
-        print(f"{what:<52}{seconds:6.2f} s   longest wait in ms:", *(f"{name} {wait * 1000:4.0f}" for name, wait in waits.items()))
+        print(
+            f"{what:<52}{seconds:6.2f} s   longest wait in ms:",
+            *(f"{name} {wait * 1000:4.0f}" for name, wait in waits.items()),
+        )
         if max(waits.values()) > WAIT_SECONDS_MAX:
             self.too_long.append(what)
 
@@ -184,7 +187,10 @@ class Bench:
 
         def put(first):
             numbers = range(first, min(first + 128, COUNT))
-            pairs = ({"key": text(f"k/{n * 2654435761 % 2**32:010}"), "value": text("v" * 20), "lease": lease} for n in numbers)
+            pairs = (
+                {"key": text(f"k/{n * 2654435761 % 2**32:010}"), "value": text("v" * 20), "lease": lease}
+                for n in numbers
+            )
             self.etcd("kv/txn", success=[{"request_put": pair} for pair in pairs])
 
         if lease:
@@ -219,7 +225,9 @@ def watches(bench):
     bench.put_keys()
     watch = HTTPConnection(HOST, bench.ports["etcd"], timeout=PATIENCE_SECONDS)
     with bench.measuring("Watch from the first revision"):
-        watch.request("POST", "/v3/watch", json.dumps({"create_request": ALL_KEYS | {"start_revision": 1, "prev_kv": True}}))
+        watch.request(
+            "POST", "/v3/watch", json.dumps({"create_request": ALL_KEYS | {"start_revision": 1, "prev_kv": True}})
+        )
         responses, events = watch.getresponse(), 0
         while events < COUNT:
             events += responses.readline().count(b'"kv"')
@@ -293,7 +301,9 @@ def topics(bench):
         assert producer.flush(PATIENCE_SECONDS) == 0
     for group in range(20):
         consumer = Consumer(bench.servers | {"group.id": f"readers-{group}"})
-        consumer.commit(offsets=[TopicPartition("large", partition, 1) for partition in range(partitions)], asynchronous=False)
+        consumer.commit(
+            offsets=[TopicPartition("large", partition, 1) for partition in range(partitions)], asynchronous=False
+        )
         consumer.close()
     with bench.measuring("deleting it, with the offsets of 20 consumer groups"):
         bench.admin.delete_topics(["large"], request_timeout=PATIENCE_SECONDS)["large"].result()

@@ -121,7 +121,11 @@ def produce(members, size, _batch):
 
 
 WRITERS = {"etcd": put_keys, "durable": set_keys(DURABLE), "memory": set_keys(MEMORY), "kafka": produce}
-LOADS = {f"{name}-{kind}": (write, size) for name, write in WRITERS.items() for kind, size in (("small", SMALL), ("large", LARGE))}
+LOADS = {
+    f"{name}-{kind}": (write, size)
+    for name, write in WRITERS.items()
+    for kind, size in (("small", SMALL), ("large", LARGE))
+}
 
 
 def fill(members, load):

@@ -58,7 +58,9 @@ def other_clients(name, urls):
     ended = threading.Event()
     began = time.monotonic()
     with ThreadPoolExecutor(len(urls) * len(commands)) as pool:
-        clients = [pool.submit(count_until, ended, url, f"{url}/{command[0]}", command) for url in urls for command in commands]
+        clients = [
+            pool.submit(count_until, ended, url, f"{url}/{command[0]}", command) for url in urls for command in commands
+        ]
         try:
             yield
         finally:
@@ -137,7 +139,9 @@ def script_source(redis):
 
 def libraries(redis):
     for name in "ab":
-        source = f"#!lua name={name}\nfor i = 1, 2048 do redis.register_function('{name}' .. i, function() return i end) end"
+        source = (
+            f"#!lua name={name}\nfor i = 1, 2048 do redis.register_function('{name}' .. i, function() return i end) end"
+        )
         redis.function_load(source.ljust(4 * MIB - 64 * KIB))
     assert redis.fcall("b2048", 0) == 2048
     redis.function_flush()
@@ -160,8 +164,22 @@ def script_messages(redis):
 
 
 LIMITS = [
-    command_size, multi_size, script_writes, script_changes, string_changed_in_place, multi_work, zadd_work, sort_work,
-    sort_patterns, repeated_keys, script_source, libraries, script_heap, script_arguments, script_nesting, script_messages,
+    command_size,
+    multi_size,
+    script_writes,
+    script_changes,
+    string_changed_in_place,
+    multi_work,
+    zadd_work,
+    sort_work,
+    sort_patterns,
+    repeated_keys,
+    script_source,
+    libraries,
+    script_heap,
+    script_arguments,
+    script_nesting,
+    script_messages,
 ]
 
 
@@ -176,7 +194,9 @@ def limits(urls, *names):
 
 def on_redis(cluster, part, arguments):
     port = next(cluster.free_ports)
-    cluster.spawn("redis", [REDIS_SERVER, "--bind", HOST, "--port", str(port), "--save", "", "--logfile", "/dev/stderr"])
+    cluster.spawn(
+        "redis", [REDIS_SERVER, "--bind", HOST, "--port", str(port), "--save", "", "--logfile", "/dev/stderr"]
+    )
     cluster.until("Redis serves", lambda: "Ready to accept" in cluster.log("redis"))
     part([f"redis://{HOST}:{port}"], *arguments)
 

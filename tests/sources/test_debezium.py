@@ -120,7 +120,9 @@ TEXT_COLUMNS = set(map(column, TEXT_TYPES))
 def insert_typed(sql, first):
     """Inserts three rows: the usual values, the unusual ones, and nulls."""
     for number, values in enumerate([*zip(*TYPES.values()), [None] * len(TYPES)]):
-        sql.execute(f"INSERT INTO typed VALUES (%s, 'k', 0, {', '.join(['%s'] * len(TYPES))})", [first + number, *values])
+        sql.execute(
+            f"INSERT INTO typed VALUES (%s, 'k', 0, {', '.join(['%s'] * len(TYPES))})", [first + number, *values]
+        )
 
 
 def create_tables(running, sql):
@@ -144,20 +146,38 @@ def start_debezium(running, folder):
         return cluster.directory / f"{name}.properties"
 
     converters = f"key.converter={converter} value.converter={converter}"
-    files = [properties("worker", f"""bootstrap.servers={running.broker} listeners=http://{HOST}:{next(cluster.free_ports)}
+    files = [
+        properties(
+            "worker",
+            f"""bootstrap.servers={running.broker} listeners=http://{HOST}:{next(cluster.free_ports)}
         {converters} plugin.path={folder}/plugins plugin.discovery=service_load
-        offset.storage.file.filename={cluster.directory}/offsets""")]
+        offset.storage.file.filename={cluster.directory}/offsets""",
+        )
+    ]
     for name, tables, has_schemas in ("plain", TABLES, "false"), ("schemas", ["typed"], "true"):
-        files.append(properties(name, f"""name={name} connector.class=io.debezium.connector.postgresql.PostgresConnector
+        files.append(
+            properties(
+                name,
+                f"""name={name} connector.class=io.debezium.connector.postgresql.PostgresConnector
             database.hostname={HOST} database.port={running.postgres.ports[0]} database.user=postgres database.dbname=postgres
             plugin.name=pgoutput slot.name={name} publication.name={name} publication.autocreate.mode=disabled
-            topic.prefix={name} table.include.list={','.join(f'public.{table}' for table in tables)}
+            topic.prefix={name} table.include.list={",".join(f"public.{table}" for table in tables)}
             decimal.handling.mode=string {converters}
-            key.converter.schemas.enable={has_schemas} value.converter.schemas.enable={has_schemas}"""))
+            key.converter.schemas.enable={has_schemas} value.converter.schemas.enable={has_schemas}""",
+            )
+        )
         for table in tables:
             running.create_topic(f"{name}.public.{table}")
-    java = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
-    cluster.spawn("connect", [*java, "-cp", f"{folder}/connect/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files])
+    java = [
+        "java",
+        "-Xmx512m",
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+    ]
+    cluster.spawn(
+        "connect", [*java, "-cp", f"{folder}/connect/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files]
+    )
     streams = "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"
     cluster.until("Debezium streams", lambda: len(running.postgres.sql(streams)) == 2)
 
@@ -166,7 +186,9 @@ def start_tracking(running, sql):
     tracks = [(table, table, "debezium") for table in TABLES] + [("typed", "schemas", "debezium_with_schema")]
     for table, topic, form in tracks:
         running.create_topic(topic)
-        sql.execute(f"SELECT triune.track('{table}', topic => '{topic}', format => '{form}', backfill => true, name => '{form}')")
+        sql.execute(
+            f"SELECT triune.track('{table}', topic => '{topic}', format => '{form}', backfill => true, name => '{form}')"
+        )
     running.await_backfills()
 
 
@@ -239,7 +261,9 @@ def compare_key(commands, ours, is_deferrable, counts):
     starts = {0}
     for theirs in commands:
         spans = [(start, end) for start in starts for end in range(start, min(start + len(theirs), len(ours)) + 1)]
-        fits = {end: how for start, end in sorted(spans) if (how := how_allowed(theirs, ours[start:end], is_deferrable))}
+        fits = {
+            end: how for start, end in sorted(spans) if (how := how_allowed(theirs, ours[start:end], is_deferrable))
+        }
         if not fits:
             return describe(theirs, ours[max(starts) :][: len(theirs)])
         starts = fits.keys()
@@ -255,7 +279,9 @@ def describe(theirs, ours):
 
 def field_differences(theirs, ours):
     names = [name for name in theirs | ours if theirs.get(name, "missing") != ours.get(name, "missing")]
-    return [f"\n  {name}: Debezium {theirs.get(name, 'missing')!r}, Triune {ours.get(name, 'missing')!r}" for name in names]
+    return [
+        f"\n  {name}: Debezium {theirs.get(name, 'missing')!r}, Triune {ours.get(name, 'missing')!r}" for name in names
+    ]
 
 
 def compare_schemas(running):
@@ -267,7 +293,9 @@ def compare_schemas(running):
         parts = {part["field"]: part for part in envelope["schema"]["fields"]}
         fields = {f"key {field['field']}": field for field in key["schema"]["fields"]} | {"key": key["payload"]}
         for side in "before", "after":
-            fields |= {f"{side} {field['field']}": field for field in parts[side]["fields"] if field["field"] not in left_out}
+            fields |= {
+                f"{side} {field['field']}": field for field in parts[side]["fields"] if field["field"] not in left_out
+            }
         return fields | {"envelope": list(parts)}
 
     return field_differences(schemas("schemas.public.typed"), schemas("schemas"))
@@ -280,7 +308,9 @@ def run(statements, folder):
         start_tracking(running, sql)
         ends, counts = write(running, sql, statements), Counter()
         await_records(running, sql)
-        differences = [found for table in TABLES for found in itertools.islice(compare_table(running, table, ends, counts), 6)]
+        differences = [
+            found for table in TABLES for found in itertools.islice(compare_table(running, table, ends, counts), 6)
+        ]
         differences += compare_schemas(running)
         assert not differences, "\n".join(differences)
         print(f"ok: {statements} statements; commands by key:", ", ".join(f"{n} {name}" for name, n in counts.items()))

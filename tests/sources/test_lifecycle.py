@@ -54,7 +54,9 @@ class Database(Postgres):
 
     def run(self, program, *arguments, **options):
         options = {"check": True, "stdout": subprocess.PIPE, "text": True} | options
-        return subprocess.run([f"{self.programs}/{program}", *arguments], user=USER, cwd=self.directory, **options).stdout
+        return subprocess.run(
+            [f"{self.programs}/{program}", *arguments], user=USER, cwd=self.directory, **options
+        ).stdout
 
     def url_of(self, role):
         return self.url.replace("postgres@", f"{role}@")
@@ -221,7 +223,9 @@ def logical_replication(world):
     new.copy_schema(old)
     old.value("CREATE PUBLICATION everything FOR ALL TABLES")
     new.value(f"CREATE SUBSCRIPTION everything CONNECTION '{old.url}' PUBLICATION everything")
-    member.until("the tables are copied", lambda: new.value("SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel"))
+    member.until(
+        "the tables are copied", lambda: new.value("SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel")
+    )
     old.steps(50)
     member.has_all(old)
 
@@ -575,7 +579,9 @@ def main(size, names):
         try:
             with World(size) as world:
                 figures = SCENARIOS[name](world)
-            print(f"ok: {name} in {time.monotonic() - began:.0f} s", *([figures] if figures else []), sep=": ", flush=True)
+            print(
+                f"ok: {name} in {time.monotonic() - began:.0f} s", *([figures] if figures else []), sep=": ", flush=True
+            )
         except Exception:
             traceback.print_exc()
             failed.append(name)

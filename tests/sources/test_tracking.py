@@ -67,7 +67,9 @@ class Chain(Track):
 
     def __init__(self, servers, table, sql):
         options = "name => 'chain', format => 'debezium', columns => '{id,n,state}', backfill => false"
-        super().__init__(servers, table, f"{table}.chain", options, "jsonb_build_object('id', id, 'n', n, 'state', state)")
+        super().__init__(
+            servers, table, f"{table}.chain", options, "jsonb_build_object('id', id, 'n', n, 'state', state)"
+        )
         self.rows = dict(sql.execute(self.query))
 
     def apply(self, key, _, value):
@@ -77,7 +79,9 @@ class Chain(Track):
             return
         change = json.loads(value)
         record = change["source"]["txId"], change["op"], change["before"], change["after"]
-        assert without_nulls(change["before"]) == self.rows.get(key), f"{self.topic}: {record} follows {self.history[key]}"
+        assert without_nulls(change["before"]) == self.rows.get(key), (
+            f"{self.topic}: {record} follows {self.history[key]}"
+        )
         self.remember(key, record, change["after"])
 
 

@@ -61,7 +61,11 @@ TRIGGERS = [
     ('TRIGGER "A_count" AFTER INSERT OR UPDATE', "FOR EACH ROW", "UPDATE %I SET n = n + 1 WHERE id = $1"),
     ('TRIGGER "A_undo" AFTER INSERT OR UPDATE', "FOR EACH ROW", "DELETE FROM %I WHERE id = $1"),
     ("TRIGGER z_count AFTER INSERT OR UPDATE", "FOR EACH ROW", "UPDATE %I SET n = n - 2 WHERE id = $1"),
-    ("CONSTRAINT TRIGGER z_late AFTER UPDATE", "INITIALLY DEFERRED FOR EACH ROW", "UPDATE %I SET n = n + 1 WHERE id = $1"),
+    (
+        "CONSTRAINT TRIGGER z_late AFTER UPDATE",
+        "INITIALLY DEFERRED FOR EACH ROW",
+        "UPDATE %I SET n = n + 1 WHERE id = $1",
+    ),
     ('TRIGGER "A_sweep" AFTER UPDATE', "FOR EACH STATEMENT", "UPDATE %I SET n = n + 1 WHERE n %% 16 = 15"),
 ]
 # What the statements themselves can cause. From a function of Triune, these are mistakes too.
@@ -102,18 +106,35 @@ class Generator:
             return f"TRUNCATE {self.target(table)}"
         if "alter" in self.rare and table != "large" and self.chance(0.01):
             return self.alter(table)
-        kinds = [self.insert, self.insert, self.update, self.update, self.delete, self.move, self.merge, self.with_queries]
+        kinds = [
+            self.insert,
+            self.insert,
+            self.update,
+            self.update,
+            self.delete,
+            self.move,
+            self.merge,
+            self.with_queries,
+        ]
         return self.pick(*kinds)(table)
 
     def insert(self, table):
         insert = f"INSERT INTO {self.target(table)} AS t (id, n, state, secret)"
         if table == "shifted" or self.chance(0.2):
             return f"{insert} SELECT * FROM {self.rows(table)} WHERE id NOT IN (SELECT id FROM {table})"
-        action = self.pick("NOTHING", "UPDATE SET n = excluded.n", "UPDATE SET state = excluded.state WHERE t.n % 2 = 0")
+        action = self.pick(
+            "NOTHING", "UPDATE SET n = excluded.n", "UPDATE SET state = excluded.state WHERE t.n % 2 = 0"
+        )
         return f"{insert} SELECT * FROM {self.rows(table)} ON CONFLICT (id) DO {action}"
 
     def update(self, table):
-        changes = [f"n = {self.number()}", "n = n + 1", f"state = {self.pick(*STATES)}", f"secret = '{self.number()}'", "n = n"]
+        changes = [
+            f"n = {self.number()}",
+            "n = n + 1",
+            f"state = {self.pick(*STATES)}",
+            f"secret = '{self.number()}'",
+            "n = n",
+        ]
         if "alter" in self.rare and table != "large":
             changes.append(f"{self.extra_column()} = '{self.number()}'")
         return f"UPDATE {self.target(table)} SET {self.pick(*changes)} WHERE {self.some(table)}"
@@ -231,7 +252,9 @@ class Servers:
         cluster.start_all()
 
     def fill_tables(self):
-        insert = "INSERT INTO {} SELECT id, id * 16 + 8, 'open', 'old' FROM generate_series(0, {}) AS id WHERE id % 8 > 0;"
+        insert = (
+            "INSERT INTO {} SELECT id, id * 16 + 8, 'open', 'old' FROM generate_series(0, {}) AS id WHERE id % 8 > 0;"
+        )
         self.postgres.sql("".join(insert.format(table, keys - 1) for table, keys in KEYS.items()))
 
     def connect(self):
@@ -239,7 +262,9 @@ class Servers:
 
     def cache(self):
         port = self.cluster.ports[0]["redis"]
-        return redis.Redis(HOST, port, CACHE_DATABASE, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True)
+        return redis.Redis(
+            HOST, port, CACHE_DATABASE, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True
+        )
 
     def await_backfills(self):
         """The view says "done" until Triune has noticed a change of columns. So this also runs each track's worker."""
@@ -269,7 +294,17 @@ class Servers:
 
     def records(self, topic, offset=0):
         """Returns the key, the headers and the value of each record. The value of a tombstone is "NULL"."""
-        kcat = ["kcat", "-CeqZ", "-b", self.broker, "-t", topic, f"-o{offset}", "-Xfetch.wait.max.ms=1", "-f%k\t%h\t%s\n"]
+        kcat = [
+            "kcat",
+            "-CeqZ",
+            "-b",
+            self.broker,
+            "-t",
+            topic,
+            f"-o{offset}",
+            "-Xfetch.wait.max.ms=1",
+            "-f%k\t%h\t%s\n",
+        ]
         return [line.split("\t") for line in subprocess.check_output(kcat, text=True).split("\n")[:-1]]
 
 

@@ -33,7 +33,8 @@ def kafka_broker(directory, number, ports, settings=TOPIC_SETTINGS):
     home = directory / f"kafka{number}"
     home.mkdir()
     properties = home / "server.properties"
-    properties.write_text(f"""process.roles=broker,controller
+    properties.write_text(
+        f"""process.roles=broker,controller
 node.id={number}
 controller.quorum.voters={voters}
 controller.listener.names=CONTROLLER
@@ -41,7 +42,9 @@ listeners=PLAINTEXT://{HOST}:{ports[number][0]},CONTROLLER://{HOST}:{ports[numbe
 log.dirs={home}/log
 default.replication.factor={len(ports)}
 min.insync.replicas={min(len(ports), 2)}
-""" + "\n".join(settings))
+"""
+        + "\n".join(settings)
+    )
     jars = install("kafka")
     formatter = ["-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "-t", "dHJpdW5lLWJlbmNobWFyaw"]
     output(*java(jars, *formatter, "-c", properties))

@@ -21,9 +21,22 @@ class Server:
         self.cluster, self.kind, self.folder = cluster, kind, cluster.directory / kind
         self.address, self.other_address = (f"{HOST}:{next(cluster.free_ports)}" for _ in range(2))
         self.client = Minio(self.address, access_key=KEY, secret_key=SECRET, secure=False, region=REGION)
-        ports = ("master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc", "s3.port.grpc")
+        ports = (
+            "master.port",
+            "master.port.grpc",
+            "volume.port",
+            "volume.port.grpc",
+            "filer.port",
+            "filer.port.grpc",
+            "s3.port.grpc",
+        )
         self.seaweed_flags = [f"-{name}={next(cluster.free_ports)}" for name in ports]
-        self.seaweed_flags += ["-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64", "-volume.max=100", "-master.telemetry=false"]
+        self.seaweed_flags += [
+            "-s3.port.iceberg=0",
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=100",
+            "-master.telemetry=false",
+        ]
         self.folder.mkdir()
         (self.folder / "garage.toml").write_text(f"""
             metadata_dir = "{self.folder}/meta"
@@ -50,13 +63,43 @@ class Server:
         host, port = self.address.split(":")
         (self.folder / "data").mkdir(exist_ok=True)
         commands = {
-            "minio": ["minio", "server", "--address", self.address, "--certs-dir", self.folder / "certs", self.folder / "data"],
+            "minio": [
+                "minio",
+                "server",
+                "--address",
+                self.address,
+                "--certs-dir",
+                self.folder / "certs",
+                self.folder / "data",
+            ],
             "garage": ["garage", "-c", self.folder / "garage.toml", "server"],
-            "seaweedfs": ["weed", "server", f"-dir={self.folder}/data", f"-ip={host}", "-s3", f"-s3.port={port}", *self.seaweed_flags],
-            "rclone": ["rclone", "serve", "s3", "--addr", self.address, "--auth-key", f"{KEY},{SECRET}", self.folder / "data"],
+            "seaweedfs": [
+                "weed",
+                "server",
+                f"-dir={self.folder}/data",
+                f"-ip={host}",
+                "-s3",
+                f"-s3.port={port}",
+                *self.seaweed_flags,
+            ],
+            "rclone": [
+                "rclone",
+                "serve",
+                "s3",
+                "--addr",
+                self.address,
+                "--auth-key",
+                f"{KEY},{SECRET}",
+                self.folder / "data",
+            ],
         }
         env = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_REGION": REGION, "RUST_LOG": "warn"}
-        env |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+        env |= {
+            "MINIO_BROWSER": "off",
+            "MINIO_UPDATE": "off",
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+        }
         self.cluster.spawn("bucket", [*wrapper, *commands[self.kind]], env=os.environ | env)
 
     def restart(self, wrapper=()):
@@ -65,7 +108,9 @@ class Server:
         self.cluster.until("the bucket answers", lambda: self.tries(self.keys))
 
     def garage(self, *words, check=True):
-        return run(["garage", "-c", self.folder / "garage.toml", *words], capture_output=True, text=True, check=check).stdout
+        return run(
+            ["garage", "-c", self.folder / "garage.toml", *words], capture_output=True, text=True, check=check
+        ).stdout
 
     def tries(self, function, *arguments):
         with suppress(HTTPError, MinioException):

@@ -58,7 +58,9 @@ class Postgres:
     def follow(self, port):
         shutil.rmtree(self.directory / str(port), ignore_errors=True)
         source = ["--host=127.0.0.1", f"--port={self.ports[0]}", "--username=postgres"]
-        self.run("pg_basebackup", *source, "--checkpoint=fast", "--no-sync", "--write-recovery-conf", f"--pgdata={port}")
+        self.run(
+            "pg_basebackup", *source, "--checkpoint=fast", "--no-sync", "--write-recovery-conf", f"--pgdata={port}"
+        )
         self.start(port)
 
     def crash(self):

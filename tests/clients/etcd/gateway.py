@@ -98,7 +98,13 @@ def invalid_requests():
     call("kv/range", method="GET")
     for field in ('"key":"YQ=="', '"range_end":"!"', '"limit":1.5', f'"limit":{2**63}', '"limit":[1]', '"keys_only":1'):
         call("kv/range", '{"key":"YQ==",' + field + "}", hide=["message"])
-    for body in ("{", "[]", {"success": {}}, {"success": [None]}, {"compare": [{"key": "YQ==", "version": 0, "lease": 0}]}):
+    for body in (
+        "{",
+        "[]",
+        {"success": {}},
+        {"success": [None]},
+        {"compare": [{"key": "YQ==", "version": 0, "lease": 0}]},
+    ):
         call("kv/txn", body, hide=["message"])
 
 

@@ -28,7 +28,9 @@ def kcat(*arguments, stdin=""):
 
 
 def assert_refused(tls, settings, message):
-    with subprocess.Popen(kcat_command(tls, settings, "-Lm60", "-dbroker"), stderr=subprocess.PIPE, text=True) as client:
+    with subprocess.Popen(
+        kcat_command(tls, settings, "-Lm60", "-dbroker"), stderr=subprocess.PIPE, text=True
+    ) as client:
         assert any("|FAIL|" in line and message in line for line in client.stderr), settings
         client.kill()
 

@@ -192,7 +192,9 @@ def consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients):
         triune("topic", "alter", client.name, "--reset=cleanup.policy")
     for client in clients:
         client.consumer = client.start("consume")
-    cluster.until("every group has read the last values", lambda: all(client.received() == [1, 2] for client in clients))
+    cluster.until(
+        "every group has read the last values", lambda: all(client.received() == [1, 2] for client in clients)
+    )
     for client in clients:
         triune("produce", client.name, stdin="3\n3\n")
     cluster.until("every group has continued", lambda: all(client.received() == [1, 2, 3, 3] for client in clients))

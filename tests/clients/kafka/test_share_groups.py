@@ -18,7 +18,11 @@ def console_and_tools(cluster):
     """The console consumer acknowledges implicitly."""
     lines = fill(cluster, "jobs", 100, partitions=3)
     configure(cluster, "workers", "share.auto.offset.reset=earliest")
-    tool(cluster, "ConfigCommand --entity-type groups --entity-name workers --describe", "share.auto.offset.reset=earliest")
+    tool(
+        cluster,
+        "ConfigCommand --entity-type groups --entity-name workers --describe",
+        "share.auto.offset.reset=earliest",
+    )
     read = tool(cluster, "ConsoleShareConsumer --topic jobs --group workers --max-messages 100")
     assert sorted(read.split()) == sorted(lines.split())
     tool(cluster, "ShareGroupCommand --list --state", r"workers\s+Empty")

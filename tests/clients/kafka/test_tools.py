@@ -20,7 +20,11 @@ def command(cluster, line):
     name, _, arguments = line.partition(" ")
     arguments = arguments if "@" in arguments else f"--bootstrap-server @ {arguments}"
     launcher = f"{os.environ['KAFKA_PATH']}/bin/kafka-run-class.sh"
-    return [launcher, CLASSES.get(name, f"org.apache.kafka.tools.{name}"), *arguments.replace("@", cluster.brokers).split()]
+    return [
+        launcher,
+        CLASSES.get(name, f"org.apache.kafka.tools.{name}"),
+        *arguments.replace("@", cluster.brokers).split(),
+    ]
 
 
 def output_of(arguments, expected=(), stdin=""):
@@ -55,7 +59,9 @@ def producer_and_consumer(cluster):
     def records(output, name):
         return sorted((event["partition"], event["offset"], event["value"]) for event in events(output, name))
 
-    output = tool(cluster, "VerifiableProducer --topic verified --max-messages 2000 --repeating-keys 50", '"acked":2000')
+    output = tool(
+        cluster, "VerifiableProducer --topic verified --max-messages 2000 --repeating-keys 50", '"acked":2000'
+    )
     for protocol in "classic", "consumer":
         options = f"--group-id {protocol} --group-protocol {protocol} --max-messages 2000 --verbose"
         read = tool(cluster, f"VerifiableConsumer --topic verified {options}")
@@ -113,11 +119,17 @@ def transactional_copier(cluster):
 
 
 def end_to_end_latency(cluster):
-    tool(cluster, "EndToEndLatency --topic latency --num-records 500 --producer-acks all --record-size 100", "Percentiles")
+    tool(
+        cluster,
+        "EndToEndLatency --topic latency --num-records 500 --producer-acks all --record-size 100",
+        "Percentiles",
+    )
 
 
 def topics(cluster):
-    tool(cluster, "TopicCommand --create --topic a --partitions 2 --replication-factor 3 --config min.insync.replicas=2")
+    tool(
+        cluster, "TopicCommand --create --topic a --partitions 2 --replication-factor 3 --config min.insync.replicas=2"
+    )
     tool(cluster, "TopicCommand --alter --topic a --partitions 3")
     tool(cluster, "TopicCommand --describe", "PartitionCount: 3", "min.insync.replicas=2", r"Isr: \d,\d,\d")
     tool(cluster, "LeaderElectionCommand --election-type preferred --topic a --partition 0", "already elected")
@@ -217,11 +229,17 @@ def acls(cluster):
     shop = "--topic shop. --resource-pattern-type prefixed"
     tool(cluster, f"AclCommand {root} --add --allow-principal User:ben --producer --consumer --group shop. {shop}")
     listing = f"AclCommand {root} --list --topic shop.orders --resource-pattern-type match"
-    operations = re.findall(r"principal=User:ben, host=\*, operation=(\w+), permissionType=ALLOW", tool(cluster, listing))
+    operations = re.findall(
+        r"principal=User:ben, host=\*, operation=(\w+), permissionType=ALLOW", tool(cluster, listing)
+    )
     assert sorted(operations) == ["CREATE", "DESCRIBE", "READ", "WRITE"], operations
     produce = f"ConsoleProducer {ben} --sync --topic"
     tool(cluster, f"{produce} shop.orders", stdin="paid\n")
-    tool(cluster, f"ConsoleConsumer {ben} --topic shop.orders --group shop.billing --from-beginning --max-messages 1", "paid")
+    tool(
+        cluster,
+        f"ConsoleConsumer {ben} --topic shop.orders --group shop.billing --from-beginning --max-messages 1",
+        "paid",
+    )
     assert says(f"{produce} other", "TopicAuthorizationException")
     assert says(f"AclCommand {ben} --list", "ClusterAuthorizationException")
     assert says(f"AclCommand {root} --add --deny-principal User:ben {shop}", "only ALLOW is supported")

@@ -71,7 +71,9 @@ def run(cluster, name, command, environment, directory=None):
 def librdkafka_test(clusters, number):
     """A number can have several tests, in different scenarios. All that use a broker must run and pass."""
     home, began, scenarios = Path(os.environ["LIBRDKAFKA_PATH"]), time.monotonic(), {}
-    for name, options in re.findall(rf"(?s)_TEST\(({number}_\w+),(.*?)(?=_TEST\()", (home / "tests/test.c").read_text()):
+    for name, options in re.findall(
+        rf"(?s)_TEST\(({number}_\w+),(.*?)(?=_TEST\()", (home / "tests/test.c").read_text()
+    ):
         if "TEST_F_LOCAL" not in options:
             scenarios[name] = "noautocreate" if "noautocreate" in options else "default"
     runs = [librdkafka_run(home, clusters[scenario], scenario, number) for scenario in set(scenarios.values())]

@@ -25,7 +25,11 @@ elif role == "follow":
     consumer.subscribe([topic])
     while True:
         if (message := consumer.poll(0.2)) is not None:
-            print(message.error() or message.value().decode(), file=sys.stderr if message.error() else sys.stdout, flush=True)
+            print(
+                message.error() or message.value().decode(),
+                file=sys.stderr if message.error() else sys.stdout,
+                flush=True,
+            )
 elif role == "copy":
     copy, servers = f"{topic}-copy", {"bootstrap.servers": brokers}
     producer = Producer(servers | {"transactional.id": copy})

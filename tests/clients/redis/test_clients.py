@@ -30,13 +30,17 @@ def await_rounds(cluster, clients):
 
 def cli(port, *args, script=""):
     command = ["redis-cli", "-p", str(port), *args]
-    return subprocess.run(command, input=script, capture_output=True, text=True, timeout=PATIENCE_SECONDS).stdout.split()
+    return subprocess.run(
+        command, input=script, capture_output=True, text=True, timeout=PATIENCE_SECONDS
+    ).stdout.split()
 
 
 def serving_owner(members):
     """Returns the ports of the member that owns the memory class, once each of `members` takes a write."""
     if all(cli(ports["redis"], "set", "ready", "1") == ["OK"] for ports in members):
-        return next((ports for ports in members if "triune_owner:1" in cli(ports["redis"], "info", "replication")), None)
+        return next(
+            (ports for ports in members if "triune_owner:1" in cli(ports["redis"], "info", "replication")), None
+        )
 
 
 def check_tools(ports):

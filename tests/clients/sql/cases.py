@@ -7,7 +7,17 @@ from dataclasses import dataclass
 
 TOPIC = "values"
 DATABASE = 8
-TEXTS = ["", "a\\\\b", "C:\\new\\101", "\\x41 and more", "it's \"so\"", "$1 ? %s :name ${x}", "{a,b}", "NULL", " é漢😀\r\n\t"]
+TEXTS = [
+    "",
+    "a\\\\b",
+    "C:\\new\\101",
+    "\\x41 and more",
+    'it\'s "so"',
+    "$1 ? %s :name ${x}",
+    "{a,b}",
+    "NULL",
+    " é漢😀\r\n\t",
+]
 # These look like bytes or objects that a driver has turned into text.
 SUSPECT_TEXTS = ["\\x41", "a\ufffdb", "[object Object]"]
 BYTES = [b"", b"\0", b"\\x41", b"a\\\\b", b'{"id":"\xc3\xa9"}', b"\x08\x96\x01", b"\xef\xbb\xbfa", bytes(range(256))]

@@ -43,7 +43,9 @@ EARLY_ERRORS = {
     ("prisma", "bytes"): "invalid byte sequence",
     ("postgres.js", "bytes"): "invalid byte sequence",
 }
-FUNCTIONS = "SELECT oid::regprocedure::text, md5(prosrc) FROM pg_proc WHERE pronamespace = 'triune'::regnamespace ORDER BY 1"
+FUNCTIONS = (
+    "SELECT oid::regprocedure::text, md5(prosrc) FROM pg_proc WHERE pronamespace = 'triune'::regnamespace ORDER BY 1"
+)
 PGBOUNCER = """[databases]
 postgres = host={host} port={server_port} user=postgres
 [pgbouncer]

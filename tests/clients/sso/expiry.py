@@ -90,7 +90,9 @@ def main():
     assert "invalid auth token" in watched.stderr, watched
     # The members convert the end to a clock of their own, in whole ms.
     assert min(closed_at, ended_at) > ends_at + int(GRACE_SECONDS) - 0.1
-    print(f"ok: a subscription ends {closed_at - ends_at:.1f} s after its token, and a watch after {ended_at - ends_at:.1f} s")
+    print(
+        f"ok: a subscription ends {closed_at - ends_at:.1f} s after its token, and a watch after {ended_at - ends_at:.1f} s"
+    )
 
     call(idle, "AUTH", new_token())
     assert call(idle, "CLIENT", "ID") == idle_id

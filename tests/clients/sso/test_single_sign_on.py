@@ -58,8 +58,17 @@ class Issuer(ThreadingHTTPServer):
         self.issued[subject, kid] += 1
         # With these groups, the token has more than 16 KiB.
         groups = ["app", *(f"{n:040}" for n in range(400))]
-        claims = {"iss": self.url, "aud": "triune", "sub": subject, "iat": now, "exp": now + LIFETIME_SECONDS, "groups": groups}
-        signed = ".".join(base64url(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": kid}, claims | overrides))
+        claims = {
+            "iss": self.url,
+            "aud": "triune",
+            "sub": subject,
+            "iat": now,
+            "exp": now + LIFETIME_SECONDS,
+            "groups": groups,
+        }
+        signed = ".".join(
+            base64url(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": kid}, claims | overrides)
+        )
         return f"{signed}.{base64url(output('openssl', 'dgst', '-sha256', '-sign', self.directory / kid, input=signed.encode()))}"
 
 
@@ -125,12 +134,23 @@ def clients(home):
                 running[name] = cluster.spawn(name, command + arguments, env=environment)
 
         ports = [cluster.addresses(port)[0] for port in ("redis", "etcd")]
-        command = [sys.executable, "-B", PROGRAMS / "expiry.py", *ports, f"{issuer.url}/token/expiry", str(GRACE_SECONDS)]
+        command = [
+            sys.executable,
+            "-B",
+            PROGRAMS / "expiry.py",
+            *ports,
+            f"{issuer.url}/token/expiry",
+            str(GRACE_SECONDS),
+        ]
         expiry = cluster.spawn("expiry", command, env=environment)
 
-        cluster.until("each client has its second token", lambda: all(issuer.issued[name, "key-0.pem"] > 1 for name in running))
+        cluster.until(
+            "each client has its second token", lambda: all(issuer.issued[name, "key-0.pem"] > 1 for name in running)
+        )
         issuer.add_key()
-        assert time.monotonic() + LIFETIME_SECONDS < earliest_end, "the clients would not outlive the tokens of the old key"
+        assert time.monotonic() + LIFETIME_SECONDS < earliest_end, (
+            "the clients would not outlive the tokens of the old key"
+        )
         cluster.until("the clients end", lambda: all(process.poll() == 0 for process in [*running.values(), expiry]))
         for name in running:
             old, new = (issuer.issued[name, key["kid"]] for key in issuer.keys)
@@ -174,7 +194,12 @@ def kubernetes(_):
             token = api.token("web", "triune")
             redis = ["redis-cli", "-p", cluster.ports[0]["redis"], "--no-auth-warning"]
             assert output(*redis, "-a", token, "set", "web", "1") == b"OK\n"
-            assert output("etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--auth-jwt-token", token, "put", "web", "1") == b"OK\n"
+            assert (
+                output(
+                    "etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--auth-jwt-token", token, "put", "web", "1"
+                )
+                == b"OK\n"
+            )
             (file := cluster.directory / "token").write_text(token)
             triune(cluster, "topic", "create", "web", login=f"--token-file={file}")
 

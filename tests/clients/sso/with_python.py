@@ -28,7 +28,11 @@ def librdkafka():
 
     errors = []
     settings = {"bootstrap.servers": ADDRESSES, "security.protocol": "sasl_plaintext", "sasl.mechanism": "OAUTHBEARER"}
-    settings |= {"sasl.oauthbearer.method": "oidc", "sasl.oauthbearer.token.endpoint.url": TOKEN_URL, "error_cb": errors.append}
+    settings |= {
+        "sasl.oauthbearer.method": "oidc",
+        "sasl.oauthbearer.token.endpoint.url": TOKEN_URL,
+        "error_cb": errors.append,
+    }
     settings |= {"sasl.oauthbearer.client.id": NAME, "sasl.oauthbearer.client.secret": "unused"}
     producer, consumer = Producer(settings), Consumer(settings | {"group.id": NAME, "auto.offset.reset": "earliest"})
     consumer.subscribe([NAME])
@@ -48,7 +52,11 @@ def kafka_python():
         def token(self):
             return new_token()
 
-    login = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": Provider()}
+    login = {
+        "security_protocol": "SASL_PLAINTEXT",
+        "sasl_mechanism": "OAUTHBEARER",
+        "sasl_oauth_token_provider": Provider(),
+    }
     producer = KafkaProducer(bootstrap_servers=ADDRESSES.split(","), **login)
     for _ in ticks():
         producer.send(NAME, b"value").get(30)
@@ -65,7 +73,11 @@ def aiokafka():
             return new_token()
 
     async def produce():
-        login = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": Provider()}
+        login = {
+            "security_protocol": "SASL_PLAINTEXT",
+            "sasl_mechanism": "OAUTHBEARER",
+            "sasl_oauth_token_provider": Provider(),
+        }
         async with AIOKafkaProducer(bootstrap_servers=ADDRESSES, **login) as producer:
             for _ in ticks():
                 await producer.send_and_wait(NAME, b"value")

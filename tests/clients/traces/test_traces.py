@@ -56,7 +56,9 @@ def export_variables(cluster, protocol, has_tls):
     options = {"PROTOCOL": "grpc" if protocol == "grpc" else "http/protobuf"}
     if has_tls:
         ca, cert, key = certificate(cluster.directory)
-        address = start_receiver(cluster, "of-triune", protocol, {"cert_file": cert, "key_file": key, "client_ca_file": ca})
+        address = start_receiver(
+            cluster, "of-triune", protocol, {"cert_file": cert, "key_file": key, "client_ca_file": ca}
+        )
         options |= {"CERTIFICATE": ca, "CLIENT_CERTIFICATE": cert, "CLIENT_KEY": key, "COMPRESSION": "gzip"}
     else:
         address = start_receiver(cluster, "of-triune", protocol)
@@ -91,11 +93,19 @@ def check_trace(cluster, caller, name, records=1):
 
 def check_python(cluster, postgres, variables):
     addresses = [cluster.addresses(port)[0] for port in ("redis", "etcd", "kafka")]
-    run(sys.executable, PROGRAMS / "with_python.py", postgres.url, *addresses, env=variables | {"OTEL_SERVICE_NAME": "python"})
+    run(
+        sys.executable,
+        PROGRAMS / "with_python.py",
+        postgres.url,
+        *addresses,
+        env=variables | {"OTEL_SERVICE_NAME": "python"},
+    )
     for first, name in PYTHON_TRACES.items():
         [root] = [span for span in spans(cluster) if span["name"] == first]
         # A Redis client has no span of its own here, so the application's is the caller.
-        [caller] = [span for span in spans(cluster) if span["parent"] == root["id"] and span["kind"] in ("Client", "Producer")] or [root]
+        [caller] = [
+            span for span in spans(cluster) if span["parent"] == root["id"] and span["kind"] in ("Client", "Producer")
+        ] or [root]
         check_trace(cluster, caller, name)
 
 
@@ -110,7 +120,16 @@ def check_java(cluster, postgres, variables):
         "-Dotel.instrumentation.jdbc.experimental.sqlcommenter.enabled=true",
     ]
     url = f"jdbc:postgresql://{HOST}:{postgres.ports[0]}/postgres?user=postgres"
-    run("java", *options, "-cp", f"{HOME}/jars:{HOME}/jars/*", "WithJava", url, cluster.addresses("kafka")[0], env=variables)
+    run(
+        "java",
+        *options,
+        "-cp",
+        f"{HOME}/jars:{HOME}/jars/*",
+        "WithJava",
+        url,
+        cluster.addresses("kafka")[0],
+        env=variables,
+    )
     own = [span for span in spans(cluster) if span["resource"]["service.name"] == "java"]
     [root] = [span for span in own if span["name"] == "WithJava.placeOrder"]
     statements = [span["name"].split()[0] for span in own if span["parent"] == root["id"] and span["kind"] == "Client"]
@@ -125,10 +144,19 @@ def check(protocol, has_tls, languages):
         postgres.sql(run(cluster.binary, "source", "sql", "postgres"))
         cluster.flags.append(f"--source=shop={postgres.url}")
         cluster.env = export_variables(cluster, protocol, has_tls)
-        variables = os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{start_receiver(cluster, 'of-clients', 'http')}"}
+        variables = os.environ | {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{start_receiver(cluster, 'of-clients', 'http')}"
+        }
         cluster.start_all()
         for language, check_language in languages.items():
-            run(cluster.binary, "topic", "create", language, "--partitions=1", f"--endpoints={cluster.addresses('etcd')[0]}")
+            run(
+                cluster.binary,
+                "topic",
+                "create",
+                language,
+                "--partitions=1",
+                f"--endpoints={cluster.addresses('etcd')[0]}",
+            )
             postgres.sql(f"""CREATE TABLE {language}_orders (id int PRIMARY KEY);
                 SELECT triune.track('{language}_orders', '{language}', backfill => false)""")
             check_language(cluster, postgres, variables)

@@ -9,7 +9,9 @@ redis = Redis.from_url(sys.argv[1])
 backlog = int(sys.argv[2])
 queue = Queue("backlog", connection=redis)
 for first in range(0, backlog, 500):
-    queue.enqueue_many([Queue.prepare_data("math.sqrt", (number,)) for number in range(first, min(first + 500, backlog))])
+    queue.enqueue_many(
+        [Queue.prepare_data("math.sqrt", (number,)) for number in range(first, min(first + 500, backlog))]
+    )
 assert queue.count == backlog
 assert queue.empty() == backlog
 assert queue.count == 0

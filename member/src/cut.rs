@@ -1,7 +1,7 @@
 //! A *cut*: one position in each group's log, which together were the ends of the logs at one instant.
 //!
 //! The states at these positions are what a power failure of all members could have left. So they have each transaction
-//! across groups whole or in doubt, and of each client's writes a prefix. `machine/order/cut.rs` has the protocol.
+//! across groups whole or in doubt, and of each client's writes a prefix. `machine/replicator/cut.rs` has the protocol.
 
 use std::collections::BTreeMap;
 

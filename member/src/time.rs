@@ -1,4 +1,4 @@
-//! Log time and the time of day, as values. `machine/order/clock.rs` explains how the members agree on them.
+//! Log time and the time of day, as values. `machine/replicator/clock.rs` explains how the members agree on them.
 //!
 //! *Log time* measures elapsed time, and never steps. Deadlines use it. The *time of day* is what a majority of the
 //! members' system clocks shows.

@@ -295,6 +295,6 @@ fn no_crate_has_an_import_cycle() {
 
 #[test]
 fn the_machines_of_the_member_meet_only_in_their_queues() {
-    let is_machine = |module: &str| ["machine/order", "machine/state", "machine/edge"].contains(&module);
+    let is_machine = |module: &str| ["machine/replicator", "machine/state", "machine/frontend"].contains(&module);
     assert_eq!(edges("member").iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
 }

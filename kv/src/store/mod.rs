@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, FIRST_GROUP, Refusal, Status};
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     self as member, Branch, Context, Deferrable, Engine, Failure, Jump, Notice, Origin, Outcome, Rewound, Rng, Setup,

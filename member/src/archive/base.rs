@@ -11,7 +11,7 @@ use super::manifest::Base;
 use super::objects::{Archive, OBJECT_BYTES};
 use super::parallel::in_order;
 use crate::error::StateError;
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::format::snapshot::{ReadError, Reader, Stream};
 
 /// A request for a new base.

@@ -170,7 +170,7 @@ mod tests {
     use triune_storage::MemStore;
 
     use super::*;
-    use crate::format::mark::SESSION_TABLE;
+    use crate::format::applied_state::SESSION_TABLE;
 
     fn row(key: &'static str) -> StoreBatch {
         StoreBatch { ops: vec![(SESSION_TABLE, key.into(), Some("v".into()))] }

@@ -335,7 +335,7 @@ mod tests {
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
-    use crate::format::mark::{MARK_TABLE, Mark};
+    use crate::format::applied_state::{MARK_TABLE, Mark};
 
     fn tables() -> BTreeSet<Table> {
         [Table(1), MARK_TABLE].into()

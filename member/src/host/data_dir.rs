@@ -32,7 +32,7 @@ use super::restore;
 use super::settings::Settings;
 use super::state_files::{OnLostState, StateFiles};
 use crate::error::{OlderFormat, StateError};
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::formation::list_hash;
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;

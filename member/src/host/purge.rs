@@ -8,7 +8,7 @@
 //!    ▲─────────────────────────── done, or failed and repeated sooner ◀─────────────────────┘
 //! ```
 //! A file records when the last complete purge began, so that restarts do not put off the next one. The log purges
-//! itself, much more often (`machine/order/retention.rs`).
+//! itself, much more often (`machine/replicator/retention.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -33,7 +33,7 @@ use super::random::random_id;
 use super::state_files::{OnLostState, StateFiles};
 use crate::api::FIRST_GROUP;
 use crate::error::OlderFormat;
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::forced_context;
@@ -321,7 +321,7 @@ mod tests {
     use triune_transport::Nanos;
 
     use super::*;
-    use crate::format::mark::Mark;
+    use crate::format::applied_state::Mark;
 
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 

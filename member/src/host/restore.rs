@@ -31,7 +31,7 @@ use super::settings::Settings;
 use super::state_files::StateFiles;
 use crate::api::FIRST_GROUP;
 use crate::error::{OlderFormat, StateError};
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::system::founding::{self, Share};

@@ -21,7 +21,7 @@ use super::group_stores::{GroupStore, GroupStores};
 use super::random::random_id;
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;

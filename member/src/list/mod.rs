@@ -25,10 +25,10 @@ use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::accounts::Principal;
 use crate::error::Refusal;
+use crate::format::applied_state::{MARK_TABLE, SESSION_TABLE};
 use crate::format::command::{
     CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
 };
-use crate::format::mark::{MARK_TABLE, SESSION_TABLE};
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
 use crate::store::{LeaderState, Op, Ops, Query, Question, Reply};

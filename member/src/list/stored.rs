@@ -12,7 +12,7 @@ use triune_transport::GroupId;
 use super::StoreList;
 use super::instances::LoadedStores;
 use crate::error::StateError;
-use crate::format::mark::{Mark, SESSION_TABLE};
+use crate::format::applied_state::{Mark, SESSION_TABLE};
 use crate::ids::{FIRST_GROUP, is_data_group};
 
 /// Everything that a group's rows hold.

@@ -18,8 +18,8 @@ use triune_storage::{Index, MemStore, OrderedStore, Position, StoreBatch};
 use triune_transport::Nanos;
 
 use super::engine::{Branch, Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
+use crate::format::applied_state::{MARK_TABLE, Mark};
 use crate::format::command::{Body, Command, Envelope, take_field};
-use crate::format::mark::{MARK_TABLE, Mark};
 use crate::ids::{CommandId, RequestId, Ticket};
 use crate::rng::Rng;
 

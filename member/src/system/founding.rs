@@ -16,7 +16,7 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 use super::placement::placement_row;
 use super::tables::{PARENT_KEY, System};
 use crate::error::StateError;
-use crate::format::mark::MARK_TABLE;
+use crate::format::applied_state::MARK_TABLE;
 use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};
 
 /// One founder's part of a backup.

@@ -31,7 +31,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use crate::accounts::Account;
 use crate::error::{Refusal, StateError};
-use crate::format::mark::MARK_TABLE;
+use crate::format::applied_state::MARK_TABLE;
 use crate::ids::Ticket;
 use crate::rng::mix;
 use crate::status::{AlarmKind, Status};

@@ -19,7 +19,7 @@ use triune_transport::{GroupId, NodeId};
 use super::reconcile::goal_of_groups;
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
 use crate::error::Refusal;
-use crate::format::mark::MARK_TABLE;
+use crate::format::applied_state::MARK_TABLE;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, VOTERS_MAX, is_data_group};
 

@@ -20,7 +20,7 @@ use triune_transport::{GroupId, NodeId};
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
 use crate::error::{Refusal, StateError};
-use crate::format::mark::{MARK_KEY, MARK_TABLE, Mark};
+use crate::format::applied_state::{MARK_KEY, MARK_TABLE, Mark};
 use crate::placement::{Pace, Placement, Row, is_data_group};
 use crate::rng::mix;
 use crate::status::AlarmKind;

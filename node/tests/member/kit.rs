@@ -11,7 +11,7 @@ use triune_consensus::{
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
 use triune_member::{ClusterVersion, Protocols, StoreList};

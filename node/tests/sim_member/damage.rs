@@ -10,7 +10,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use triune_consensus::Position;
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_mq::testing::tables::{RECORDS, TOPICS};
 use triune_mq::testing::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
 use triune_sim::{Counters, Rng};

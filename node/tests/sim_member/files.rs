@@ -167,8 +167,9 @@ impl Files {
     /// Lists those that have rows. A crash can leave an empty store behind, if its replica has written no log.
     #[allow(dead_code, reason = "two test programs share this file")]
     pub(crate) fn data_groups(&self) -> Vec<GroupId> {
-        let has_rows =
-            |store: &Store| triune_member::format::mark::applied_mark(&*store.view().unwrap()).unwrap().is_some();
+        let has_rows = |store: &Store| {
+            triune_member::format::applied_state::applied_mark(&*store.view().unwrap()).unwrap().is_some()
+        };
         let stores = self.stores.borrow();
         let data = stores.range(triune_member::placement::FIRST_DATA_GROUP..);
         data.filter(|(_, (store, _))| has_rows(store)).map(|(group, _)| *group).collect()

@@ -11,7 +11,7 @@ use triune_kv::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::cut::ArchiveMode;
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
 use triune_sim::{Clock, Rng, SimDisk};

@@ -12,7 +12,7 @@ use triune_sim::{Counters, Rng};
 use triune_storage::{Disk as _, Fate, MemDisk, MemStore, OrderedStore, StoreBatch, Table};
 
 use super::*;
-use crate::format::mark::{MARK_TABLE, Mark};
+use crate::format::applied_state::{MARK_TABLE, Mark};
 
 type Store = SegmentStore<Arc<dyn OrderedStore>>;
 type Entry = Box<dyn Fn(&mut Queue)>;

@@ -17,7 +17,7 @@ use triune_transport::GroupId;
 use super::threads::{contain, on_thread};
 use crate::api::{Call, Reply};
 use crate::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
-use crate::format::mark::applied_mark;
+use crate::format::applied_state::applied_mark;
 use crate::handle::{Bridge, View};
 use crate::list::StoreList;
 

@@ -9,7 +9,7 @@ use triune_storage::{
 };
 
 use super::*;
-use crate::format::mark::Mark;
+use crate::format::applied_state::Mark;
 use crate::host::group_stores::GroupStores;
 use crate::host::snapshot_receiver::{COMMIT_BYTES, PAUSE, STALL_MAX};
 use crate::host::snapshot_sender::IDLE_MAX;

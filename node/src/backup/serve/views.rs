@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use triune_kv::api::{mismatch, status_of};
 use triune_member::api::{Call, FIRST_GROUP, Refusal, Reply};
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_member::{Bridge, View};
 use triune_mq::store as mq;
 use triune_transport::GroupId;

@@ -16,7 +16,7 @@ use triune_member::archive::{
     put_base, put_entries, remaining,
 };
 use triune_member::cut::{Cut, CutOutcome};
-use triune_member::format::mark::applied_mark;
+use triune_member::format::applied_state::applied_mark;
 use triune_member::placement::is_data_group;
 use triune_sim::Rng;
 use triune_storage::StreamBatch;

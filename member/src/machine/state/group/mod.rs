@@ -40,7 +40,7 @@ use triune_consensus::session::{SessionId, SessionTable};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::api::{Fatal, Header, Output, Refusal, Timeline};
-use crate::format::mark::Mark;
+use crate::format::applied_state::Mark;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};

@@ -16,7 +16,7 @@ use triune_storage::StoreBatch;
 
 use super::Group;
 use crate::api::{Fatal, Output};
-use crate::format::mark::SESSION_TABLE;
+use crate::format::applied_state::SESSION_TABLE;
 use crate::list::StoredState;
 use crate::machine::queues::{ToLane, ToReplica, Turn};
 use crate::store::{Input, Notice};

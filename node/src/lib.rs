@@ -18,24 +18,17 @@
 #![forbid(unsafe_code)]
 
 mod admin;
-#[cfg(feature = "all-stores")]
 mod all_stores;
-#[cfg(feature = "all-stores")]
 mod backup;
 mod cli;
-#[cfg(feature = "all-stores")]
 mod commit;
 mod config;
-#[cfg(feature = "all-stores")]
 mod encryption;
-#[cfg_attr(not(feature = "all-stores"), expect(dead_code, reason = "only the admin API changes the level"))]
 mod log_level;
 mod progress;
-#[cfg(feature = "all-stores")]
 mod read_through;
 mod run;
 mod shell;
-#[cfg(feature = "all-stores")]
 mod sources;
 mod stderr;
 mod stores;

@@ -1,4 +1,4 @@
-//! The stores of the binary. Each has a Cargo feature. A running member gets them in `run::assembly`; these lists serve
+//! The stores of the binary. A running member gets them in `run::assembly`; these lists serve
 //! what needs no running member, such as backups and `--help`.
 
 use triune_member::StoreList;
@@ -6,20 +6,14 @@ use triune_member::limits::Limit;
 
 /// Returns the stores with default settings, which is enough to read the rows of a member that does not run.
 pub(crate) fn list() -> StoreList {
-    let list = StoreList::default();
-    #[cfg(feature = "kv")]
-    let list = list.with::<triune_kv::store::KvStore>(Default::default());
-    #[cfg(feature = "mq")]
-    let list = list.with::<triune_mq::store::MqStore>(Default::default());
-    #[cfg(feature = "cache")]
-    let list = list.with::<triune_cache::store::CacheStore>(Default::default());
-    #[cfg(feature = "cache")]
-    let list = list.with::<triune_cache::store::CacheDecisions>(());
-    #[cfg(feature = "all-stores")]
-    let list = list.with::<triune_txn::global::Cursors>(()).with::<triune_txn::source::SourceStore>(());
-    #[cfg(feature = "all-stores")]
-    let list = list.with::<triune_member::store::Plain<triune_listener::requests::AuditStore>>(());
-    list
+    StoreList::default()
+        .with::<triune_kv::store::KvStore>(Default::default())
+        .with::<triune_mq::store::MqStore>(Default::default())
+        .with::<triune_cache::store::CacheStore>(Default::default())
+        .with::<triune_cache::store::CacheDecisions>(())
+        .with::<triune_txn::global::Cursors>(())
+        .with::<triune_txn::source::SourceStore>(())
+        .with::<triune_member::store::Plain<triune_listener::requests::AuditStore>>(())
 }
 
 /// Returns the limits that all clients share, in the order of `--help`.
@@ -27,13 +21,9 @@ pub(crate) fn limits() -> impl Iterator<Item = &'static Limit> {
     let lists = [
         triune_member::limits::ALL,
         triune_listener::limits::ALL,
-        #[cfg(feature = "kv")]
         triune_kv::store::limits::ALL,
-        #[cfg(feature = "cache")]
         triune_cache::store::limits::ALL,
-        #[cfg(feature = "mq")]
         triune_mq::store::limits::ALL,
-        #[cfg(feature = "all-stores")]
         triune_txn::global::limits::ALL,
     ];
     lists.into_iter().flatten()

@@ -7,7 +7,6 @@
 
 #[path = "house/markdown.rs"]
 mod markdown;
-#[cfg(feature = "all-stores")]
 #[path = "house/settings.rs"]
 mod settings;
 

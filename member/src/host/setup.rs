@@ -214,15 +214,6 @@ impl Host {
         self.identity.is_newly_recovered
     }
 
-    /// Whether the directory holds data without saying of which stores, as it does after a restore. The member then takes
-    /// the stores that were added for the right ones.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn has_unknown_stores(&self) -> Result<bool, End> {
-        Ok(self.restored_from()?.is_some())
-    }
-
     /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.
     pub async fn abandon(mut self) {
         for service in &mut self.services {

@@ -2,7 +2,6 @@
 //!
 //! `run::assembly` merges these routes with the console's, and binds the port.
 
-#[cfg(feature = "all-stores")]
 pub(crate) mod api;
 pub(crate) mod metrics;
 pub(crate) mod pages;

@@ -56,7 +56,6 @@ pub(super) struct Target {
 }
 
 impl Target {
-    #[cfg(feature = "all-stores")]
     pub(super) const fn new(endpoints: Vec<String>, timeout: u64, credentials: Credentials) -> Self {
         Self { endpoints, timeout, credentials }
     }
@@ -65,7 +64,6 @@ impl Target {
         &self.endpoints
     }
 
-    #[cfg(feature = "all-stores")]
     pub(super) const fn credentials(&self) -> &Credentials {
         &self.credentials
     }

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-#[cfg(feature = "all-stores")]
 use super::dev_copy;
 use super::settings::DevSettings;
 use crate::config::{ConfigError, Dev, Layers, Resolved};
@@ -29,7 +28,6 @@ pub(super) struct Options {
     /// Print the addresses and all other settings of each member; for logs, use --log-level info
     #[arg(long)]
     show_settings: bool,
-    #[cfg(feature = "all-stores")]
     #[command(flatten)]
     copy: dev_copy::Options,
     #[command(flatten)]
@@ -38,10 +36,8 @@ pub(super) struct Options {
 
 pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
     let Options { fresh, members, tls, show_settings, .. } = options;
-    let layers = options.settings.layers()?;
-    #[cfg(feature = "all-stores")]
+    let mut layers = options.settings.layers()?;
     if let Some(from) = &options.copy.from {
-        let mut layers = layers;
         dev_copy::adjust(&mut layers);
         let members = members.unwrap_or(1);
         let fresh = true;
@@ -81,7 +77,6 @@ fn start(dev: Dev, fill: Option<Fill>, show_settings: bool) -> ExitCode {
             print_settings(member);
         }
     }
-    #[cfg(feature = "cache")]
     if let Some(first) = dev.members.first()
         && let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory))
     {

@@ -12,58 +12,34 @@
 //!
 //! The doc comments of the options and of their fields are the texts of `--help`.
 
-#[cfg(feature = "all-stores")]
 mod admin;
-#[cfg(feature = "all-stores")]
 mod archive;
-#[cfg(feature = "all-stores")]
 mod audit;
-#[cfg(feature = "all-stores")]
 mod backup;
-#[cfg(feature = "kv")]
 mod client;
-#[cfg(feature = "all-stores")]
 mod cluster_name;
-#[cfg(any(feature = "kv", feature = "mq"))]
 mod credentials;
 mod dev;
-#[cfg(feature = "all-stores")]
 mod dev_copy;
-#[cfg(feature = "all-stores")]
 mod group;
-#[cfg(feature = "mq")]
 mod listing;
-#[cfg(feature = "all-stores")]
 mod log_level;
-#[cfg(feature = "kv")]
 mod member;
-#[cfg(feature = "all-stores")]
 mod migrate;
 mod output;
-#[cfg(feature = "all-stores")]
 mod part_file;
-#[cfg(feature = "all-stores")]
 mod ports;
-#[cfg(feature = "mq")]
 mod queue;
-#[cfg(feature = "all-stores")]
 mod requests;
 mod settings;
 #[cfg(feature = "sim")]
 mod sim;
-#[cfg(feature = "all-stores")]
 mod slots;
-#[cfg(feature = "all-stores")]
 mod source;
-#[cfg(feature = "kv")]
 mod start_command;
-#[cfg(feature = "all-stores")]
 mod status;
-#[cfg(any(feature = "kv", feature = "mq"))]
 mod table;
-#[cfg(feature = "all-stores")]
 mod upgrade;
-#[cfg(feature = "all-stores")]
 mod user;
 
 use std::path::PathBuf;
@@ -86,17 +62,11 @@ pub fn main() -> ExitCode {
     match action {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
-        #[cfg(feature = "all-stores")]
         Action::Backup(options) => backup::save::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
-        #[cfg(feature = "all-stores")]
         Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
-        #[cfg(feature = "all-stores")]
         Action::Archive(action) => archive::run(action).unwrap_or_else(|error| run::start::fail(&error)),
-        #[cfg(feature = "all-stores")]
         Action::Promote(options) => archive::promote::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
-        #[cfg(feature = "all-stores")]
         Action::Import(action) => client::run(migrate::import(action)),
-        #[cfg(feature = "all-stores")]
         Action::Export(action) => migrate::export(action).unwrap_or_else(|error| run::start::fail(&error)),
         Action::Recover(options) => match recover(&options.resolve(), &stores::list()) {
             Ok(report) => {
@@ -105,41 +75,23 @@ pub fn main() -> ExitCode {
             }
             Err(error) => run::start::fail(&error),
         },
-        #[cfg(feature = "all-stores")]
         Action::Status(options) => client::run(status::run(options)),
-        #[cfg(feature = "all-stores")]
         Action::Slow(options) => client::run(requests::slow(options)),
-        #[cfg(feature = "all-stores")]
         Action::Top(options) => client::run(requests::top(options)),
-        #[cfg(feature = "all-stores")]
         Action::Audit(options) => client::run(audit::run(options)),
-        #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::Group(action) => client::run(group::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::Upgrade(action) => client::run(upgrade::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::User(action) => client::run(user::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::Role(action) => client::run(user::role::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::ClusterName(options) => client::run(cluster_name::run(options)),
-        #[cfg(feature = "all-stores")]
         Action::LogLevel(options) => client::run(log_level::run(options)),
-        #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
-        #[cfg(feature = "all-stores")]
         Action::Source(action) => client::run(source::run(action)),
-        #[cfg(feature = "mq")]
         Action::Topic(options) => queue::finish(queue::topic::run(options)),
-        #[cfg(feature = "mq")]
         Action::Produce(options) => queue::finish(queue::produce::run(options)),
-        #[cfg(feature = "mq")]
         Action::Consume(options) => queue::finish(queue::consume::run(options)),
-        #[cfg(feature = "mq")]
         Action::ConsumerGroup(options) => queue::finish(queue::consumer_group::run(options)),
-        #[cfg(feature = "kv")]
         Action::Bench(action) => action.run().unwrap_or_else(|error| run::start::fail(&error)),
         Action::Completion { shell } => {
             let mut script = Vec::new();
@@ -177,10 +129,6 @@ fn warn(warnings: &[String]) {
 /// A key-value store (etcd), a cache (Redis) and a queue (Kafka), with one transaction across them
 #[derive(Debug, Parser)]
 #[command(name = "triune", version, max_term_width = 100)]
-#[cfg_attr(
-    not(feature = "all-stores"),
-    command(about = format!("Triune, built with only these interfaces: {}", crate::config::Api::built()))
-)]
 struct Cli {
     #[command(subcommand)]
     command: Action,
@@ -193,89 +141,65 @@ enum Action {
     /// Run one member of a cluster
     Start(StartSettings),
     /// Show the whole cluster: its problems, and each member's version, role, lag and disk
-    #[cfg(feature = "all-stores")]
     Status(status::Options),
     /// Show the latest slow requests of all members and ports, and where their time went
-    #[cfg(feature = "all-stores")]
     Slow(requests::SlowOptions),
     /// Show the clients, keys and topics that make the most load now
-    #[cfg(feature = "all-stores")]
     Top(requests::TopOptions),
     /// Show who was refused, who has changed the cluster, and who has deleted much at once
-    #[cfg(feature = "all-stores")]
     Audit(audit::Options),
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
-    #[cfg(feature = "kv")]
     Member(member::MemberAction),
     /// Show and move the groups, or add data groups so that the queue grows with the members
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Group(group::Action),
     /// Add, change, list or remove users, with their rights in all three stores
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     User(user::Action),
     /// Add, change, list or remove roles, which give rights to several users or to tokens
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Role(user::role::Action),
     /// Show which members run which release, or finish a rolling upgrade
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Upgrade(upgrade::Action),
     /// Print or set the cluster's name
-    #[cfg(feature = "all-stores")]
     ClusterName(cluster_name::Options),
     /// Print or change what running members log
-    #[cfg(feature = "all-stores")]
     LogLevel(log_level::Options),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Slots(slots::Action),
     /// Set up, list or resume the SQL databases whose transactions take effect in Triune
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Source(source::Action),
     /// Create, list, describe, change or delete topics
-    #[cfg(feature = "mq")]
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic
-    #[cfg(feature = "mq")]
     Produce(queue::produce::Options),
     /// Print the records of a topic
-    #[cfg(feature = "mq")]
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
-    #[cfg(feature = "mq")]
     ConsumerGroup(queue::consumer_group::Options),
     /// Save all three stores to a file, a pipe or a bucket while the cluster keeps serving (except the cache's memory databases)
-    #[cfg(feature = "all-stores")]
     Backup(backup::save::Options),
     /// Fill the data directory of a new cluster's member from a backup, an etcd snapshot or an archive
-    #[cfg(feature = "all-stores")]
     Restore(backup::restore::Options),
     /// List or verify the archive of a cluster
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Archive(archive::Action),
     /// Stop the cluster that writes an archive, and let its standby take over
-    #[cfg(feature = "all-stores")]
     Promote(archive::promote::Options),
     /// Copy the keys of Redis or Valkey into the cache
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Import(migrate::ImportAction),
     /// Write the cache to a file for Redis or Valkey
     #[command(subcommand)]
-    #[cfg(feature = "all-stores")]
     Export(migrate::ExportAction),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load
     #[command(subcommand)]
-    #[cfg(feature = "kv")]
     Bench(BenchAction),
     /// Print the script that lets a shell complete these commands and their options
     #[command(after_help = "To try it in bash: source <(triune completion bash)")]
@@ -293,7 +217,6 @@ enum Action {
     Sim(sim::Options),
 }
 
-#[cfg(feature = "kv")]
 #[derive(Debug, Subcommand)]
 enum BenchAction {
     /// Benchmark any server that implements the etcd v3 API
@@ -305,7 +228,6 @@ enum BenchAction {
     },
 }
 
-#[cfg(feature = "kv")]
 impl BenchAction {
     fn run(self) -> anyhow::Result<ExitCode> {
         let Self::Etcd { options, credentials } = self;

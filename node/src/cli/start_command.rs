@@ -108,8 +108,7 @@ impl NewMember {
             host.with_port(port)
         };
         let listeners = settings.iter().find_map(|setting| setting.strip_prefix("node.listeners="));
-        let listeners = Api::parse_list(listeners.unwrap_or(&Api::built())).ok();
-        // The list is invalid if it names a store that this binary lacks. All ports then get an address.
+        let listeners = listeners.and_then(|list| Api::parse_list(list).ok());
         let is_open = |listener: Listener| listeners.as_ref().is_none_or(|open| listener.is_open(open));
 
         let mut addrs = Vec::new();

@@ -11,7 +11,6 @@ impl Table {
     }
 
     /// Makes a table from the columns and cells that the console shows.
-    #[cfg(feature = "all-stores")]
     pub(super) fn of<const COLUMNS: usize>(
         head: [&str; COLUMNS],
         rows: impl Iterator<Item = [String; COLUMNS]>,

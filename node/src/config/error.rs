@@ -28,9 +28,6 @@ pub(crate) enum ConfigError {
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },
-    /// Use a binary that has the store, or remove the setting.
-    #[error("{key} ({origin}) is a setting of a store that this binary was built without")]
-    StoreNotBuilt { key: String, origin: Origin },
     /// Write the value as `--help` describes it.
     #[error("{key} ({origin}) has the wrong type; `triune start --help` describes its values")]
     BadForm { key: String, origin: Origin },

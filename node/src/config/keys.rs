@@ -19,18 +19,17 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         Node::KEYS,
         &port(Listener::Peer),
         Peer::KEYS,
-        #[cfg(feature = "kv")]
-        &[&port(Listener::Etcd), triune_kv::config::Settings::KEYS].concat(),
-        #[cfg(feature = "cache")]
-        &[&port(Listener::Redis), &port(Listener::RedisCluster), triune_cache::config::Settings::KEYS].concat(),
-        #[cfg(feature = "mq")]
-        &[&port(Listener::Kafka), triune_mq::config::Settings::KEYS].concat(),
-        #[cfg(feature = "all-stores")]
+        &port(Listener::Etcd),
+        triune_kv::config::Settings::KEYS,
+        &port(Listener::Redis),
+        &port(Listener::RedisCluster),
+        triune_cache::config::Settings::KEYS,
+        &port(Listener::Kafka),
+        triune_mq::config::Settings::KEYS,
         &[super::sources::KEY],
-        #[cfg(feature = "all-stores")]
         super::sources::SourceHistory::KEYS,
-        #[cfg(feature = "all-stores")]
-        &[super::archive::ArchiveSection::KEYS, super::archive::StandbySection::KEYS].concat(),
+        super::archive::ArchiveSection::KEYS,
+        super::archive::StandbySection::KEYS,
         &port(Listener::Admin),
         StorageSettings::KEYS,
         ConsensusSettings::KEYS,
@@ -70,32 +69,16 @@ pub(crate) fn value_name(key: &Key) -> &'static str {
 
 /// The heading under which `--help` lists a key.
 pub(crate) fn heading(key: &Key) -> &'static str {
-    part_of(key.path).heading
-}
-
-/// Whether `path` is in a section of a store that this binary was built without.
-pub(crate) fn is_left_out(path: &str) -> bool {
-    !part_of(path).is_built
-}
-
-/// The part of the program that a section of the settings belongs to.
-struct Part {
-    heading: &'static str,
-    is_built: bool,
-}
-
-fn part_of(path: &str) -> Part {
-    let (heading, is_built) = match path.split('.').next() {
-        Some("etcd") => ("Key-value store", cfg!(feature = "kv")),
-        Some("redis" | "cache") => ("Cache", cfg!(feature = "cache")),
-        Some("kafka" | "mq") => ("Queue", cfg!(feature = "mq")),
-        Some("txn" | "source") => ("One commit", cfg!(feature = "all-stores")),
-        Some("archive" | "standby") => ("Archive and standby", cfg!(feature = "all-stores")),
-        Some("storage" | "consensus") => ("Storage and replication", true),
-        Some("tls" | "auth" | "oidc") => ("Security", true),
-        _ => ("Member", true),
-    };
-    Part { heading, is_built }
+    match key.path.split('.').next() {
+        Some("etcd") => "Key-value store",
+        Some("redis" | "cache") => "Cache",
+        Some("kafka" | "mq") => "Queue",
+        Some("txn" | "source") => "One commit",
+        Some("archive" | "standby") => "Archive and standby",
+        Some("storage" | "consensus") => "Storage and replication",
+        Some("tls" | "auth" | "oidc") => "Security",
+        _ => "Member",
+    }
 }
 
 /// The path most similar to `written`, if it only lacks its section or is close enough to be a typing mistake.

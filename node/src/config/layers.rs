@@ -119,9 +119,6 @@ fn unknown(written: &str, origin: Origin) -> ConfigError {
     if let Some(old) = Obsolete::find(written) {
         return old.error(origin);
     }
-    if keys::is_left_out(written) {
-        return ConfigError::StoreNotBuilt { key: written.to_owned(), origin };
-    }
     ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written) }
 }
 

@@ -1,7 +1,6 @@
 //! The ports of a member: their names, settings and default numbers.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::LazyLock;
 
 use triune_listener::HostPort;
 use triune_member::settings::{Key, Parsed, local};
@@ -29,26 +28,17 @@ pub(crate) enum Api {
 }
 
 impl Api {
-    /// The name of each, and whether this binary has its store.
-    const NAMES: [(Self, &str, bool); 4] = [
-        (Self::Etcd, "etcd", cfg!(feature = "kv")),
-        (Self::Redis, "redis", cfg!(feature = "cache")),
-        (Self::Kafka, "kafka", cfg!(feature = "mq")),
-        (Self::Admin, "admin", true),
-    ];
-
-    /// Returns the names of the protocols that this binary has, which is the default of `--listeners`.
-    pub(crate) fn built() -> String {
-        Vec::from_iter(Self::NAMES.iter().filter(|(.., is_built)| *is_built).map(|(_, name, _)| *name)).join(",")
-    }
+    /// The default of `--listeners`.
+    pub(crate) const ALL_NAMES: &str = "etcd,redis,kafka,admin";
 
     /// Parses the value of `--listeners`.
     pub(crate) fn parse_list(text: &str) -> Parsed<Vec<Self>> {
-        static EXPECTED: LazyLock<String> =
-            LazyLock::new(|| format!("a comma-separated list of: {}", Api::built().replace(',', ", ")));
-        let parse = |written| match Self::NAMES.iter().find(|(_, name, _)| *name == written) {
-            Some((api, _, true)) => Ok(*api),
-            _ => Err(EXPECTED.as_str()),
+        let parse = |name| match name {
+            "etcd" => Ok(Self::Etcd),
+            "redis" => Ok(Self::Redis),
+            "kafka" => Ok(Self::Kafka),
+            "admin" => Ok(Self::Admin),
+            _ => Err("a comma-separated list of: etcd, redis, kafka, admin"),
         };
         text.split(',').filter(|name| !name.is_empty()).map(parse).collect()
     }

@@ -15,7 +15,6 @@ pub(super) fn defaults(budget: Option<MemoryBudget>) -> Vec<(&'static str, Strin
     // In a smaller container the member still starts, and may be killed.
     let budget = budget.unwrap_or_else(|| MemoryBudget(available_memory().0.max(BUDGET_MIN.0)));
     let lowered = SCALED.iter().filter(|(_, full_at)| budget.0 < full_at.0).filter_map(|&(path, full_at)| {
-        // A binary with fewer stores lacks some of the settings.
         let full = size(keys::find(path)?.default).ok()?;
         Some((path, to_text(path, budget.scale(full, full_at))))
     });
@@ -52,7 +51,7 @@ const SCALED: &[(&str, MemoryBudget)] = &[
     ("txn.cursors_bytes_max", MemoryBudget::AMPLE),
 ];
 
-#[cfg(all(test, feature = "all-stores"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

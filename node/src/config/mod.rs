@@ -6,7 +6,6 @@
 //! A setting is one row of a [`triune_member::settings!`] in the crate that uses it. The binary's own are in
 //! `sections.rs`, and [`keys`] lists them all.
 
-#[cfg(feature = "all-stores")]
 mod archive;
 mod error;
 pub(crate) mod keys;
@@ -17,7 +16,6 @@ mod obsolete;
 mod origin;
 mod resolve;
 mod sections;
-#[cfg(feature = "all-stores")]
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -25,25 +23,16 @@ mod throwaway;
 pub(crate) mod variables;
 mod warnings;
 
-#[cfg(feature = "all-stores")]
 pub(crate) use archive::ArchiveUrl;
 pub(crate) use error::ConfigError;
 pub(crate) use layers::Layers;
-pub(crate) use listener::{Api, Listener, Port};
+pub(crate) use listener::{Api, Listener, Port, connectable, parse_bind};
 pub(crate) use obsolete::Obsolete;
 pub(crate) use origin::Origin;
-pub(crate) use resolve::{Dev, Resolved, Setting};
-pub(crate) use sections::{LogFormat, PeerTransport};
-#[cfg(feature = "all-stores")]
+pub(crate) use resolve::{Dev, Resolved, Setting, check_distinct};
+pub(crate) use sections::{
+    InitialMember, LogFormat, PeerTransport, log_level as parse_log_level, parse_members, parse_name,
+};
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;
 pub(crate) use warnings::memory_warnings;
-// These serve `triune member`.
-#[cfg(feature = "all-stores")]
-pub(crate) use sections::log_level as parse_log_level;
-#[cfg(feature = "kv")]
-pub(crate) use {
-    listener::{connectable, parse_bind},
-    resolve::check_distinct,
-    sections::{InitialMember, parse_members, parse_name},
-};

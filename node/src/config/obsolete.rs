@@ -39,8 +39,7 @@ impl Obsolete {
             Origin::File(_) | Origin::Default => path.to_owned(),
         };
         let key = spell(self.path, self.flag);
-        let Some(path) = self.replacement else { return ConfigError::Removed { key, origin } };
-        let Some(new) = keys::find(path) else { return ConfigError::StoreNotBuilt { key, origin } };
+        let Some(new) = self.replacement.and_then(keys::find) else { return ConfigError::Removed { key, origin } };
         let replacement = spell(new.path, new.flag);
         ConfigError::Replaced { key, origin, replacement }
     }

@@ -13,7 +13,6 @@ use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::limits::LimitValues;
 use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, number};
 
-#[cfg(feature = "all-stores")]
 use super::archive::{ArchiveSection, StandbySection};
 use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
@@ -22,7 +21,6 @@ use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::memory;
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
-#[cfg(feature = "all-stores")]
 use super::sources::{self, SourceHistory, SourceUrls};
 use super::throwaway::Throwaway;
 use crate::stores;
@@ -32,19 +30,12 @@ use crate::stores;
 pub(crate) struct Resolved {
     pub(crate) node: Node,
     pub(crate) peer: Peer,
-    #[cfg(feature = "kv")]
     pub(crate) kv: triune_kv::config::Settings,
-    #[cfg(feature = "cache")]
     pub(crate) cache: triune_cache::config::Settings,
-    #[cfg(feature = "mq")]
     pub(crate) mq: triune_mq::config::Settings,
-    #[cfg(feature = "all-stores")]
     pub(crate) sources: SourceUrls,
-    #[cfg(feature = "all-stores")]
     pub(crate) source_history: SourceHistory,
-    #[cfg(feature = "all-stores")]
     pub(crate) archive: ArchiveSection,
-    #[cfg(feature = "all-stores")]
     pub(crate) standby: StandbySection,
     pub(crate) storage: StorageSettings,
     pub(crate) consensus: ConsensusSettings,
@@ -103,7 +94,6 @@ impl Resolved {
 
     /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
-    #[cfg(feature = "kv")]
     pub(crate) fn shared_settings(&self) -> Vec<String> {
         // `triune dev` gives its members default folders. A member that joins them with `triune start` has no such
         // defaults, so the values are passed on although nobody has set them.
@@ -135,7 +125,6 @@ impl Resolved {
     }
 
     /// Whether the admin port is exposed without TLS and users, which `--insecure` allows.
-    #[cfg(feature = "all-stores")]
     pub(crate) fn is_admin_port_unprotected(&self) -> bool {
         self.missing_protection(Listener::Admin).is_some()
     }
@@ -152,19 +141,12 @@ impl Resolved {
             ports: Listener::ALL.into_iter().map(|it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?,
             node: texts.section()?,
             peer: texts.section()?,
-            #[cfg(feature = "kv")]
             kv: texts.section()?,
-            #[cfg(feature = "cache")]
             cache: texts.section()?,
-            #[cfg(feature = "mq")]
             mq: texts.section()?,
-            #[cfg(feature = "all-stores")]
             sources: texts.sources()?,
-            #[cfg(feature = "all-stores")]
             source_history: texts.section()?,
-            #[cfg(feature = "all-stores")]
             archive: texts.section()?,
-            #[cfg(feature = "all-stores")]
             standby: texts.section()?,
             storage: texts.section()?,
             consensus: texts.section()?,
@@ -180,7 +162,6 @@ impl Resolved {
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
-        #[cfg(feature = "all-stores")]
         resolved.check_archive().map_err(|invalid| texts.refuse(invalid))?;
         let own = &resolved.peer_port().advertise;
         // With `--initial-cluster`, the member may form a cluster instead of joining one, so it can list only itself.
@@ -193,7 +174,6 @@ impl Resolved {
     }
 
     /// Checks the archive and the standby against the other sections.
-    #[cfg(feature = "all-stores")]
     fn check_archive(&self) -> Result<(), Invalid> {
         let has_both_buckets = self.is_set("archive.url") && self.archive.url.is_some() && self.mq.bucket.is_some();
         if has_both_buckets && u128::from(self.mq.bucket_delete_delay_ms) < self.archive.keep.as_millis() {
@@ -329,14 +309,13 @@ impl Texts<'_> {
         let name = self.text("node.name");
         self.defaults.extend([
             ("node.data_dir", format!("./triune-data/{name}")),
-            ("node.listeners", Api::built()),
+            ("node.listeners", Api::ALL_NAMES.to_owned()),
             ("node.initial_cluster", format!("{name}={}", self.text("peer.advertise"))),
             ("node.log_level", "info".to_owned()),
             ("tls.peer_ca", self.text("tls.ca")),
             ("archive.keep", "7d".to_owned()),
         ]);
         // A restore needs the tiered objects of its time.
-        #[cfg(feature = "all-stores")]
         if !self.text("archive.url").is_empty()
             && let Ok(keep) = sources::duration(&self.text("archive.keep"))
         {
@@ -394,7 +373,6 @@ impl Texts<'_> {
         Ok(Port { addr, advertise: self.value(&key, connectable)? })
     }
 
-    #[cfg(feature = "all-stores")]
     fn sources(&self) -> Result<SourceUrls, ConfigError> {
         let refuse = |reason| ConfigError::BadSource { origin: self.setting(sources::KEY.path).origin, reason };
         sources::parse(&self.text(sources::KEY.path)).map_err(refuse)
@@ -420,7 +398,6 @@ impl Texts<'_> {
     fn setting(&self, key: &'static str) -> Setting {
         let origin = self.layers.find(key).map_or(Origin::Default, |written| written.origin.clone());
         let value = self.text(key);
-        #[cfg(feature = "all-stores")]
         let value = if key == sources::KEY.path { sources::without_passwords(&value) } else { value };
         Setting { key, value, origin }
     }

@@ -19,7 +19,7 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
         ));
     }
     // This is no error, because large values of the key-value store count for its quota and stay on disk.
-    let stores_bytes = key_value_bytes_max(config).saturating_add(cache_bytes_max(config));
+    let stores_bytes = config.kv.quota_bytes.saturating_add(config.cache.bytes_max(config.node.memory));
     if stores_bytes > budget_bytes {
         let stores_mib = stores_bytes >> 20;
         warnings.push(format!(
@@ -28,25 +28,4 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
         ));
     }
     warnings
-}
-
-#[cfg(feature = "kv")]
-const fn key_value_bytes_max(config: &Resolved) -> u64 {
-    config.kv.quota_bytes
-}
-
-#[cfg(not(feature = "kv"))]
-const fn key_value_bytes_max(_: &Resolved) -> u64 {
-    0
-}
-
-/// Returns what `cache.maxmemory` allows the durable and the memory databases together, or 0 if it sets no limit.
-#[cfg(feature = "cache")]
-fn cache_bytes_max(config: &Resolved) -> u64 {
-    config.cache.bytes_max(config.node.memory)
-}
-
-#[cfg(not(feature = "cache"))]
-const fn cache_bytes_max(_: &Resolved) -> u64 {
-    0
 }

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use triune_cache::Mode;
+use triune_kv::api::{EtcdApi, EtcdConfig};
 use triune_listener::tls::Certificates;
 use triune_listener::{Listeners, Protocol, http};
 use triune_member::host::{End, Host};
@@ -19,7 +21,6 @@ use crate::admin::metrics::Exporter;
 use crate::admin::pages;
 use crate::config::{Listener, PeerTransport, Resolved};
 use crate::traces::TraceExporter;
-#[cfg(feature = "all-stores")]
 use crate::{all_stores, read_through};
 
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
@@ -62,15 +63,8 @@ pub(crate) async fn assemble(
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
     host.is_read_only = config.is_read_only;
-    #[cfg(feature = "all-stores")]
     if let Some(backup) = host.restored_from()? {
         crate::backup::restore::check_groups(&backup, config.node.groups)?;
-    }
-    // A directory that was restored from a backup has the rows of all stores.
-    if !cfg!(feature = "all-stores") && host.has_unknown_stores()? {
-        return Err(End::refused(
-            "this data directory has all three stores, but this binary was built with fewer".into(),
-        ));
     }
     if let Some(exporter) = trace_exporter {
         host.serve(exporter.run(host.closing()));
@@ -86,58 +80,40 @@ pub(crate) async fn assemble(
     }
 }
 
-/// Adds the stores that this binary was built with, and opens their ports. A member has them all, whichever ports it
-/// opens.
+/// Adds the stores and opens their ports. A member has all stores, whichever ports it opens.
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
-    #[cfg(feature = "all-stores")]
-    {
-        host.archive = settings::archive(config)?;
-    }
+    host.archive = settings::archive(config)?;
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
     let exporter = Exporter::new(host, listeners, certificates);
-    #[cfg(feature = "kv")]
     let etcd = add_kv(host, listeners, config)?;
-    #[cfg(feature = "mq")]
     add_queue(host, listeners, config).await?;
-    #[cfg(feature = "cache")]
-    #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
     // `etcd_extension` adds transactions across stores and backups to the etcd port.
-    #[cfg(feature = "all-stores")]
     let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
-    #[cfg(feature = "all-stores")]
     all_stores::audit_first_start(host, listeners)?;
 
-    #[cfg(feature = "kv")]
     if let Some(port) = config.port(Listener::Etcd) {
-        let pages = exporter.routes();
-        #[cfg(feature = "all-stores")]
-        let pages = pages.merge(admin.etcd_port_routes());
-        #[cfg(feature = "all-stores")]
+        let pages = exporter.routes().merge(admin.etcd_port_routes());
         let etcd = etcd.with_extension(etcd_extension);
         triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
-        let routes = pages::routes(listeners.logins().clone()).merge(exporter.routes());
-        #[cfg(feature = "all-stores")]
-        let routes = routes.merge(admin.routes()).merge(admin.console.routes());
+        let routes = pages::routes(listeners.logins().clone())
+            .merge(exporter.routes())
+            .merge(admin.routes())
+            .merge(admin.console.routes());
         host.serve(http::serve(acceptor, routes, host.closing()));
     }
     Ok(())
 }
 
-#[cfg(feature = "kv")]
-fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::api::EtcdApi> {
-    use triune_kv::api::{EtcdApi, EtcdConfig, add_store};
+fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<EtcdApi> {
     // With `cache.bind`, the cache keeps copies of keys with these prefixes. The key-value store reports their changes,
     // so that the cache can drop stale copies.
-    let followed = cfg_select! {
-        feature = "all-stores" => config.cache.bind.source_prefixes(),
-        _ => Vec::new(),
-    };
-    add_store(host, listeners, &config.kv, followed)?;
+    let followed = config.cache.bind.source_prefixes();
+    triune_kv::api::add_store(host, listeners, &config.kv, followed)?;
     let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
     // Commands learn `ports` and `shared_settings` through the etcd port: the first to find the other ports, the second
     // to print the start command of a new member.
@@ -150,24 +126,18 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
     Ok(EtcdApi::new(listeners.logins().clone(), api))
 }
 
-#[cfg(feature = "mq")]
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<()> {
     triune_mq::api::add_store(host, listeners, &config.mq);
     let Some(port) = config.port(Listener::Kafka) else { return Ok(()) };
     triune_mq::api::listen(host, listeners, (port.addr, &port.advertise), &config.mq).await
 }
 
-#[cfg(feature = "cache")]
 async fn add_cache(
     host: &mut Host,
     listeners: &Listeners,
     config: &Resolved,
 ) -> anyhow::Result<triune_cache::service::CacheService> {
-    use triune_cache::Mode;
-    let source = cfg_select! {
-        feature = "all-stores" => Some(Arc::new(read_through::KvSource) as _),
-        _ => None,
-    };
+    let source = Some(Arc::new(read_through::KvSource) as _);
     let cache = triune_cache::service::add_store(host, listeners, &config.cache, source)?;
     let port = |(listener, mode)| config.port(listener).map(|port| (mode, port.addr, port.advertise.clone()));
     let modes = [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)];

@@ -29,13 +29,10 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
             etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
             redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
             kcat.map(|kcat| format!("echo world | {kcat} -t hello -P && {kcat} -t hello -C -e -q\n")),
-            etcdctl
-                .filter(|_| cfg!(feature = "all-stores"))
-                .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+            etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
         ]
     };
-    // The console reads all three stores, so it is only built with all of them.
-    if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
+    if let Some(addr) = advertised(Listener::Admin) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
     if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != Listener::Etcd.default_port()) {

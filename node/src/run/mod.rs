@@ -8,7 +8,6 @@ mod logs;
 mod open_files;
 mod phases;
 mod settings;
-#[cfg(feature = "all-stores")]
 mod standby;
 pub(crate) mod start;
 

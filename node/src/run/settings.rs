@@ -32,7 +32,6 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
 }
 
 /// Connects to the archive's bucket, without a request. Returns `None` if the member has no archive.
-#[cfg(feature = "all-stores")]
 pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Option<host::ArchiveSettings>> {
     let Some(url) = &archive.url else { return Ok(None) };
     let store = triune_storage::bucket::open(url, "--archive").map_err(anyhow::Error::msg);

@@ -65,7 +65,6 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
         Ok(stop) => stop,
         Err(error) => return End::Refused(error.into()),
     };
-    #[cfg(feature = "all-stores")]
     if let Err(end) = super::standby::follow_until_promoted(config, &stop).await {
         return end;
     }

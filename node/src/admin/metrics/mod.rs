@@ -6,7 +6,6 @@
 
 mod limits;
 mod peers;
-#[cfg(feature = "all-stores")]
 pub(crate) mod placement;
 mod process;
 

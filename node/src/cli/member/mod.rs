@@ -4,7 +4,6 @@
 //! logs of queue partitions, each on some members) must first move them off a member that leaves. `drain.rs` follows
 //! that through the admin API. `PlacementClient::find` returns `None` for any other cluster.
 
-#[cfg_attr(not(feature = "all-stores"), path = "no_drain.rs")]
 mod drain;
 mod set;
 

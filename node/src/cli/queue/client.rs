@@ -22,12 +22,11 @@ use triune_mq::wire::{
 use triune_mq::{Batch, Countback};
 
 use crate::cli::credentials::Credentials;
-#[cfg(feature = "all-stores")]
-use crate::{cli::ports::Endpoints, config::Listener};
+use crate::cli::ports::Endpoints;
+use crate::config::Listener;
 
 #[derive(Debug, Args)]
 pub(super) struct Brokers {
-    #[cfg(feature = "all-stores")]
     #[command(flatten)]
     endpoints: Endpoints,
     /// Comma-separated Kafka addresses (host:port) of the members [default: found through --endpoints, or else
@@ -59,7 +58,6 @@ pub(super) type Refused = Vec<(Partition, anyhow::Error)>;
 impl Client {
     pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {
         let mut addrs = VecDeque::from(options.brokers);
-        #[cfg(feature = "all-stores")]
         if addrs.is_empty() {
             addrs = options.endpoints.find(Listener::Kafka, &options.credentials)?.into_iter().collect();
         }

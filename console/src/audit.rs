@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use triune_listener::login::Logins;
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Refusal;
 
 use crate::blocking::blocking;
@@ -77,7 +77,7 @@ impl AuditFilter {
         let mut entries = Vec::new();
         let mut complete_since_ms = None;
         for kind in AuditKind::ALL.into_iter().filter(|kind| self.kind.is_none_or(|wanted| wanted == *kind)) {
-            let found = self.read_kind(logins.bridge(), kind).await?;
+            let found = self.read_kind(logins.member_client(), kind).await?;
             entries.extend(found.entries);
             complete_since_ms = complete_since_ms.max(found.complete_since_ms);
         }
@@ -87,14 +87,14 @@ impl AuditFilter {
     }
 
     /// Reads in pages, so that the member is never held up for long.
-    async fn read_kind(&self, bridge: &Bridge, kind: AuditKind) -> Result<AuditEntries, Refusal> {
+    async fn read_kind(&self, member_client: &MemberClient, kind: AuditKind) -> Result<AuditEntries, Refusal> {
         let mut matches = VecDeque::new();
         let mut offset = 0;
         let mut complete_since_ms = None;
         loop {
             let query = AuditQuery { kind, from: AuditFrom::Offset(offset), bytes_max: PAGE_BYTES };
             let linearizable = false;
-            let page = AuditLog::read(bridge, query, linearizable).await?;
+            let page = AuditLog::read(member_client, query, linearizable).await?;
             if page.entries.is_empty() {
                 return Ok(AuditEntries { entries: matches.into_iter().rev().collect(), complete_since_ms });
             }

@@ -222,7 +222,7 @@ pub(crate) fn slow(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
 }
 
-/// Makes a problem of an entry of `Bridge::recent_failures`, which sets the two minutes.
+/// Makes a problem of an entry of `MemberClient::recent_failures`, which sets the two minutes.
 pub(crate) fn failure(name: &str, what: &str) -> Problem {
     problem(name, what, "This happened in the last two minutes. The member's log has the cause, and says what to do.")
 }

@@ -21,7 +21,7 @@ use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MembershipReply;
-use triune_member::{Bridge, Topology};
+use triune_member::{MemberClient, Topology};
 use triune_mq::store::{MqStore, Query, QueueReply};
 use triune_txn::source::{self, Sources};
 
@@ -36,7 +36,7 @@ use crate::report::{COMMIT, Event, LOG, Problem, Report, Role, SAMPLE_INTERVAL};
 pub(crate) struct Recorder {
     pub(crate) name: String,
     /// The handle through which tasks call the member's state machine.
-    pub(crate) bridge: Arc<Bridge>,
+    pub(crate) member_client: Arc<MemberClient>,
     disk: Arc<Metrics>,
     requests: Requests,
     cache: CacheService,
@@ -65,7 +65,7 @@ impl Recorder {
     ) -> Self {
         Self {
             name: host.settings().name.clone(),
-            bridge: Arc::clone(host.bridge()),
+            member_client: Arc::clone(host.member_client()),
             disk: Arc::clone(host.metrics()),
             requests: listeners.requests().clone(),
             cache,
@@ -86,9 +86,9 @@ impl Recorder {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.read_timers(started.elapsed());
 
-            let (status, groups) = join(self.bridge.status(), self.placed_groups()).await;
+            let (status, groups) = join(self.member_client.status(), self.placed_groups()).await;
             let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
-            let now = Facts::new(&self.bridge.topology().borrow(), problems);
+            let now = Facts::new(&self.member_client.topology().borrow(), problems);
             for text in now.changes_since(&facts) {
                 self.note(text);
             }
@@ -113,7 +113,7 @@ impl Recorder {
     pub(crate) async fn report(&self) -> Report {
         // The member's own loop times out its calls, so a stalled member never answers them. The report then goes out
         // without their results, before the poll gives up after a second.
-        let calls = join3(self.bridge.status(), self.bridge.ask(Call::Groups), self.placed_groups());
+        let calls = join3(self.member_client.status(), self.member_client.ask(Call::Groups), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(Reply::Groups(hosted)), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
@@ -151,13 +151,13 @@ impl Recorder {
     }
 
     pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
-        // Read the members from this member's applied state, which needs no leader. `Bridge::topology` is a copy of
+        // Read the members from this member's applied state, which needs no leader. `MemberClient::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
         let linearizable = false;
         let calls = join3(
-            self.bridge.ask(Call::Placement),
-            self.bridge.ask(Call::MemberList { linearizable }),
-            self.bridge.ask(Call::read::<MqStore>(Query::Layout, linearizable)),
+            self.member_client.ask(Call::Placement),
+            self.member_client.ask(Call::MemberList { linearizable }),
+            self.member_client.ask(Call::read::<MqStore>(Query::Layout, linearizable)),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
         let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Layout(queue))) =
@@ -173,13 +173,13 @@ impl Recorder {
 
     /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.
     async fn placed_groups(&self) -> Option<Groups> {
-        let has_data_groups = self.bridge.topology().borrow().placement.has_data_groups();
+        let has_data_groups = self.member_client.topology().borrow().placement.has_data_groups();
         if has_data_groups { self.groups().await.ok() } else { None }
     }
 
     /// The cluster's time in ms since 1970, so that the points of all members line up.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.bridge.clock.now().day_ms()
+        self.member_client.clock.now().day_ms()
     }
 
     fn problems(&self, status: Option<&Status>, groups: Option<&Groups>) -> Vec<Problem> {
@@ -187,14 +187,15 @@ impl Recorder {
         if let Some(status) = status {
             usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes);
         }
-        self.bridge.gauges().report(&mut usage);
+        self.member_client.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
-        problems.extend(self.bridge.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
+        problems
+            .extend(self.member_client.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
         problems.extend(self.archive().iter().flat_map(|archive| problems::of_archive(&self.name, archive)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
 
-        let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
-        if let Some(transport) = self.bridge.transport() {
+        let Topology { node, members, .. } = self.member_client.topology().borrow().clone();
+        if let Some(transport) = self.member_client.transport() {
             let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
             // A node ID belongs to a disk. After this member's disk was replaced, its own row can still have the old
             // ID.
@@ -209,7 +210,7 @@ impl Recorder {
     }
 
     fn is_leader(&self) -> bool {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         topology.leader == Some(topology.node)
     }

@@ -104,7 +104,7 @@ impl StatusPoll {
 
     /// A new cluster has its first leader a moment before its member table. Without that, it would seem to have none.
     async fn topology(&self) -> Topology {
-        let mut topology = self.recorder.bridge.topology();
+        let mut topology = self.recorder.member_client.topology();
         let is_settled = |it: &Topology| it.leader.is_none() || !it.members.is_empty();
         let _ = timeout(ANSWER_TIMEOUT, topology.wait_for(is_settled)).await;
         topology.borrow().clone()
@@ -116,7 +116,7 @@ impl StatusPoll {
             return Some(self.recorder.report().await);
         }
         let node = member.node();
-        if !self.recorder.bridge.transport().is_some_and(|transport| transport.is_connected(node)) {
+        if !self.recorder.member_client.transport().is_some_and(|transport| transport.is_connected(node)) {
             return None;
         }
         let json = timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?;

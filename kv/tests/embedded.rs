@@ -24,7 +24,8 @@ async fn a_put_survives_its_leader() {
 
 #[tokio::test]
 async fn a_member_without_the_store_refuses_its_calls() {
-    let cluster = LocalCluster::start(async |host| Ok(Handle::<KvStore>::new(host.bridge().clone()))).await.unwrap();
+    let cluster =
+        LocalCluster::start(async |host| Ok(Handle::<KvStore>::new(host.member_client().clone()))).await.unwrap();
     let kv = &cluster.members[0].1;
     for result in
         [kv.write(Op::Put(PutOp::default())).await, kv.read(Query::Leases).await, kv.ask(Request::keep_alive(1)).await]

@@ -65,8 +65,8 @@ impl Connection {
             }
             // Inside this scope, the member can check that the socket is still open before it sends a delayed write.
             // So the write of a client that has hung up does not take effect after its retry elsewhere.
-            let (stream, presence) = ClientStream::new(stream);
-            presence.scope(async { handle(stream, client).await }).await;
+            let (stream, disconnect) = ClientStream::new(stream);
+            disconnect.scope(async { handle(stream, client).await }).await;
         };
         let _replaced = Abortable::new(serving, replaced).await;
     }

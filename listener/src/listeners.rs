@@ -62,10 +62,10 @@ impl Listeners {
     /// Adds the logins and the reloading of certificates to `host`.
     pub fn new(host: &mut Host, settings: Settings) -> Self {
         let Settings { auth, certificates, connections_max, slow_after, traces } = settings;
-        let logins = Logins::new(Arc::clone(host.bridge()), auth);
+        let logins = Logins::new(Arc::clone(host.member_client()), auth);
         let connections = Connections::new(connections_max);
         let measured = connections.clone();
-        host.bridge().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
+        host.member_client().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
         host.spawn(logins.clone().run());
         host.spawn(logins.clone().follow_issuer());
 
@@ -120,7 +120,7 @@ impl Listeners {
 
     /// Makes a limit on the connections of one or more ports, and reports its use under the name of `setting`.
     pub fn limit(&self, setting: Limit, protocol: Protocol) -> ConnectionLimit {
-        let gauges = self.logins.bridge().gauges();
+        let gauges = self.logins.member_client().gauges();
         let limit = self.fixed_limit(gauges.max(setting), protocol);
         let measured = limit.clone();
         gauges.measure(setting, move || measured.open());
@@ -137,7 +137,7 @@ impl Listeners {
     /// # Errors
     /// If the address is in use, or is not one of this machine's.
     pub async fn bind(&self, addr: SocketAddr, protocol: Protocol, limit: ConnectionLimit) -> anyhow::Result<Acceptor> {
-        bind(addr, protocol, limit, &self.certificates, self.logins.bridge().watchdog()).await
+        bind(addr, protocol, limit, &self.certificates, self.logins.member_client().watchdog()).await
     }
 }
 

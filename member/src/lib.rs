@@ -5,7 +5,7 @@
 //! up to date, changes the membership, and keeps users and their rights.
 //!
 //! ```text
-//! your code ─ Handle, Bridge ─▶ Member ◀─ host: data directory, log, state files, transport
+//! your code ─ Handle, MemberClient ─▶ Member ◀─ host: data directory, log, state files, transport
 //!                                 │
 //!                      groups, each with your stores
 //! ```
@@ -13,7 +13,7 @@
 //! |---|---|
 //! | write a store | [`store::PlainStore`] and `examples/map.rs`; for more, [`store`] |
 //! | run a member | [`host`] |
-//! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
+//! | call it | [`Handle`] for one store, [`MemberClient`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
 //! | keep its logs in a bucket, and restore any second | [`archive`] |
 //! | simulate it | the module `testing`, behind the feature of that name |
@@ -59,8 +59,8 @@ pub use triune_storage as storage;
 pub use triune_transport as transport;
 
 pub use handle::{
-    Bridge, CallError, ClientStream, Gauges, Handle, Observer, PlainHandle, Port, PortError, Presence, Pulse, Stages,
-    Stopwatch, Topology, View, Watchdog, clock,
+    CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PlainHandle, Port, PortError,
+    Pulse, Stages, Stopwatch, Topology, View, Watchdog, clock,
 };
 pub use list::{StoreList, StoredState};
 #[cfg(feature = "mutants")]

@@ -21,7 +21,7 @@ use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
 pub use crate::format::shared::GroupRows;
 pub use crate::format::transfer::{Incoming, Outgoing, ReceiveError, Received, StorePair};
-use crate::format::{mark, restore};
+use crate::format::{applied_state, restore};
 use crate::formation::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::ids::CommandId;
 use crate::list::StoreList;
@@ -33,9 +33,9 @@ pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};
 
 /// The table of a group's mark, and in group 0 of the system's rows.
-pub const MARK_TABLE: Table = mark::MARK_TABLE;
+pub const MARK_TABLE: Table = applied_state::MARK_TABLE;
 /// The table of a group's sessions.
-pub const SESSION_TABLE: Table = mark::SESSION_TABLE;
+pub const SESSION_TABLE: Table = applied_state::SESSION_TABLE;
 
 /// Records the founding voters in rows that were [detached](restore::detach) from their cluster.
 ///

@@ -33,7 +33,7 @@ fn one_commit(c: &mut Criterion) {
             Ok(())
         }))
         .unwrap();
-    let leader = cluster.members[cluster.leader().unwrap()].0.bridge();
+    let leader = cluster.members[cluster.leader().unwrap()].0.member_client();
     c.bench_function("a row, a cache key and a record", |b| {
         b.iter(|| {
             assert_eq!(runtime.block_on(order().commit(leader, None)).unwrap().branch, Branch::Success);

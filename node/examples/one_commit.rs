@@ -31,10 +31,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     order.push::<cache::Txn>(Branch::Success, Step::set(0, "order/1".into(), "paid".into(), None));
     order.push::<triune_mq::Txn>(Branch::Success, Publish::new("orders", "paid").into());
 
-    let mut committed = order.commit(member.bridge(), None).await?;
+    let mut committed = order.commit(member.member_client(), None).await?;
     println!("revision: {:?}", committed.take::<TxnOp>().map(|result| result.revision));
     let decided = committed.take::<triune_mq::Txn>().ok_or("the queue took part")?;
-    println!("records: {:?}", triune_mq::store::delivered(member.bridge(), decided).await?);
+    println!("records: {:?}", triune_mq::store::delivered(member.member_client(), decided).await?);
     cluster.stop().await;
     Ok(())
 }

@@ -39,11 +39,11 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     host.add_store::<triune_txn::global::Cursors>(());
     listeners.logins().audit_log().start(host);
     if !config.cache.bind.is_empty() {
-        host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
+        host.member_client().observe(Arc::new(SourceChanges(cache.clone())));
     }
 
     let commits = Arc::new(Commits {
-        bridge: Arc::clone(host.bridge()),
+        member_client: Arc::clone(host.member_client()),
         bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
         txn_ops_max: config.kv.txn_ops_max,
         sources: sources::add_store(host, &config.sources),

@@ -16,7 +16,7 @@ use triune_kv::mvcc::{RangeOp, Request, TxnOp};
 use triune_kv::store::{self as kv, KvStore};
 use triune_member::api::{Call, Output, Refusal, Reply};
 use triune_member::store::Op;
-use triune_member::{Bridge, Observer};
+use triune_member::{MemberClient, Observer};
 use triune_txn::global::Transaction;
 
 /// Finds the writes that change a key which the cache shows. A port calls `sync` before it answers such a write.
@@ -78,13 +78,13 @@ pub(crate) struct KvSource;
 
 impl Source for KvSource {
     /// The read has no user. The binding itself grants it, and the client's ACL applies to the cache key.
-    fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>> {
+    fn load(&self, member_client: Arc<MemberClient>, load: &Load) -> BoxFuture<'static, Option<SourceValue>> {
         // A load without a key asks only for the current revision, which counting any key returns.
         let key = load.source_key.clone().unwrap_or_else(|| "\0".into());
         let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
         Box::pin(async move {
             let linearizable = true;
-            match bridge.ask(Call::read::<KvStore>(query, linearizable)).await.map(Reply::answer) {
+            match member_client.ask(Call::read::<KvStore>(query, linearizable)).await.map(Reply::answer) {
                 Ok(Some(kv::KvReply::Range(range))) => {
                     let value = range.kvs.into_iter().next().map(|kv| kv.value);
                     Some(SourceValue { revision: range.revision.cast_unsigned(), value })

@@ -16,19 +16,19 @@ use triune_cache::partition::StepResult;
 use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
 use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject, TraceContext, Traces};
 use triune_member::api::{Call, Output, Reply, Request, Timeline};
-use triune_member::{Bridge, Port, PortError};
+use triune_member::{MemberClient, Port, PortError};
 use triune_transport::{GroupId, Nanos};
 
 #[test]
 fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
-    let bridge = Arc::new(Bridge::default());
-    bridge.connect(Box::new(AnswersAtOnce(Arc::downgrade(&bridge))));
+    let member_client = Arc::new(MemberClient::default());
+    member_client.connect(Box::new(AnswersAtOnce(Arc::downgrade(&member_client))));
     // No request is slow, however busy this machine is.
     // Traces are exported, but the caller does not record this one.
     let requests = Requests::new(Nanos::MAX.into(), Default::default(), Some(Traces::new(Default::default())));
     let recorder = requests.add_port("etcd");
-    let plain = || cost_of(async { bridge.ask(Call::Health).await.unwrap() });
-    // The first call makes the bridge's table.
+    let plain = || cost_of(async { member_client.ask(Call::Health).await.unwrap() });
+    // The first call makes the member client's table.
     plain();
 
     // More users, clients and keys than any table has room for.
@@ -36,7 +36,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
         let recorded = cost_of(async {
             let mut open = recorder.open("Put", caller(number));
             open.join_traces([TraceContext { trace_id: 1, span_id: 1, flags: 0 }]);
-            open.stopwatch.time(pin!(bridge.ask(Call::Health))).await.unwrap();
+            open.stopwatch.time(pin!(member_client.ask(Call::Health))).await.unwrap();
             assert_eq!(open.stopwatch.stages().syncing, SYNC);
             recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);
             open.record.outcome = Outcome::Ok;
@@ -144,7 +144,7 @@ impl Wake for Wakes {
 }
 
 /// A member whose calls have all taken [`SYNC`] to sync.
-struct AnswersAtOnce(Weak<Bridge>);
+struct AnswersAtOnce(Weak<MemberClient>);
 
 impl Port for AnswersAtOnce {
     fn request(&self, request: Request) -> Result<(), PortError> {

@@ -30,7 +30,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     let linearizable = false;
     let call = Call::read::<KvStore>(Query::Range(range), linearizable).by(visit.visitor.principal.clone());
     // With large values, the store returns a first chunk and does not count the keys.
-    let (pairs, total) = match visit.bridge().ask(call).await.map(|reply| reply.answer()) {
+    let (pairs, total) = match visit.member_client().ask(call).await.map(|reply| reply.answer()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
         Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
         Ok(_) => unreachable!("the store answers a range with a range"),

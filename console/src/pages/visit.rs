@@ -12,7 +12,7 @@ use maud::{DOCTYPE, Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use triune_listener::Client;
 use triune_listener::http::{self, Visitor};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 
 use super::Site;
 use crate::text::count;
@@ -65,8 +65,8 @@ impl FromRequestParts<Site> for Visit {
 }
 
 impl Visit {
-    pub(super) fn bridge(&self) -> &Bridge {
-        self.site.logins.bridge()
+    pub(super) fn member_client(&self) -> &MemberClient {
+        self.site.logins.member_client()
     }
 
     /// Returns a parameter of the URL, or nothing if it is missing.

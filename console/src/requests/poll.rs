@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use triune_listener::Listeners;
 use triune_listener::requests::{Load, Name, PortReport, Record, Requests, Subject};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::clock::boot_time;
 use triune_member::host::{Host, Relay};
 use triune_transport::{Channel, Nanos, NodeId, ServiceId};
@@ -26,7 +26,7 @@ use super::types::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests}
 #[derive(Debug)]
 pub(crate) struct RequestPoll {
     name: String,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     requests: Requests,
     relay: Arc<Relay>,
 }
@@ -37,7 +37,7 @@ impl RequestPoll {
         let relay = Relay::add(host, SERVICE);
         let poll = Arc::new(Self {
             name: host.settings().name.clone(),
-            bridge: Arc::clone(host.bridge()),
+            member_client: Arc::clone(host.member_client()),
             requests: listeners.requests().clone(),
             relay: Arc::clone(&relay),
         });
@@ -61,7 +61,7 @@ impl RequestPoll {
 
     /// Returns the answers of the other members, and the names of those that have given none in time.
     async fn ask_others<A: DeserializeOwned>(&self, question: &'static [u8]) -> (Vec<A>, Vec<String>) {
-        let mut members = self.bridge.topology().borrow().members.clone();
+        let mut members = self.member_client.topology().borrow().members.clone();
         members.retain(|member| member.name != self.name);
         let results = join_all(members.iter().map(|member| self.ask(member.node(), question))).await;
 
@@ -77,7 +77,7 @@ impl RequestPoll {
     }
 
     async fn ask<A: DeserializeOwned>(&self, node: NodeId, question: &'static [u8]) -> Option<A> {
-        if !self.bridge.transport()?.is_connected(node) {
+        if !self.member_client.transport()?.is_connected(node) {
             return None;
         }
         let json = timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::from_static(question))).await.ok()?;
@@ -95,7 +95,7 @@ impl RequestPoll {
 
     fn own_slow(&self) -> Vec<SlowRequest> {
         // The cluster's time of day, so that the requests of all members are in order.
-        let day_ms_at_boot = self.bridge.clock.now().day_ms().saturating_sub(boot_time().as_millis());
+        let day_ms_at_boot = self.member_client.clock.now().day_ms().saturating_sub(boot_time().as_millis());
         let describe = |port: &str, record: &Record| SlowRequest {
             began_ms: day_ms_at_boot + record.began_at.as_millis(),
             member: self.name.clone(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 use triune_consensus::Role;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Call;
 use triune_transport::Nanos;
 
@@ -17,16 +17,16 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compacts the history until it is dropped.
-pub(crate) async fn run(bridge: Arc<Bridge>, keep: Keep, clock: impl Fn() -> Nanos + Send) {
+pub(crate) async fn run(member_client: Arc<MemberClient>, keep: Keep, clock: impl Fn() -> Nanos + Send) {
     let mut compactor = Compactor::new(keep, clock());
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some((header, status)) = bridge.status().await else { continue };
+        let Some((header, status)) = member_client.status().await else { continue };
         let leads = status.role == Role::Leader;
         if let Some(revision) = compactor.step(clock(), header.revision, leads)
-            && compact(&bridge, revision).await
+            && compact(&member_client, revision).await
         {
             compactor.compacted(clock(), revision);
         }
@@ -34,10 +34,10 @@ pub(crate) async fn run(bridge: Arc<Bridge>, keep: Keep, clock: impl Fn() -> Nan
 }
 
 /// Returns whether the history is now compacted up to `revision`, by this call or an earlier one.
-async fn compact(bridge: &Bridge, revision: i64) -> bool {
+async fn compact(member_client: &MemberClient, revision: i64) -> bool {
     let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
     let needs_leader = false;
-    match bridge.call(call, Some(CALL_TIMEOUT.into()), needs_leader).await {
+    match member_client.call(call, Some(CALL_TIMEOUT.into()), needs_leader).await {
         Ok(_) => {
             tracing::info!(revision, "auto-compaction completed");
             true

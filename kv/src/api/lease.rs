@@ -155,7 +155,7 @@ impl EtcdApi {
         }
 
         let attempt = || {
-            self.bridge
+            self.member_client
                 .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)), None, options.needs_leader)
                 .map_err(|error| error.refusal)
         };
@@ -172,7 +172,7 @@ impl EtcdApi {
     async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), Refusal> {
         let check = |linearizable: bool| {
             let call = Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable);
-            self.bridge
+            self.member_client
                 .call(call.by(options.principal.clone()), None, options.needs_leader)
                 .map_err(|error| error.refusal)
         };

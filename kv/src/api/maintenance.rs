@@ -77,7 +77,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         // A follower first applies any compaction that another member has just acknowledged: `Call::Health` is a
         // linearizable read. Defragmentation is local, so it goes ahead without a quorum.
         let needs_leader = true;
-        let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
+        let _no_quorum = self.member_client.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
         match self.ask(&CallOptions::of(&request), Call::Defragment).await? {
             (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
             _ => Err(mismatch()),

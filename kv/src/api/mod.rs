@@ -3,10 +3,10 @@
 //! [`serve`] adds the store to a member and opens the port. A request then takes this way:
 //!
 //! ```text
-//! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ Bridge ─▶ member
+//! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ MemberClient ─▶ member
 //! ```
 //!
-//! The *member* is this server's part of the cluster, and the `Bridge` carries calls to it. A `Host` collects the
+//! The *member* is this server's part of the cluster, and the `MemberClient` carries calls to it. A `Host` collects the
 //! stores and ports of a member before it starts.
 
 mod auditing;
@@ -53,7 +53,7 @@ use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::store::Message;
 use triune_member::users::Principal;
-use triune_member::{Bridge, Handle};
+use triune_member::{Handle, MemberClient};
 use triune_transport::Nanos;
 
 use self::watches::{WatchStream, Watches};
@@ -92,7 +92,7 @@ pub fn add_store(
     followed: Vec<Bytes>,
 ) -> anyhow::Result<Handle<KvStore>> {
     if let Some(keep) = settings.history()? {
-        host.spawn(auto_compaction::run(Arc::clone(host.bridge()), keep, boot_time));
+        host.spawn(auto_compaction::run(Arc::clone(host.member_client()), keep, boot_time));
     }
     host.request_bytes_max = settings.request_bytes_max;
     host.quota_bytes = settings.quota_bytes;
@@ -165,7 +165,7 @@ impl Default for EtcdConfig {
 /// One member's etcd API.
 #[derive(Clone, Debug)]
 pub struct EtcdApi {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     logins: Logins,
     config: EtcdConfig,
     /// One permit for each lease renewal that is read ahead, shared by all streams.
@@ -181,13 +181,13 @@ pub struct EtcdApi {
 impl EtcdApi {
     /// Serves the member that `logins` belongs to. Create it before that member starts.
     pub fn new(logins: Logins, config: EtcdConfig) -> Self {
-        let bridge = Arc::clone(logins.bridge());
+        let member_client = Arc::clone(logins.member_client());
         let watches = Arc::new(Watches::default());
-        bridge.observe(watches.clone());
+        member_client.observe(watches.clone());
         Self {
-            buffers: buffers::Buffers::new(bridge.gauges()),
-            calls: calls::Calls::new(bridge.gauges()),
-            bridge,
+            buffers: buffers::Buffers::new(member_client.gauges()),
+            calls: calls::Calls::new(member_client.gauges()),
+            member_client,
             logins,
             config,
             renewals_ahead: Arc::new(Semaphore::new(lease::READ_AHEAD_MAX)),
@@ -232,7 +232,7 @@ impl EtcdApi {
     }
 
     fn open_watch(&self, needs_leader: bool) -> Result<WatchStream, Refusal> {
-        self.watches.open(&self.bridge, needs_leader)
+        self.watches.open(&self.member_client, needs_leader)
     }
 
     /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
@@ -240,7 +240,7 @@ impl EtcdApi {
         let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
         let (header, reply) =
-            self.bridge.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;
+            self.member_client.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;
         if let Some(extension) = waits_for {
             extension.sync(header.revision).await?;
         }
@@ -250,7 +250,7 @@ impl EtcdApi {
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
     async fn ping(&self) -> Result<(), Refusal> {
         let call = Call::MemberList { linearizable: false };
-        self.bridge.ask(call).await.map(drop)
+        self.member_client.ask(call).await.map(drop)
     }
 }
 
@@ -332,7 +332,7 @@ mod tests {
 
     /// A member in which every call times out.
     struct Stalled {
-        bridge: std::sync::Weak<Bridge>,
+        member_client: std::sync::Weak<MemberClient>,
         refusal: Refusal,
     }
 
@@ -340,7 +340,7 @@ mod tests {
         fn request(&self, request: api::Request) -> Result<(), PortError> {
             if let api::Request::Call { id, .. } = request {
                 let result = Err(self.refusal.clone());
-                self.bridge.upgrade().unwrap().deliver(Output::Reply {
+                self.member_client.upgrade().unwrap().deliver(Output::Reply {
                     id,
                     header: Header::default(),
                     result,
@@ -369,9 +369,9 @@ mod tests {
                 Code::DeadlineExceeded,
             ),
         ] {
-            let bridge = Arc::new(Bridge::default());
-            bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));
-            let etcd = EtcdApi::new(Logins::new(bridge, Default::default()), EtcdConfig::default());
+            let member_client = Arc::new(MemberClient::default());
+            member_client.connect(Box::new(Stalled { member_client: Arc::downgrade(&member_client), refusal }));
+            let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
             assert_eq!(
                 etcd.ask(&CallOptions { within, ..CallOptions::default() }, call).await.unwrap_err().code(),
                 code

@@ -132,7 +132,7 @@ mod tests {
     use futures_util::stream::iter;
     use parking_lot::Mutex;
     use triune_member::api::{Call, Header, Output, Reply, Request};
-    use triune_member::{Bridge, Port, PortError};
+    use triune_member::{MemberClient, Port, PortError};
 
     use super::*;
     use crate::api::{EtcdApi, EtcdConfig};
@@ -159,10 +159,10 @@ mod tests {
     }
 
     fn etcd_with_inbox(len_max: usize) -> (EtcdApi, Arc<Inbox>) {
-        let bridge = Arc::new(Bridge::default());
+        let member_client = Arc::new(MemberClient::default());
         let inbox = Arc::new(Inbox { len_max, requests: Mutex::default() });
-        bridge.connect(Box::new(Sender(Arc::clone(&inbox))));
-        (EtcdApi::new(Logins::new(bridge, Default::default()), EtcdConfig::default()), inbox)
+        member_client.connect(Box::new(Sender(Arc::clone(&inbox))));
+        (EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default()), inbox)
     }
 
     /// Waits in virtual time until the API is idle, then empties the inbox and answers its calls in reverse order.
@@ -174,7 +174,7 @@ mod tests {
                 let lease =
                     if let Call::Ask { request, .. } = call { request.get::<kv::KvStore>().unwrap().id } else { 0 };
                 let result = Ok(Reply::of(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 1 }));
-                etcd.bridge.deliver(Output::Reply {
+                etcd.member_client.deliver(Output::Reply {
                     id: *id,
                     header: Header::default(),
                     result,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use triune_member::api::{Header, Output, Refusal};
-use triune_member::{Bridge, Observer};
+use triune_member::{MemberClient, Observer};
 
 use crate::mvcc;
 use crate::store::{self, Event, KvStore, StreamId, WatchRequest};
@@ -41,14 +41,18 @@ pub(super) struct Watches {
 
 impl Watches {
     /// Opens a stream at the store. With `needs_leader`, it ends when this member stops following the log.
-    pub(super) fn open(self: &Arc<Self>, bridge: &Arc<Bridge>, needs_leader: bool) -> Result<WatchStream, Refusal> {
+    pub(super) fn open(
+        self: &Arc<Self>,
+        member_client: &Arc<MemberClient>,
+        needs_leader: bool,
+    ) -> Result<WatchStream, Refusal> {
         // A member may have several ports, and their streams must not share an id.
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
         // Bounded by the store's credit per stream, not by the channel.
         let (sender, items) = mpsc::unbounded_channel();
         self.streams.lock().insert(id, sender);
-        let stream = WatchStream { watches: Arc::clone(self), bridge: Arc::clone(bridge), id, items };
+        let stream = WatchStream { watches: Arc::clone(self), member_client: Arc::clone(member_client), id, items };
         match stream.send(WatchRequest::Open { needs_leader }) {
             // Before the member runs, a stream ends as it does without a leader.
             Err(Refusal::NoLeader) => self.push(id, WatchItem::End(Refusal::NoLeader)),
@@ -93,14 +97,14 @@ impl Observer for Watches {
 #[derive(Debug)]
 pub(super) struct WatchStream {
     watches: Arc<Watches>,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     id: StreamId,
     items: mpsc::UnboundedReceiver<WatchItem>,
 }
 
 impl WatchStream {
     pub(super) fn send(&self, request: WatchRequest) -> Result<(), Refusal> {
-        self.bridge.request(store::watch(self.id, request))
+        self.member_client.request(store::watch(self.id, request))
     }
 
     /// The next item; `None` when the member has ended. It is cancel safe.
@@ -112,7 +116,7 @@ impl WatchStream {
     ///
     /// This is not cancel safe: the bytes may stay owed, so drop the stream too.
     pub(super) async fn taken(&self, bytes: usize) {
-        self.bridge.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
+        self.member_client.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
     }
 }
 
@@ -124,9 +128,9 @@ impl Drop for WatchStream {
         if matches!(self.send(WatchRequest::Close), Err(Refusal::Busy))
             && let Ok(runtime) = Handle::try_current()
         {
-            let bridge = Arc::clone(&self.bridge);
+            let member_client = Arc::clone(&self.member_client);
             let id = self.id;
-            runtime.spawn(async move { bridge.tell(|| store::watch(id, WatchRequest::Close)).await });
+            runtime.spawn(async move { member_client.tell(|| store::watch(id, WatchRequest::Close)).await });
         }
     }
 }
@@ -158,11 +162,11 @@ mod tests {
     }
 
     fn open(error: Option<PortError>) -> (WatchStream, Inbox) {
-        let bridge = Arc::new(Bridge::default());
+        let member_client = Arc::new(MemberClient::default());
         let inbox = Inbox::default();
         inbox.0.lock().0 = error;
-        bridge.connect(Box::new(inbox.clone()));
-        (Arc::new(Watches::default()).open(&bridge, false).unwrap(), inbox)
+        member_client.connect(Box::new(inbox.clone()));
+        (Arc::new(Watches::default()).open(&member_client, false).unwrap(), inbox)
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //!                   token ─ lookup ─┘            again after each change of the table
 //! ```
 //! A *principal* is a user's name with the revision of its login. An *account* is that user's current roles and rights.
-//! The `Bridge` is this process's connection to the member. It carries calls, and reports each new version of the
+//! The `MemberClient` is this process's connection to the member. It carries calls, and reports each new version of the
 //! table.
 //!
 //! 1. The copy follows this member's log, so it may lag. A login and a refusal first wait for it to catch up.
@@ -34,7 +34,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply, TokenError};
 use triune_member::clock::boot_time;
 use triune_member::users::{Accounts, Event, Op, Password, Principal, Query, ROOT, Token, User, UserReply, UserStore};
-use triune_member::{Bridge, Observer};
+use triune_member::{MemberClient, Observer};
 use triune_transport::Nanos;
 
 use crate::limits;
@@ -159,7 +159,7 @@ impl Observer for State {
 /// A member's logins. A clone shares them.
 #[derive(Clone)]
 pub struct Logins {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     state: Arc<State>,
 }
 
@@ -170,19 +170,19 @@ impl std::fmt::Debug for Logins {
 }
 
 impl Logins {
-    /// Follows the users of the member behind `bridge`. [`Listeners`](crate::Listeners) calls this, and keeps it ready.
-    pub fn new(bridge: Arc<Bridge>, settings: AuthSettings) -> Self {
-        let state = Arc::new(State::new(settings, bridge.gauges().max(limits::AUTH_TOKENS)));
+    /// Follows the users of the member behind `member_client`. [`Listeners`](crate::Listeners) calls this, and keeps it ready.
+    pub fn new(member_client: Arc<MemberClient>, settings: AuthSettings) -> Self {
+        let state = Arc::new(State::new(settings, member_client.gauges().max(limits::AUTH_TOKENS)));
         let measured = Arc::clone(&state);
-        let clock = Arc::clone(&bridge.clock);
-        bridge.gauges().measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.now().log_ms) as u64);
-        bridge.observe(state.clone());
-        Self { bridge, state }
+        let clock = Arc::clone(&member_client.clock);
+        member_client.gauges().measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.now().log_ms) as u64);
+        member_client.observe(state.clone());
+        Self { member_client, state }
     }
 
     /// Returns the member that these logins belong to.
-    pub const fn bridge(&self) -> &Arc<Bridge> {
-        &self.bridge
+    pub const fn member_client(&self) -> &Arc<MemberClient> {
+        &self.member_client
     }
 
     /// Returns the member's audit log, which gets the failed logins.
@@ -243,7 +243,7 @@ impl Logins {
             let began = Instant::now();
             // A health check is a linearizable read: it returns when this member has applied all that is committed.
             let needs_leader = true;
-            let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
+            let _no_quorum = self.member_client.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
             *last = Some(began);
         }
         self.accounts()
@@ -449,7 +449,7 @@ impl Logins {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
             }
-            let expires_ms = self.bridge.clock.now().day_ms() + tokens.ttl_ms;
+            let expires_ms = self.member_client.clock.now().day_ms() + tokens.ttl_ms;
             return Ok((header, jwt.sign(&principal, expires_ms).ok_or(Refusal::Busy)?));
         }
 
@@ -459,16 +459,18 @@ impl Logins {
         // A failed write is ignored. Without a quorum or disk space, the token then works only on this member, and an
         // operator can still log in to repair the cluster.
         let needs_leader = true;
-        let _only_here =
-            self.bridge.call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), needs_leader).await;
-        tokens.add(token, self.bridge.clock.now().log_ms);
+        let _only_here = self
+            .member_client
+            .call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), needs_leader)
+            .await;
+        tokens.add(token, self.member_client.clock.now().log_ms);
         Ok((header, text))
     }
 
     /// Returns the login that a token stands for, unless the token is unknown here or has expired.
     pub(crate) fn find_token(&self, token: &[u8]) -> Option<Principal> {
         let of_issuer = self.issuer().and_then(|issuer| issuer.find(token, &self.accounts()));
-        of_issuer.or_else(|| self.state.tokens.find(token, self.bridge.clock.now()))
+        of_issuer.or_else(|| self.state.tokens.find(token, self.member_client.clock.now()))
     }
 
     /// Whether a request's token needs [`Self::login_with_token`]. An old token of the etcd port must not get there:
@@ -520,7 +522,7 @@ impl Logins {
     async fn call(&self, call: Call) -> Result<(Header, Reply), Refusal> {
         let time_limit = None;
         let needs_leader = false;
-        self.bridge.call(call, time_limit, needs_leader).await.map_err(|error| error.refusal)
+        self.member_client.call(call, time_limit, needs_leader).await.map_err(|error| error.refusal)
     }
 }
 

@@ -4,8 +4,8 @@
 //! `shared` is the layout of the state file that all groups but 0 share. `snapshot` encodes all rows of a group,
 //! `transfer` sends that to a lagging member, and `restore` turns a backup into the first state of a new cluster.
 
+pub mod applied_state;
 pub(crate) mod command;
-pub mod mark;
 pub mod restore;
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 pub(crate) mod shared;

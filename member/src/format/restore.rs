@@ -21,7 +21,7 @@ use bytes::Bytes;
 use triune_consensus::Configuration;
 use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 
-use super::mark::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
+use super::applied_state::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
 use crate::error::StateError;
 use crate::rewind::PendingRewind;
 

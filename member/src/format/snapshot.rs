@@ -18,7 +18,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{SnapshotMark, SnapshotMeta};
 use triune_storage::{StateView, StoreBatch, StoreError, StoreView, Table};
 
-use super::mark::{applied_mark, check_format};
+use super::applied_state::{applied_mark, check_format};
 use crate::error::{OlderFormat, StateError};
 
 /// A longer key or value means that the snapshot is corrupt: no request can create one.

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use triune_transport::{GroupId, NodeId};
 
-use super::{Bridge, Topology};
+use super::{MemberClient, Topology};
 use crate::api::{Call, Request};
 use crate::ids::is_data_group;
 
@@ -37,7 +37,7 @@ impl Default for CatchUp {
     }
 }
 
-impl Bridge {
+impl MemberClient {
     /// Returns when the member has caught up in the `groups` global groups, and in the data groups that count on it.
     pub(crate) async fn follow_catch_up(&self, groups: u32) {
         // Only a table that is up to date tells which data groups those are.

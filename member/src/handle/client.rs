@@ -1,7 +1,7 @@
 //! Connects the process's tasks to the member: gives each call an ID and wakes the task when its reply arrives.
 //!
 //! The APIs are asynchronous tasks, and the member is a state machine without channels. A call goes in through the
-//! [`Port`], and the host passes every output to [`Bridge::deliver`]. A *waiter* is the future of one call.
+//! [`Port`], and the host passes every output to [`MemberClient::deliver`]. A *waiter* is the future of one call.
 //!
 //! 1. Each call is answered once, or its waiter learns that the member ended.
 //! 2. Dropping a waiter removes it from the table and cancels its call.
@@ -9,7 +9,7 @@
 //! 4. Observers get all other outputs, in order, before any later answer leaves.
 //!
 //! The member runs in *turns*, each over all waiting inputs. Before it sends a delayed write to the leader, it asks the
-//! bridge whether the client still waits (`Output::Resend`). A *group* is one replicated log. A *data group* has
+//! member client whether the client still waits (`Output::Resend`). A *group* is one replicated log. A *data group* has
 //! replicas on only some members, and the others learn its leader by *gossip*, outside the logs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -26,9 +26,9 @@ use triune_transport::{GroupId, Nanos, NodeId, Transport};
 
 use super::catch_up::CatchUp;
 use super::clock::{SharedClock, boot_time};
+use super::disconnect::{Client, DisconnectSignal};
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
-use super::presence::{Client, Presence};
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
 use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline};
@@ -164,13 +164,13 @@ impl Topology {
 }
 
 /// Joins the tasks of a process to one member. Shared behind an `Arc`.
-pub struct Bridge {
+pub struct MemberClient {
     /// The cluster's time.
     pub clock: Arc<SharedClock>,
     port: OnceLock<Box<dyn Port>>,
     /// The queue of the thread that writes the state files. A *flush* is one such write of the applied changes.
     files: OnceLock<FileJobs>,
-    /// Weak, because the transport's services may hold the bridge.
+    /// Weak, because the transport's services may hold the member client.
     transport: OnceLock<Weak<dyn Transport>>,
     /// The ID of the next call.
     next: AtomicU64,
@@ -183,24 +183,24 @@ pub struct Bridge {
     failures: Mutex<BTreeMap<&'static str, Instant>>,
     topology: watch::Sender<Topology>,
     /// The calls without an answer, by ID, each with its client.
-    calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, Presence)>>,
+    calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, DisconnectSignal)>>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
 }
 
-impl fmt::Debug for Bridge {
+impl fmt::Debug for MemberClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bridge").field("calls", &self.calls.lock().len()).finish_non_exhaustive()
+        f.debug_struct("MemberClient").field("calls", &self.calls.lock().len()).finish_non_exhaustive()
     }
 }
 
-impl Default for Bridge {
+impl Default for MemberClient {
     fn default() -> Self {
         Self::new(LimitValues::default())
     }
 }
 
-impl Bridge {
-    /// Makes a bridge to no member yet. Calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
+impl MemberClient {
+    /// Makes a member client to no member yet. Calls are refused with [`Refusal::Stopped`] until [`MemberClient::connect`].
     pub(crate) fn new(limits: LimitValues) -> Self {
         Self {
             clock: Arc::default(),
@@ -239,7 +239,7 @@ impl Bridge {
         &self.watchdog
     }
 
-    /// Connects the bridge to its member. Later calls have no effect.
+    /// Connects the member client to its member. Later calls have no effect.
     pub fn connect(&self, port: Box<dyn Port>) {
         let _ = self.port.set(port);
     }
@@ -395,17 +395,17 @@ impl Bridge {
         self.start(call, within, needs_leader).await
     }
 
-    /// A [`Bridge::call`] with the default deadline, for callers that need only the reply or the reason.
+    /// A [`MemberClient::call`] with the default deadline, for callers that need only the reply or the reason.
     ///
     /// # Errors
-    /// As [`Bridge::call`].
+    /// As [`MemberClient::call`].
     pub async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
         let within = None;
         let needs_leader = false;
         self.call(call, within, needs_leader).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
     }
 
-    /// Like [`Bridge::call`], but queues the call before it returns. Calls reach the member in the order started.
+    /// Like [`MemberClient::call`], but queues the call before it returns. Calls reach the member in the order started.
     pub fn start(
         &self,
         call: Call,
@@ -415,7 +415,7 @@ impl Bridge {
         self.start_with_id(call, within, needs_leader).1
     }
 
-    /// Like [`Bridge::start`], and also returns the call's ID, which a [`Call::WriteAfter`] can name.
+    /// Like [`MemberClient::start`], and also returns the call's ID, which a [`Call::WriteAfter`] can name.
     pub fn start_with_id(
         &self,
         call: Call,
@@ -424,8 +424,8 @@ impl Bridge {
     ) -> (RequestId, impl Future<Output = Result<(Header, Reply), CallError>> + '_) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
-        self.calls.lock().insert(id, (answer, Presence::current()));
-        let guard = WaiterGuard { bridge: self, id };
+        self.calls.lock().insert(id, (answer, DisconnectSignal::current()));
+        let guard = WaiterGuard { member_client: self, id };
         let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
         let result = async move {
             queued?;
@@ -471,8 +471,8 @@ impl Bridge {
     /// Lets the member send the writes whose clients still wait. The others end with an unknown outcome.
     fn confirm(&self, mut resend: Resend) {
         resend.retain(|id| {
-            let presence = self.calls.lock().get(&id.0).map(|(_, presence)| presence.clone());
-            let client = presence.map_or(Client::Gone, |presence| presence.client());
+            let disconnect = self.calls.lock().get(&id.0).map(|(_, disconnect)| disconnect.clone());
+            let client = disconnect.map_or(Client::Gone, |disconnect| disconnect.client());
             if client == Client::Gone {
                 self.calls.lock().remove(&id.0);
                 let _asked_again_if_lost = self.request(Request::Cancel(id));
@@ -487,19 +487,19 @@ impl Bridge {
 
 /// Removes a waiter from the table on drop.
 struct WaiterGuard<'a> {
-    bridge: &'a Bridge,
+    member_client: &'a MemberClient,
     id: u64,
 }
 
 impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        if self.bridge.calls.lock().remove(&self.id).is_some() {
-            let _ = self.bridge.request(Request::Cancel(RequestId(self.id)));
+        if self.member_client.calls.lock().remove(&self.id).is_some() {
+            let _ = self.member_client.request(Request::Cancel(RequestId(self.id)));
         }
     }
 }
 
 /// The delay before a request is offered to a busy member again.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
-/// How long [`Bridge::status`] waits for the member.
+/// How long [`MemberClient::status`] waits for the member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

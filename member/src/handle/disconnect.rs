@@ -2,7 +2,7 @@
 //!
 //! A client that gives up closes its connection, and goes on at another member. Its old write must not take effect
 //! after its next one. But if this process was suspended, the member may learn of a new leader before the connection's
-//! task has noticed the close. So the `Bridge` checks the socket before a delayed write is sent.
+//! task has noticed the close. So the `MemberClient` checks the socket before a delayed write is sent.
 //!
 //! The calls that a connection's task makes belong to its client. Other calls have no client, and are never given up.
 
@@ -21,7 +21,7 @@ pub struct ClientStream(Arc<Mutex<Stream>>);
 
 /// A view of a [`ClientStream`] that does not keep it open. The default is that of work without a client.
 #[derive(Clone, Debug, Default)]
-pub struct Presence {
+pub struct DisconnectSignal {
     /// The connections of all clients that share the call.
     streams: Option<Arc<[Weak<Mutex<Stream>>]>>,
     /// The protocol can cancel a call without closing the connection.
@@ -38,19 +38,19 @@ pub(crate) enum Client {
 }
 
 tokio::task_local! {
-    static CURRENT: Presence;
+    static CURRENT: DisconnectSignal;
 }
 
 impl ClientStream {
     /// Takes over a connection, and returns the view of it for its calls.
-    pub fn new(stream: Stream) -> (Self, Presence) {
+    pub fn new(stream: Stream) -> (Self, DisconnectSignal) {
         let stream = Arc::new(Mutex::new(stream));
-        let presence = Presence { streams: Some([Arc::downgrade(&stream)].into()), cancels_in_band: false };
-        (Self(stream), presence)
+        let disconnect = DisconnectSignal { streams: Some([Arc::downgrade(&stream)].into()), cancels_in_band: false };
+        (Self(stream), disconnect)
     }
 }
 
-impl Presence {
+impl DisconnectSignal {
     /// Returns the client of the running task.
     pub fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_default()

@@ -1,7 +1,7 @@
 //! Work on the state files for other threads. The store thread does it between two flushes.
 //!
 //! The *store thread* is the one that writes the state files, and a *flush* is one such write of the applied changes. A
-//! backup, for example, sends a job through the `Bridge` to get a consistent view.
+//! backup, for example, sends a job through the `MemberClient` to get a consistent view.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ pub struct View {
     pub pin: Arc<()>,
 }
 
-/// A job from the bridge for the store thread. It is dropped without an answer if the member stops.
+/// A job from the member client for the store thread. It is dropped without an answer if the member stops.
 pub(crate) enum FileJob {
     /// Hand out the rows of these groups.
     View(Vec<GroupId>, oneshot::Sender<Result<View, StoreError>>),

@@ -31,7 +31,7 @@ impl Gauges {
         self.values.len(limit)
     }
 
-    /// Registers `used`, which is called every few seconds. It must be quick, and must not own the `Bridge`.
+    /// Registers `used`, which is called every few seconds. It must be quick, and must not own the `MemberClient`.
     pub fn measure(&self, limit: Limit, used: impl Fn() -> u64 + Send + 'static) {
         self.measure_other(limit.setting, self.values.get(limit), used);
     }

@@ -1,24 +1,24 @@
 //! How the tasks of a process call its member, and what they learn from it.
 //!
-//! The [`Bridge`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
-//! the bridge: the cluster's time, the use of limits, the presence of clients, the stages of requests, the access to the
+//! The [`MemberClient`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
+//! the member client: the cluster's time, the use of limits, the presence of clients, the stages of requests, the access to the
 //! state files, and the watchdog of the health checks.
 
-mod bridge;
 mod catch_up;
+mod client;
 pub mod clock;
+mod disconnect;
 mod files;
 mod gauges;
-mod presence;
 mod stopwatch;
 mod typed;
 mod watchdog;
 
-pub use self::bridge::{Bridge, CallError, Observer, Port, PortError, Topology};
+pub use self::client::{CallError, MemberClient, Observer, Port, PortError, Topology};
+pub use self::disconnect::{ClientStream, DisconnectSignal};
 pub use self::files::View;
 pub(crate) use self::files::{FileJob, FileJobs};
 pub use self::gauges::Gauges;
-pub use self::presence::{ClientStream, Presence};
 pub use self::stopwatch::{Stages, Stopwatch};
 pub use self::typed::{Handle, PlainHandle};
 pub use self::watchdog::{Pulse, Watchdog};

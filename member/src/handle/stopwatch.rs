@@ -1,6 +1,6 @@
 //! Adds up where the calls of one request have spent their time.
 //!
-//! A port runs its handler under a [`Stopwatch`]. Each reply that the handler awaits from the `Bridge` then adds its
+//! A port runs its handler under a [`Stopwatch`]. Each reply that the handler awaits from the `MemberClient` then adds its
 //! [`Timeline`], however deep in the handler the call was made. Calls outside a stopwatch are not measured.
 //!
 //! 1. No moment counts twice. So the stages of a request never exceed its duration, even if its calls overlap.

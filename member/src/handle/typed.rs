@@ -1,4 +1,4 @@
-//! Calls to one store, in its own types. They go through the [`Bridge`], and are repeated while that is safe.
+//! Calls to one store, in its own types. They go through the [`MemberClient`], and are repeated while that is safe.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use triune_transport::GroupId;
 
-use super::Bridge;
+use super::MemberClient;
 use crate::accounts::Principal;
 use crate::api::{Call, FIRST_GROUP, Refusal};
 use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
@@ -26,7 +26,7 @@ use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
 /// Dropping a call ends the wait. A write that is on its way may still be applied.
 #[derive(Debug)]
 pub struct Handle<E> {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     group: GroupId,
     principal: Option<Principal>,
     store: PhantomData<fn() -> E>,
@@ -34,8 +34,8 @@ pub struct Handle<E> {
 
 impl<E: LeaderState> Handle<E> {
     /// Addresses group 0.
-    pub const fn new(bridge: Arc<Bridge>) -> Self {
-        Self { bridge, group: FIRST_GROUP, principal: None, store: PhantomData }
+    pub const fn new(member_client: Arc<MemberClient>) -> Self {
+        Self { member_client, group: FIRST_GROUP, principal: None, store: PhantomData }
     }
 
     /// Addresses another group.
@@ -83,7 +83,7 @@ impl<E: LeaderState> Handle<E> {
 
         let deadline = Instant::now() + PATIENCE;
         loop {
-            match self.bridge.ask(call.clone()).await {
+            match self.member_client.ask(call.clone()).await {
                 Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
                 Err(Refusal::Busy | Refusal::NoLeader | Refusal::NeverProposed) if Instant::now() < deadline => {}
                 Err(refusal) => return Err(refusal),
@@ -96,7 +96,7 @@ impl<E: LeaderState> Handle<E> {
 impl<E> Clone for Handle<E> {
     fn clone(&self) -> Self {
         Self {
-            bridge: Arc::clone(&self.bridge),
+            member_client: Arc::clone(&self.member_client),
             group: self.group,
             principal: self.principal.clone(),
             store: PhantomData,

@@ -35,7 +35,7 @@ use crate::formation::{
     Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
-use crate::handle::Bridge;
+use crate::handle::MemberClient;
 use crate::system::{self, MemberRecord};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +55,7 @@ pub(super) struct Responder {
     members: Mutex<Vec<MemberRecord>>,
     /// Passes the announcements of other founders to [`Bootstrap::form`].
     received: mpsc::Sender<Announcement>,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     /// Whether this member was removed. It then knows neither the current members nor whether its cluster exists.
     is_removed: bool,
     losses: Mutex<Losses>,
@@ -72,13 +72,16 @@ struct Losses {
 
 impl Responder {
     /// Returns a responder, and the channel of the announcements that it receives before this member is formed.
-    pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
+    pub(super) fn new(
+        identity: &Identity,
+        member_client: Arc<MemberClient>,
+    ) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
         let (received, announcements) = mpsc::channel(ANNOUNCEMENTS_MAX);
         let responder = Self {
             announcement: Mutex::new(announcement(identity)),
             members: Mutex::default(),
             received,
-            bridge,
+            member_client,
             is_removed: identity.removed,
             losses: Mutex::default(),
         };
@@ -159,7 +162,7 @@ impl Responder {
         let Replace { name, disk, peer_addr, .. } = request;
         let call = Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr };
         let needs_leader = false;
-        let result = self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        let result = self.member_client.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
         match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
@@ -213,7 +216,7 @@ impl Responder {
         };
         let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
         let needs_leader = false;
-        let result = self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        let result = self.member_client.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
         match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
@@ -508,14 +511,14 @@ mod tests {
     use crate::handle::{Port, PortError};
 
     /// A member that answers every call with this refusal.
-    struct Refuses(std::sync::Weak<Bridge>, Refusal);
+    struct Refuses(std::sync::Weak<MemberClient>, Refusal);
 
     impl Port for Refuses {
         fn request(&self, request: MemberRequest) -> Result<(), PortError> {
-            if let (MemberRequest::Call { id, .. }, Some(bridge)) = (request, self.0.upgrade()) {
+            if let (MemberRequest::Call { id, .. }, Some(member_client)) = (request, self.0.upgrade()) {
                 let result = Err(self.1.clone());
                 assert!(
-                    bridge
+                    member_client
                         .deliver(Output::Reply { id, header: Header::default(), result, timeline: Default::default() })
                         .is_none()
                 );
@@ -529,10 +532,10 @@ mod tests {
     }
 
     async fn response(refusal: Refusal, request: Request) -> Response {
-        let bridge = Arc::new(Bridge::default());
-        bridge.connect(Box::new(Refuses(Arc::downgrade(&bridge), refusal)));
+        let member_client = Arc::new(MemberClient::default());
+        member_client.connect(Box::new(Refuses(Arc::downgrade(&member_client), refusal)));
         let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
-        let (responder, _announcements) = Responder::new(&identity, bridge);
+        let (responder, _announcements) = Responder::new(&identity, member_client);
         responder.answer(Some(request)).await
     }
 

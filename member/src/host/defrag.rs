@@ -12,19 +12,24 @@ use prometheus_client::metrics::histogram::Histogram;
 use triune_storage::{Defragmentation, Disk, DiskError, LsmStore, RedbStore, StoreError};
 
 use crate::api::{DEFRAGMENT_CALLS_MAX, Header, Output, Refusal, Reply, RequestId};
-use crate::handle::Bridge;
+use crate::handle::MemberClient;
 
 /// A call that waits for a defragmentation.
 #[derive(Debug)]
 pub(super) struct Caller {
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) member_client: Arc<MemberClient>,
     pub(super) id: RequestId,
     pub(super) header: Header,
 }
 
 impl Caller {
     fn answer(self, result: Result<Reply, Refusal>) {
-        self.bridge.deliver(Output::Reply { id: self.id, header: self.header, result, timeline: Default::default() });
+        self.member_client.deliver(Output::Reply {
+            id: self.id,
+            header: self.header,
+            result,
+            timeline: Default::default(),
+        });
     }
 }
 

@@ -41,7 +41,7 @@ use super::{free_space, memory};
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::with_causes;
 use crate::handle::clock::{boot_time, wall_ms};
-use crate::handle::{Bridge, Port as _, Pulse};
+use crate::handle::{MemberClient, Port as _, Pulse};
 use crate::machine::Member;
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::sizes::backlog_bytes_max;
@@ -139,7 +139,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
         sink: Arc::new(services),
     };
     let transport = network.bind(binding).await.map_err(anyhow::Error::from_boxed)?;
-    host.bridge.connect_transport(&transport);
+    host.member_client.connect_transport(&transport);
     // The transport stops reading while the driver's queue is full. The driver resumes it when there is room.
     let weak_transport = Arc::downgrade(&transport);
     driver.on_room(move || {
@@ -169,11 +169,16 @@ impl Lifecycle {
     /// Forms or joins the cluster if that is still needed, opens the data directory, and starts the member.
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
         self.check_archive().await?;
-        let Host { settings, stores, disk, identity, bridge, services, metrics, .. } = &mut self.host;
+        let Host { settings, stores, disk, identity, member_client, services, metrics, .. } = &mut self.host;
         data_dir::record_stores(&**disk, identity, stores)?;
-        let (responder, mut announcements) = Responder::new(identity, Arc::clone(bridge));
+        let (responder, mut announcements) = Responder::new(identity, Arc::clone(member_client));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
-        self.tasks.spawn(watch_ready(Arc::clone(bridge), Arc::clone(&self.transport), Arc::clone(metrics), ready));
+        self.tasks.spawn(watch_ready(
+            Arc::clone(member_client),
+            Arc::clone(&self.transport),
+            Arc::clone(metrics),
+            ready,
+        ));
 
         let transport = &self.transport;
         let stop = self.stop.clone();
@@ -237,7 +242,7 @@ impl Lifecycle {
         Formed { identity, members }: Formed,
         stored: Stored,
     ) -> Result<(), End> {
-        let Host { settings, disk, bridge, port, metrics, .. } = &self.host;
+        let Host { settings, disk, member_client, port, metrics, .. } = &self.host;
         self.transport.set_cluster(ClusterId(identity.cluster));
         // A member that has just joined has no member table on disk, only the one from the answer to its request.
         let known = if stored.members.is_empty() { members } else { stored.members };
@@ -245,18 +250,18 @@ impl Lifecycle {
         peers.add_founders(&identity, settings);
         peers.set_members(&known);
         // The observers start with what the disk holds. The member reports only what changes from there.
-        bridge.deliver(Output::Members(known));
+        member_client.deliver(Output::Members(known));
 
         let boot = random_id().map_err(End::Refused)?;
         let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
-        bridge.update_topology(|topology| {
+        member_client.update_topology(|topology| {
             topology.cluster_id = identity.cluster;
             topology.node = NodeId(identity.disk);
         });
         let member = Member::recover(config, boot_time()).map_err(|error| member_failed(&error, self.alone))?;
         // The APIs need the users before the first change, and even if no quorum is ever reached.
         let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
-        bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
+        member_client.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
         let store = StoreThread::spawn(
             settings,
@@ -266,10 +271,10 @@ impl Lifecycle {
             self.signals.corrupt.clone(),
         );
         let store = self.store.insert(store.map_err(End::Refused)?);
-        bridge.connect_files(store.file_jobs());
+        member_client.connect_files(store.file_jobs());
 
         let outputs = Outputs {
-            bridge: Arc::clone(bridge),
+            member_client: Arc::clone(member_client),
             jobs: store.jobs(),
             port: port.clone(),
             metrics: Arc::clone(metrics),
@@ -284,16 +289,16 @@ impl Lifecycle {
         port.set(driver.clone());
         self.driver = Some(driver);
 
-        self.tasks.spawn(watch_turns(port.clone(), bridge.watchdog().watch("the member".into())));
-        bridge.watchdog().arm();
+        self.tasks.spawn(watch_turns(port.clone(), member_client.watchdog().watch("the member".into())));
+        member_client.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone()));
-        self.tasks.spawn(review_peers(peers, Arc::clone(bridge)));
+        self.tasks.spawn(review_peers(peers, Arc::clone(member_client)));
         self.tasks.spawn(memory::run(settings.memory, port.clone()));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
-        let bridge = Arc::clone(bridge);
+        let member_client = Arc::clone(member_client);
         let groups = settings.groups;
-        self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });
+        self.tasks.spawn(async move { member_client.follow_catch_up(groups).await });
         if let Some(archiver) = self.archiver.take() {
             self.tasks.spawn(archiver.run(ClusterId(identity.cluster), log, self.signals.fatal.clone()));
         }
@@ -315,7 +320,7 @@ impl Lifecycle {
             Some(reason) = failures.next() => Some(reason),
             _ = self.stop.wait_for(|stop| *stop) => None,
             _ = driver.exited() => None,
-            group = repairable_corruption(&self.signals, &self.host.bridge, &*self.transport) => {
+            group = repairable_corruption(&self.signals, &self.host.member_client, &*self.transport) => {
                 corrupt = Some(group);
                 None
             }
@@ -362,7 +367,7 @@ impl Lifecycle {
     /// Reports "not ready", stops accepting connections and transfers leadership.
     async fn drain(&self, driver: &DriverHandle<Request>) {
         tracing::info!("shutting down: transferring leadership and finishing requests");
-        self.host.bridge.begin_closing();
+        self.host.member_client.begin_closing();
         self.host.closing.send_replace(true);
         for service in &self.host.services {
             service.begin_stop();
@@ -397,14 +402,14 @@ impl Lifecycle {
         let disk = Arc::clone(&self.host.disk);
         tokio::task::spawn_blocking(move || data_dir::mark_removed(&*disk)).await??;
         tracing::info!("this member was removed from the cluster; shutting down");
-        self.host.bridge.begin_closing();
+        self.host.member_client.begin_closing();
         let _stopped = timeout(LEAVE_DELAY, self.stop.wait_for(|stop| *stop)).await;
         Ok(())
     }
 
     /// Stops all parts. A graceful shutdown makes accepted writes durable; any other writes nothing.
     async fn end(&mut self, graceful: bool) -> Option<DriverExit> {
-        self.host.bridge.begin_closing();
+        self.host.member_client.begin_closing();
         self.host.closing.send_replace(true);
         if graceful {
             let closed = async { while self.host.servers.join_next().await.is_some() {} };
@@ -427,7 +432,7 @@ impl Lifecycle {
             let stopping = tokio::task::spawn_blocking(move || store.stop(graceful));
             let _panicked = stopping.await;
         }
-        self.host.bridge.close();
+        self.host.member_client.close();
         self.host.servers.shutdown().await;
         self.transport.shutdown(if graceful { FLUSH_MS } else { 0 }).await;
         self.tasks.shutdown().await;
@@ -441,7 +446,7 @@ impl Lifecycle {
 ///
 /// Members that decided at the same time would each count on the other's copy and vote. So they take turns, by the time
 /// of day. Clock skew can cost only availability, because a repair deletes nothing.
-async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &dyn Transport) -> GroupId {
+async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, transport: &dyn Transport) -> GroupId {
     let mut corrupt = signals.corrupt.subscribe();
     let mut attempts = 0_u64;
     loop {
@@ -454,7 +459,7 @@ async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &d
         let round = now_ms / REPAIR_ROUND_MS + 1;
         sleep(Duration::from_millis(round * REPAIR_ROUND_MS - now_ms)).await;
 
-        let topology = bridge.topology().borrow().clone();
+        let topology = member_client.topology().borrow().clone();
         let serves = |peer: NodeId| {
             peer != topology.node && transport.is_connected(peer) && !topology.out_of_service.contains(&peer)
         };
@@ -475,7 +480,7 @@ async fn repairable_corruption(signals: &Signals, bridge: &Bridge, transport: &d
             tracing::error!(%group, "serving from a corrupt state file until another member leads and none is repairing");
             if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
                 for led in topology.led() {
-                    bridge.tell(|| Request::Resign(led)).await;
+                    member_client.tell(|| Request::Resign(led)).await;
                 }
             }
         }
@@ -493,11 +498,11 @@ async fn send_wall_clock(port: MemberPort) {
 }
 
 /// Every second, connects and disconnects the peers that the member table lacks, or has at another address.
-async fn review_peers(peers: Arc<Peers>, bridge: Arc<Bridge>) {
+async fn review_peers(peers: Arc<Peers>, member_client: Arc<MemberClient>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
-        let leader = bridge.topology().borrow().leader;
+        let leader = member_client.topology().borrow().leader;
         peers.answer_inbound(leader);
         peers.expire();
     }
@@ -519,7 +524,12 @@ async fn watch_turns(port: MemberPort, pulse: Pulse) {
 }
 
 /// Calls `ready` when the member serves. Until then, periodically logs why it does not.
-async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, metrics: Arc<Metrics>, ready: OnReady) {
+async fn watch_ready(
+    member_client: Arc<MemberClient>,
+    transport: Arc<dyn Transport>,
+    metrics: Arc<Metrics>,
+    ready: OnReady,
+) {
     let mut ticks = interval(READY_POLL_INTERVAL);
     let mut log = interval(READY_LOG_INTERVAL);
     // The first tick is due at once.
@@ -527,14 +537,14 @@ async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, metrics
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                if bridge.not_ready().await.is_none()
-                    && let Some((header, _)) = bridge.status().await
+                if member_client.not_ready().await.is_none()
+                    && let Some((header, _)) = member_client.status().await
                 {
                     return ready(ClusterId(header.cluster_id));
                 }
             }
             _ = log.tick() => {
-                let reason = bridge.not_ready().await.unwrap_or("ready");
+                let reason = member_client.not_ready().await.unwrap_or("ready");
                 let lost = transport.peers().into_iter().filter(|peer| !peer.connected);
                 let lost = lost.map(|peer| match peer.last_error {
                     Some(error) => format!("{} ({error})", peer.addr),

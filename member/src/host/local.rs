@@ -44,7 +44,7 @@ impl<T> LocalCluster<T> {
     /// Returns the place of group 0's leader in [`Self::members`], if one of them knows that it leads.
     pub fn leader(&self) -> Option<usize> {
         self.members.iter().position(|(member, _)| {
-            let topology = member.bridge().topology();
+            let topology = member.member_client().topology();
             let topology = topology.borrow();
             topology.leader == Some(topology.node)
         })

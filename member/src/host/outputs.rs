@@ -1,9 +1,9 @@
 //! Executes the outputs of the member's core. The driver calls [`Outputs`] for each, in order.
 //!
-//! An output first goes to the bridge, which takes replies for their callers and shows the rest to the observers. What
+//! An output first goes to the member client, which takes replies for their callers and shows the rest to the observers. What
 //! is left becomes a job for the store thread, a change of the [`Topology`] or of the peers, or a signal to `lifecycle`.
 //!
-//! The *bridge* connects the member to the tasks of the process, and *observers* are the parts that follow its outputs.
+//! The *member client* connects the member to the tasks of the process, and *observers* are the parts that follow its outputs.
 //! The *store thread* writes the state files. A *hosted service*, such as the cache's, keeps data outside the log. It
 //! observes the leases, and copies that data when the leadership is handed over.
 
@@ -21,7 +21,7 @@ use super::peers::Peers;
 use super::port::MemberPort;
 use super::store_thread::{Job, Jobs};
 use crate::api::{FIRST_GROUP, Fatal, Output, Reply, Request};
-use crate::handle::{Bridge, Port as _, Topology};
+use crate::handle::{MemberClient, Port as _, Topology};
 use crate::store::{self, Input};
 use crate::system::MemberRecord;
 
@@ -36,7 +36,7 @@ pub(super) struct Signals {
 
 /// The receivers of the outputs. It runs inside the member's turn, so it must not block.
 pub(super) struct Outputs {
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) member_client: Arc<MemberClient>,
     pub(super) jobs: Jobs,
     pub(super) port: MemberPort,
     pub(super) metrics: Arc<Metrics>,
@@ -51,7 +51,7 @@ impl OutputSink<Output> for Outputs {
             // Rows count from when they are applied, up to one flush before the file grows for them.
             status.db_bytes_in_use = status.db_bytes_in_use.min(status.db_bytes);
         }
-        let Some(output) = self.bridge.deliver(output) else { return };
+        let Some(output) = self.member_client.deliver(output) else { return };
         match output {
             // These concern only observers, and there may be none.
             Output::Store { .. }
@@ -61,24 +61,24 @@ impl OutputSink<Output> for Outputs {
             | Output::Disconnected(_) => {}
             // No hosted service has taken this, so nothing needs to be copied.
             Output::HandOver { group, epoch, candidates } => {
-                let bridge = Arc::clone(&self.bridge);
+                let member_client = Arc::clone(&self.member_client);
                 let to = candidates.first().copied();
-                tokio::spawn(async move { bridge.tell(|| Request::HandedOver { group, epoch, to }).await });
+                tokio::spawn(async move { member_client.tell(|| Request::HandedOver { group, epoch, to }).await });
             }
             Output::Offload { group, job } => offload(self.port.clone(), group, job),
             Output::Flush(flush) => self.jobs.push(Job::Flush(flush)),
             Output::Snapshot { group, op } => self.jobs.push(Job::Snapshot { group, op }),
             Output::OpenGroup(group) => self.jobs.push(Job::Open(group)),
             Output::DeleteGroup(group) => self.jobs.push(Job::Delete(group)),
-            Output::Placement(table) => self.bridge.update_topology(|topology| topology.placement = table),
+            Output::Placement(table) => self.member_client.update_topology(|topology| topology.placement = table),
             Output::Leader { group, leader } => {
-                self.bridge.update_topology(|topology| {
+                self.member_client.update_topology(|topology| {
                     topology.heard_leaders.insert(group, leader);
                 });
             }
             Output::Hosting { group, is_hosted } => {
                 tracing::info!(%group, is_hosted, "this member's part in a data group has changed");
-                self.bridge.update_topology(|Topology { hosted, .. }| {
+                self.member_client.update_topology(|Topology { hosted, .. }| {
                     if is_hosted {
                         hosted.insert(group);
                     } else {
@@ -88,18 +88,18 @@ impl OutputSink<Output> for Outputs {
             }
             Output::Role { group, role, leader, epoch } if group != FIRST_GROUP => {
                 tracing::debug!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
-                self.bridge.update_topology(|topology| {
+                self.member_client.update_topology(|topology| {
                     topology.other_leaders.insert(group, leader);
                 });
             }
             Output::Role { group, role, leader, epoch } => {
                 tracing::info!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
-                self.bridge.update_topology(|topology| {
+                self.member_client.update_topology(|topology| {
                     topology.leader = leader;
                     topology.epoch = epoch;
                 });
             }
-            Output::Following { group, is_following } => self.bridge.update_topology(|topology| {
+            Output::Following { group, is_following } => self.member_client.update_topology(|topology| {
                 if is_following {
                     topology.not_following.remove(&group);
                 } else {
@@ -108,19 +108,21 @@ impl OutputSink<Output> for Outputs {
             }),
             Output::Members(members) => {
                 let described = describe(&members);
-                if described != describe(&self.bridge.topology().borrow().members) {
+                if described != describe(&self.member_client.topology().borrow().members) {
                     tracing::info!(members = described, "member table updated");
                 }
                 self.peers.set_members(&members);
-                self.bridge.update_topology(|topology| topology.members = members);
+                self.member_client.update_topology(|topology| topology.members = members);
             }
             Output::Defragment { id, header } => {
-                self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
+                self.jobs.push(Job::Defragment(Caller { member_client: Arc::clone(&self.member_client), id, header }));
             }
-            Output::ShortOfSpace(groups) => self.bridge.update_topology(|topology| topology.short = groups),
-            Output::Stuck(nodes) => self.bridge.update_topology(|topology| topology.stuck = nodes),
-            Output::Slow(nodes) => self.bridge.update_topology(|topology| topology.slow = nodes),
-            Output::OutOfService(nodes) => self.bridge.update_topology(|topology| topology.out_of_service = nodes),
+            Output::ShortOfSpace(groups) => self.member_client.update_topology(|topology| topology.short = groups),
+            Output::Stuck(nodes) => self.member_client.update_topology(|topology| topology.stuck = nodes),
+            Output::Slow(nodes) => self.member_client.update_topology(|topology| topology.slow = nodes),
+            Output::OutOfService(nodes) => {
+                self.member_client.update_topology(|topology| topology.out_of_service = nodes)
+            }
             Output::Farewell { node, addr } => self.peers.keep_removed(node, &addr),
             Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));

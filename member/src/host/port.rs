@@ -1,9 +1,9 @@
-//! Passes requests from the bridge and the store thread to the member's driver.
+//! Passes requests from the member client and the store thread to the member's driver.
 //!
 //! The client listeners open before the member runs. Until then, calls fail with `Refusal::NoLeader`, as they do
 //! without a quorum.
 //!
-//! The *bridge* carries the calls of the process's tasks, and the *store thread* writes the state files. The *driver*
+//! The *member client* carries the calls of the process's tasks, and the *store thread* writes the state files. The *driver*
 //! steps the member's core. A `Port` here is the driver's input queue, not a network port.
 
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use triune_consensus::driver::{DriverHandle, DriverStats, RequestError};
 
 use crate::api::Request;
-use crate::handle::{Bridge, Port, PortError};
+use crate::handle::{MemberClient, Port, PortError};
 
 /// A handle to a driver that may not be running yet. Clones refer to the same driver.
 #[derive(Clone, Debug)]
@@ -20,10 +20,10 @@ pub(super) struct MemberPort {
 }
 
 impl MemberPort {
-    /// Connects `bridge` now; [`Self::set`] supplies the driver later.
-    pub(super) fn connect(bridge: &Bridge) -> Self {
+    /// Connects `member_client` now; [`Self::set`] supplies the driver later.
+    pub(super) fn connect(member_client: &MemberClient) -> Self {
         let port = Self { driver: Arc::default() };
-        bridge.connect(Box::new(port.clone()));
+        member_client.connect(Box::new(port.clone()));
         port
     }
 
@@ -57,8 +57,8 @@ mod tests {
 
     #[tokio::test]
     async fn calls_get_no_leader_before_the_member_starts() {
-        let bridge = Bridge::default();
-        let _port = MemberPort::connect(&bridge);
-        assert_eq!(bridge.ask(Call::Health).await, Err(Refusal::NoLeader));
+        let member_client = MemberClient::default();
+        let _port = MemberPort::connect(&member_client);
+        assert_eq!(member_client.ask(Call::Health).await, Err(Refusal::NoLeader));
     }
 }

@@ -18,13 +18,13 @@ use tokio::time::timeout;
 use triune_transport::{NodeId, Service, ServiceId};
 
 use super::setup::Host;
-use crate::handle::Bridge;
+use crate::handle::MemberClient;
 
 /// One member's end of requests between members. A request is repeated until it is answered, so it may be served twice.
 #[derive(Debug)]
 pub struct Relay {
     service: ServiceId,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     next_id: AtomicU64,
     /// The requests of this member that have no response yet. Each gets its responses and echoes.
     unanswered: Mutex<BTreeMap<u64, mpsc::UnboundedSender<Frame>>>,
@@ -54,10 +54,16 @@ impl Relay {
         // A response to an earlier run of this member must not answer a new request.
         let first_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let (inbox, requests) = mpsc::channel(REQUESTS_MAX);
-        let bridge = Arc::clone(host.bridge());
+        let member_client = Arc::clone(host.member_client());
         let requests = Mutex::new(Some(requests));
-        let relay =
-            Arc::new(Self { service, bridge, next_id: first_id.into(), unanswered: Mutex::default(), inbox, requests });
+        let relay = Arc::new(Self {
+            service,
+            member_client,
+            next_id: first_id.into(),
+            unanswered: Mutex::default(),
+            inbox,
+            requests,
+        });
         host.route(service, relay.clone());
         relay
     }
@@ -130,7 +136,7 @@ impl Relay {
     }
 
     fn send(&self, to: NodeId, frame: &Frame) {
-        if let Some(transport) = self.bridge.transport() {
+        if let Some(transport) = self.member_client.transport() {
             let _asked_again_if_lost =
                 transport.send(to, self.service.channel, self.service.frame(&frame.encode_to_vec()));
         }

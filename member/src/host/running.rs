@@ -12,19 +12,19 @@ use triune_transport::{ClusterId, Network};
 use super::end::End;
 use super::lifecycle;
 use super::setup::Host;
-use crate::handle::Bridge;
+use crate::handle::MemberClient;
 
 impl Host {
     /// Runs the member in a task of its own. It forms or joins its cluster there.
     pub fn start(self, network: impl Network + 'static) -> Running {
-        let bridge = Arc::clone(self.bridge());
+        let member_client = Arc::clone(self.member_client());
         let (stop, stopped) = watch::channel(false);
         let (ready, is_ready) = watch::channel(false);
         let on_ready = move |_| {
             let _nobody_waits = ready.send(true);
         };
         let task = tokio::spawn(async move { self.run(&network, stopped, on_ready).await });
-        Running { bridge, stop, is_ready, task }
+        Running { member_client, stop, is_ready, task }
     }
 
     /// Runs the member until `stop` becomes true or it fails. Calls `ready` once, when it starts serving.
@@ -54,14 +54,14 @@ impl Host {
 #[derive(Debug)]
 #[must_use = "dropping it stops the member"]
 pub struct Running {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     stop: watch::Sender<bool>,
     is_ready: watch::Receiver<bool>,
     task: JoinHandle<End>,
 }
 
 impl Running {
-    /// Waits until the member is [ready](Bridge::not_ready). A new cluster needs all its founders to be started.
+    /// Waits until the member is [ready](MemberClient::not_ready). A new cluster needs all its founders to be started.
     ///
     /// # Errors
     /// Why the member has ended before that.
@@ -78,8 +78,8 @@ impl Running {
     }
 
     /// Returns the way to all stores, and to the member itself.
-    pub const fn bridge(&self) -> &Arc<Bridge> {
-        &self.bridge
+    pub const fn member_client(&self) -> &Arc<MemberClient> {
+        &self.member_client
     }
 
     /// Transfers the member's leaderships, makes its writes durable, and waits until it has ended.

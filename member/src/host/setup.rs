@@ -1,6 +1,6 @@
 //! A member before its start: its directory is locked, and its stores and ports are being added.
 //!
-//! A program calls `Host::open`, adds its stores, servers and services, and then starts the member. The *bridge*
+//! A program calls `Host::open`, adds its stores, servers and services, and then starts the member. The *member client*
 //! carries the calls of those parts to the member. A *hosted service* keeps data outside the log, so the start and the
 //! shutdown wait for it.
 
@@ -20,7 +20,7 @@ use super::metrics::Metrics;
 use super::port::MemberPort;
 use super::settings::{ArchiveSettings, Settings};
 use super::{data_dir, restore};
-use crate::handle::{Bridge, Handle, PlainHandle};
+use crate::handle::{Handle, MemberClient, PlainHandle};
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
 use crate::store::{LeaderState, Plain, PlainStore};
@@ -58,7 +58,7 @@ pub struct Host {
     /// The data directory. It stays locked while this exists.
     pub(super) disk: Arc<dyn Disk>,
     pub(super) identity: Identity,
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) member_client: Arc<MemberClient>,
     pub(super) port: MemberPort,
     pub(super) metrics: Arc<Metrics>,
     /// Sending `true` closes the client ports.
@@ -90,7 +90,7 @@ impl Host {
     pub async fn open_until(settings: Settings, stop: &watch::Receiver<bool>) -> Result<Self, End> {
         let disk = data_dir::with_disk_mode(data_dir::lock(&settings.data_dir, stop).await?, &settings);
         let identity = data_dir::identity(&*disk, &settings)?;
-        let bridge = Arc::new(Bridge::new(settings.limits.clone()));
+        let member_client = Arc::new(MemberClient::new(settings.limits.clone()));
         let MemberLimits { request_bytes_max, quota_bytes, free_bytes_min, .. } = MemberLimits::default();
         Ok(Self {
             request_bytes_max,
@@ -105,8 +105,8 @@ impl Host {
             stores: StoreList::default(),
             disk,
             identity,
-            port: MemberPort::connect(&bridge),
-            bridge,
+            port: MemberPort::connect(&member_client),
+            member_client,
             metrics: Arc::default(),
             closing: watch::Sender::new(false),
             servers: JoinSet::new(),
@@ -129,7 +129,7 @@ impl Host {
     /// As [`StoreList::with`].
     pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
         self.stores = self.stores.clone().with::<E>(settings);
-        Handle::new(Arc::clone(&self.bridge))
+        Handle::new(Arc::clone(&self.member_client))
     }
 
     /// Adds the plain store `S`, and returns the way to call it. All members of a cluster must add the same stores.
@@ -177,8 +177,8 @@ impl Host {
     }
 
     /// Returns the way to all stores, and to the member itself.
-    pub const fn bridge(&self) -> &Arc<Bridge> {
-        &self.bridge
+    pub const fn member_client(&self) -> &Arc<MemberClient> {
+        &self.member_client
     }
 
     /// Returns what the member was opened with.
@@ -219,7 +219,7 @@ impl Host {
         for service in &mut self.services {
             service.close(None).await;
         }
-        self.bridge.close();
+        self.member_client.close();
         self.servers.shutdown().await;
     }
 }

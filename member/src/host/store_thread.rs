@@ -169,7 +169,7 @@ impl StoreThread {
         self.jobs.as_deref().cloned().expect("it was not stopped")
     }
 
-    /// Returns a queue for the bridge. Unlike [`Jobs`], it does not keep the threads running.
+    /// Returns a queue for the member client. Unlike [`Jobs`], it does not keep the threads running.
     pub(super) fn file_jobs(&self) -> FileJobs {
         let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
         Box::new(move |job| {

@@ -67,7 +67,7 @@ impl Forward {
     }
 }
 
-/// What the members without a replica of a data group need to know of it. See `edge/placement/gossip.rs`.
+/// What the members without a replica of a data group need to know of it. See `frontend/placement/gossip.rs`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct LeaderGossip {
     /// The term in which the sender leads.
@@ -93,7 +93,7 @@ pub(crate) struct LeaderGossip {
     pub(crate) replica: u64,
 }
 
-/// One step of a cut. See `order/cut.rs`.
+/// One step of a cut. See `replicator/cut.rs`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct CutFrame {
     /// A random number that names the attempt.

@@ -4,31 +4,31 @@
 //!      frames, log writes                            calls
 //!             │                                        │
 //!       ┌─────▼─────┐       commands, reads      ┌─────▼─────┐
-//!       │   order   │◀───────────────────────────┤   edge    │
+//!       │   order   │◀───────────────────────────┤   frontend    │
 //!       │ a replica │      ┌──────────────┐      │  a lane   │
 //!       │ per group ├─────▶│    state     ├─────▶│ per group │
 //!       └───────────┘      │ groups, each │      └───────────┘
 //!               entries    │ with stores  │    answers
 //!                          └──────────────┘
 //! ```
-//! The *edge* keeps the clients' calls, the *order* machine runs consensus, and the *state* machine applies entries. They
+//! The *frontend* keeps the clients' calls, the *order* machine runs consensus, and the *state* machine applies entries. They
 //! meet only in the inboxes of `queues.rs`. This file builds them, and routes each input to the right inbox.
 //!
 //! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A *turn* is
 //! any number of calls of `step`, followed by one of `idle`, in which the machines send what they have gathered.
 //!
-//! A *group* is one replicated log with its stores, and a *lane* holds the edge's calls to one group. Group 0 has the
+//! A *group* is one replicated log with its stores, and a *lane* holds the frontend's calls to one group. Group 0 has the
 //! member table. Every member has the *global groups*, but only some have a *data group*. A group's *rows* are its
 //! state on disk, and its *mark* is the row that says how far the log is applied. A member votes under the ID of its
 //! *disk*.
 
 mod config;
 pub(crate) mod data_log;
-mod edge;
 pub(crate) mod forward;
-mod order;
+mod frontend;
 mod peer_status;
 mod queues;
+mod replicator;
 mod state;
 
 use std::collections::BTreeMap;
@@ -52,19 +52,19 @@ use crate::system::{MemberRecord, first_records};
 use crate::users::{Accounts, UserStore};
 pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use data_log::DataLog;
-use edge::{Edge, EdgeConfig};
 use forward::Forward;
-use order::{Clocks, Factory, Order};
-use queues::{Effects, Queues, ToClock, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use frontend::{Frontend, FrontendConfig};
+use queues::{Effects, Queues, ToClock, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn};
+use replicator::{Clocks, Factory, Replicator};
 pub(crate) use state::Replay;
 use state::{Local, State};
 
 /// Everything that a member decides. The host does the I/O.
 #[derive(Debug)]
 pub struct Member {
-    order: Order,
+    replicator: Replicator,
     state: State,
-    edge: Edge,
+    frontend: Frontend,
     queues: Queues,
     activity: Activity,
     /// Set once the member has stopped.
@@ -83,14 +83,14 @@ enum Activity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "see the module's diagram")]
 pub enum Part {
-    Order,
+    Replicator,
     State,
-    Edge,
+    Frontend,
 }
 
 impl Part {
     /// All machines, in the order in which they end a turn.
-    pub const ALL: [Self; 3] = [Self::Edge, Self::Order, Self::State];
+    pub const ALL: [Self; 3] = [Self::Frontend, Self::Replicator, Self::State];
 }
 
 /// Why a member cannot be rebuilt from its disk.
@@ -120,7 +120,7 @@ impl Member {
         // The latest time that a leader has stamped on an applied entry. The member's clock must not start behind it.
         let last_time = stored.iter().map(|group| group.mark.time()).max_by_key(|time| time.log_ms).unwrap_or_default();
         let stamp_ms = last_time.log_ms;
-        let edge = Edge::new(edge_config(&config, groups));
+        let frontend = Frontend::new(frontend_config(&config, groups));
         let MemberConfig {
             cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, others, ..
         } = config;
@@ -183,8 +183,8 @@ impl Member {
         if limits.is_read_only {
             clocks.stop_at(last_time);
         }
-        let order = Order::new(now, boot, replica, factory, clocks);
-        Ok(Self { order, state, edge, queues, activity: Activity::Nothing, fatal: None })
+        let replicator = Replicator::new(now, boot, replica, factory, clocks);
+        Ok(Self { replicator, state, frontend, queues, activity: Activity::Nothing, fatal: None })
     }
 
     /// Puts an input into the inbox of the machine that it concerns.
@@ -209,11 +209,11 @@ impl Member {
         }
         let turn = &mut Turn { now, queues: &mut self.queues, out };
         match part {
-            Part::Order => {
-                let Some(message) = turn.queues.order.pop_front() else { return false };
-                let is_report = matches!(message, ToOrder::PeerStatus(..));
+            Part::Replicator => {
+                let Some(message) = turn.queues.replicator.pop_front() else { return false };
+                let is_report = matches!(message, ToReplicator::PeerStatus(..));
                 self.activity = self.activity.max(if is_report { Activity::OnlyPeerStatus } else { Activity::Other });
-                self.order.step(turn, message);
+                self.replicator.step(turn, message);
             }
             // A large entry is applied in slices, over several turns, and no message may see a part of it.
             // `State::idle` applies the next slice.
@@ -223,10 +223,10 @@ impl Member {
                 self.activity = Activity::Other;
                 self.state.step(turn, message);
             }
-            Part::Edge => {
-                let Some(message) = turn.queues.edge.pop_front() else { return false };
+            Part::Frontend => {
+                let Some(message) = turn.queues.frontend.pop_front() else { return false };
                 self.activity = Activity::Other;
-                self.edge.step(turn, message);
+                self.frontend.step(turn, message);
             }
         }
         self.stop_if_fatal(now, out);
@@ -238,14 +238,14 @@ impl Member {
         let turn = &mut Turn { now, queues: &mut self.queues, out };
         match part {
             _ if self.fatal.is_some() => {}
-            Part::Order => {
+            Part::Replicator => {
                 if let Some((group, index)) = self.state.paused_entry() {
-                    self.order.on_long_entry(now, group, index);
+                    self.replicator.on_long_entry(now, group, index);
                 }
-                self.order.idle(turn);
+                self.replicator.idle(turn);
             }
             Part::State => self.state.idle(turn),
-            Part::Edge => self.edge.idle(turn),
+            Part::Frontend => self.frontend.idle(turn),
         }
         self.stop_if_fatal(now, out);
     }
@@ -259,21 +259,21 @@ impl Member {
     /// Runs all machines until none can take another message.
     fn run(&mut self, now: Nanos, out: &mut Effects) {
         while self.fatal.is_none() && self.can_run() {
-            for part in [Part::Order, Part::State, Part::Edge] {
+            for part in [Part::Replicator, Part::State, Part::Frontend] {
                 while self.run_part(part, now, out) {}
             }
         }
     }
 
     fn can_run(&self) -> bool {
-        let Queues { order, state, edge } = &self.queues;
+        let Queues { replicator, state, frontend } = &self.queues;
         let state_can_run = !state.is_empty() && !self.state.is_mid_entry();
-        !order.is_empty() || !edge.is_empty() || state_can_run
+        !replicator.is_empty() || !frontend.is_empty() || state_can_run
     }
 
     /// Whether a machine has gathered something since its `idle` that it can send at once.
     fn wants_turn(&self) -> bool {
-        self.edge.wants_turn() || self.order.wants_turn()
+        self.frontend.wants_turn() || self.replicator.wants_turn()
     }
 
     /// Stops the member if one of its machines has failed, and tells the host once.
@@ -281,7 +281,7 @@ impl Member {
         if self.fatal.is_some() {
             return;
         }
-        let Some(fatal) = self.state.fatal.as_ref().or(self.order.fatal.as_ref()).cloned() else { return };
+        let Some(fatal) = self.state.fatal.as_ref().or(self.replicator.fatal.as_ref()).cloned() else { return };
         self.fatal = Some(fatal.clone());
         if let Fatal::Removed | Fatal::Replaced = fatal {
             self.answer_all(now, out);
@@ -293,13 +293,13 @@ impl Member {
     /// The cluster continues without this member. Every waiting call gets its result if that is known, or an error.
     fn answer_all(&mut self, now: Nanos, out: &mut Effects) {
         let turn = &mut Turn { now, queues: &mut self.queues, out };
-        while let Some(message) = turn.queues.edge.pop_front() {
-            self.edge.step(turn, message);
+        while let Some(message) = turn.queues.frontend.pop_front() {
+            self.frontend.step(turn, message);
         }
-        self.edge.stop(turn);
+        self.frontend.stop(turn);
         self.state.stop(turn);
-        for message in std::mem::take(&mut turn.queues.order) {
-            if let ToOrder::Status(id, _) | ToOrder::GroupList(id) | ToOrder::Cut(id, _) = message {
+        for message in std::mem::take(&mut turn.queues.replicator) {
+            if let ToReplicator::Status(id, _) | ToReplicator::GroupList(id) | ToReplicator::Cut(id, _) = message {
                 turn.reply(id, self.state.first().header(), Err(Refusal::Stopped));
             }
         }
@@ -317,16 +317,16 @@ impl Member {
     /// # Panics
     /// If an invariant is broken, which is a bug in this crate or in a store.
     pub fn check_invariants(&self) {
-        self.edge.check_invariants();
+        self.frontend.check_invariants();
         self.state.check_invariants();
-        for (id, replica) in self.order.views() {
+        for (id, replica) in self.replicator.views() {
             assert!(replica.commit <= replica.last.index, "group {id} has committed beyond its log");
         }
     }
 
     /// Passes a crash hint to all groups, even those that would ignore it.
     pub fn force_crash_hint(&mut self, peer: NodeId) {
-        self.queues.order.push_back(ToOrder::CrashHint { peer, except: Vec::new() });
+        self.queues.replicator.push_back(ToReplicator::CrashHint { peer, except: Vec::new() });
     }
 
     /// Returns the last position applied.
@@ -382,12 +382,12 @@ impl Member {
 
     /// Returns the views of all replicas. Those of data groups name replicas by their IDs, not by their disks.
     pub fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
-        self.order.views()
+        self.replicator.views()
     }
 
     /// Returns the number of groups that are asleep here.
     pub fn sleeping(&self) -> usize {
-        self.order.sleeping()
+        self.replicator.sleeping()
     }
 }
 
@@ -402,7 +402,7 @@ impl Machine for Member {
         }
         self.push(now, input, out);
         let earlier_effects = out.len();
-        while self.run_part(Part::Order, now, out) {}
+        while self.run_part(Part::Replicator, now, out) {}
         // A busy leader's append also commits the entries before it. Those are applied while the new ones are synced.
         let has_write = out.iter().skip(earlier_effects).any(|effect| matches!(effect, MachineEffect::Persist(_)));
         if !has_write {
@@ -441,7 +441,8 @@ impl Machine for Member {
 
     fn next_deadline(&self) -> Option<Nanos> {
         let at_once = self.wants_turn().then_some(Nanos::ZERO);
-        let deadlines = [at_once, self.order.next_deadline(), self.state.next_deadline(), self.edge.next_deadline()];
+        let deadlines =
+            [at_once, self.replicator.next_deadline(), self.state.next_deadline(), self.frontend.next_deadline()];
         deadlines.into_iter().flatten().min().filter(|_| self.fatal.is_none())
     }
 }
@@ -470,9 +471,9 @@ fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberE
     Ok(groups)
 }
 
-fn edge_config(config: &MemberConfig, groups: u32) -> EdgeConfig {
+fn frontend_config(config: &MemberConfig, groups: u32) -> FrontendConfig {
     let members = first_records(config.cluster, &config.formed);
-    EdgeConfig {
+    FrontendConfig {
         node: config.node,
         boot: config.boot,
         version_max: config.version_max,
@@ -502,24 +503,26 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
         MachineInput::Persisted { group, seq } => turn.push_replica(group, ToReplica::Persisted(seq)),
         MachineInput::Fetched { group, req, entries } => turn.push_replica(group, ToReplica::Fetched { req, entries }),
         MachineInput::Timeout => {
-            turn.queues.order.push_back(ToOrder::Timeout);
+            turn.queues.replicator.push_back(ToReplicator::Timeout);
             // While a large entry is applied, every turn brings a timeout and the state machine's inbox is not read.
             // One queued timeout is enough.
             if !matches!(turn.queues.state.back(), Some(ToState::Timeout)) {
                 turn.queues.state.push_back(ToState::Timeout);
             }
-            turn.queues.edge.push_back(ToEdge::Timeout);
+            turn.queues.frontend.push_back(ToFrontend::Timeout);
         }
         MachineInput::Link { peer, lane: Connection::Main, session, up } => {
-            turn.queues.order.push_back(ToOrder::Link { peer, session, up });
-            turn.queues.edge.push_back(ToEdge::Link { peer, up });
+            turn.queues.replicator.push_back(ToReplicator::Link { peer, session, up });
+            turn.queues.frontend.push_back(ToFrontend::Link { peer, up });
         }
         // A peer also has a second connection, for bulk data. Only the main one says whether the peer is reachable.
         MachineInput::Link { .. } => {}
         MachineInput::CrashHint { peer } => {
             // A proxy that restarts causes a hint too. A needless election is cheap, unless it loses data.
             let except = state.groups.values().filter(|group| group.stores.has_unreplicated_data());
-            turn.queues.order.push_back(ToOrder::CrashHint { peer, except: except.map(|group| group.id).collect() });
+            turn.queues
+                .replicator
+                .push_back(ToReplicator::CrashHint { peer, except: except.map(|group| group.id).collect() });
         }
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
         MachineInput::SpaceAgain => turn.queues.state.push_back(ToState::LogSpace { full: false }),
@@ -540,7 +543,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         return turn.send(from, FIRST_GROUP, &message);
     }
     if !forward::is_forward(channel, &frame) {
-        return turn.queues.order.push_back(ToOrder::Frame { from, session, frame });
+        return turn.queues.replicator.push_back(ToReplicator::Frame { from, session, frame });
     }
     let is_known = |group: GroupId| state.groups.contains_key(&group) || is_data_group(group);
     let Some((group, message)) = forward::decode(frame, state.list()).filter(|(group, _)| is_known(*group)) else {
@@ -560,14 +563,14 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
-        Forward::Status(status) => turn.queues.order.push_back(ToOrder::PeerStatus(from, status)),
-        Forward::LeaderGossip(gossip) => turn.queues.edge.push_back(ToEdge::LeaderGossip(group, from, gossip)),
+        Forward::Status(status) => turn.queues.replicator.push_back(ToReplicator::PeerStatus(from, status)),
+        Forward::LeaderGossip(gossip) => turn.queues.frontend.push_back(ToFrontend::LeaderGossip(group, from, gossip)),
         Forward::Offer(command) => {
             if state.stop_unless_understood(command.envelope.version) {
                 turn.push_lane(group, ToLane::Offered(command));
             }
         }
-        Forward::Cut(frame) => turn.queues.order.push_back(ToOrder::CutFrame(from, frame)),
+        Forward::Cut(frame) => turn.queues.replicator.push_back(ToReplicator::CutFrame(from, frame)),
         // Its only purpose is to get the farewell above.
         Forward::Leaderless => {}
         // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
@@ -580,10 +583,10 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
         Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
-            Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
+            Ok(call) => turn.queues.frontend.push_back(ToFrontend::Call { id, within, needs_leader, call }),
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
         },
-        Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
+        Request::Cancel(id) => turn.queues.frontend.push_back(ToFrontend::Cancel(id)),
         Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
         // This is the result of a store's work on another thread. A half-applied entry may wait for it while it blocks
@@ -592,9 +595,9 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Flush => turn.queues.state.push_back(ToState::Flush),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
-        Request::DiskSpace(space) => turn.queues.order.push_back(ToOrder::DiskSpace(space)),
-        Request::Memory(used) => turn.queues.order.push_back(ToOrder::Memory(used)),
-        Request::SnapshotRefused(refused) => turn.queues.order.push_back(ToOrder::SnapshotRefused(refused)),
+        Request::DiskSpace(space) => turn.queues.replicator.push_back(ToReplicator::DiskSpace(space)),
+        Request::Memory(used) => turn.queues.replicator.push_back(ToReplicator::Memory(used)),
+        Request::SnapshotRefused(refused) => turn.queues.replicator.push_back(ToReplicator::SnapshotRefused(refused)),
         Request::StoreFailed { group, corrupt } => {
             state.fail(if corrupt { Fatal::Corrupt(group) } else { Fatal::Storage })
         }
@@ -615,19 +618,21 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Unload(group) => turn.push_group(group, ToGroup::Unload),
         Request::GroupOpened { group, state } => turn.queues.state.push_back(ToState::Opened(group, state)),
         Request::GroupDeleted(group) => turn.queues.state.push_back(ToState::Deleted(group)),
-        Request::CatchingUp(groups) => turn.queues.order.push_back(ToOrder::CatchingUp(groups)),
-        Request::CaughtUp(group) => turn.queues.order.push_back(ToOrder::CaughtUp(group)),
-        Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),
+        Request::CatchingUp(groups) => turn.queues.replicator.push_back(ToReplicator::CatchingUp(groups)),
+        Request::CaughtUp(group) => turn.queues.replicator.push_back(ToReplicator::CaughtUp(group)),
+        Request::WallClock { ms, at } => {
+            turn.queues.replicator.push_back(ToReplicator::Clock(ToClock::Wall { ms, at }))
+        }
         Request::Lease { group, need } => turn.push_replica(group, ToReplica::Lease(need)),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
-        Request::Resign(_) => turn.queues.edge.push_back(ToEdge::Resign),
+        Request::Resign(_) => turn.queues.frontend.push_back(ToFrontend::Resign),
         Request::Archived { indexes, writable_until } => {
-            turn.queues.order.push_back(ToOrder::Archived(indexes));
-            turn.queues.edge.push_back(ToEdge::WritableUntil(writable_until));
+            turn.queues.replicator.push_back(ToReplicator::Archived(indexes));
+            turn.queues.frontend.push_back(ToFrontend::WritableUntil(writable_until));
         }
         Request::Fence => turn.queues.state.push_back(ToState::Fence),
-        Request::Drain => turn.queues.edge.push_back(ToEdge::Drain),
+        Request::Drain => turn.queues.frontend.push_back(ToFrontend::Drain),
     }
 }
 

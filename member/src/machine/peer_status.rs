@@ -1,4 +1,4 @@
-//! The one message in which a member reports on itself. `order/peers.rs` sends and receives it.
+//! The one message in which a member reports on itself. `replicator/peers.rs` sends and receives it.
 
 use triune_transport::{Nanos, NodeId};
 
@@ -50,7 +50,7 @@ pub(crate) struct Availability {
     pub(crate) is_repairing: bool,
 }
 
-/// What the members compare their speed by. See `order/health.rs`.
+/// What the members compare their speed by. See `replicator/health.rs`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct HealthReport {
     /// The sender's monotonic clock.
@@ -67,7 +67,7 @@ pub(crate) struct HealthReport {
     pub(crate) delay_ns: u64,
     #[prost(enumeration = "Condition", tag = "5")]
     pub(crate) condition: i32,
-    /// The member whose links the sender finds unreliable. See `order/ouster.rs`.
+    /// The member whose links the sender finds unreliable. See `replicator/ouster.rs`.
     #[prost(fixed64, optional, tag = "6")]
     pub(crate) accused_disk: Option<u64>,
     /// How often the receiver's link to the sender has ended.

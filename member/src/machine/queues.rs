@@ -1,16 +1,16 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
-//! The *edge* keeps the clients' calls, in one *lane* for each group. The *order* machine runs the consensus replicas.
+//! The *frontend* keeps the clients' calls, in one *lane* for each group. The *order* machine runs the consensus replicas.
 //! The *state* machine applies entries to the stores. The *host* is the code around them that does the I/O.
 //!
-//! Each machine has one FIFO inbox, with its own message type: [`ToEdge`], [`ToOrder`] and [`ToState`]. A message about
+//! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A message about
 //! one group is wrapped in these: [`ToLane`], [`ToReplica`] and [`ToGroup`].
 //!
 //! In production all three inboxes are emptied after every input. The simulator leaves messages in them and picks the
 //! machine that runs next.
 //!
-//! 1. `order → state` carries entries, snapshots and role changes in the order in which the replica produced them.
-//! 2. `state → edge` carries a command's answer before the progress report that includes the command.
+//! 1. `replicator → state` carries entries, snapshots and role changes in the order in which the replica produced them.
+//! 2. `state → frontend` carries a command's answer before the progress report that includes the command.
 //!
 //! A *data group* has replicas on only some members, as the *placement table* in group 0 says. *Gossip* is what members
 //! tell each other outside the logs. A group's *rows* are its state on disk, a *flush* writes them, and the *mark* is
@@ -57,9 +57,9 @@ pub(super) const STALL_MIN: Nanos = Nanos::from_millis(500);
 /// The inboxes of the three machines.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    pub(super) order: VecDeque<ToOrder>,
+    pub(super) replicator: VecDeque<ToReplicator>,
     pub(super) state: VecDeque<ToState>,
-    pub(super) edge: VecDeque<ToEdge>,
+    pub(super) frontend: VecDeque<ToFrontend>,
 }
 
 /// The time, and everything that a machine can write to during a *turn*, one run over all waiting inputs.
@@ -71,7 +71,7 @@ pub(super) struct Turn<'a> {
 
 impl Turn<'_> {
     pub(super) fn push_replica(&mut self, group: GroupId, message: ToReplica) {
-        self.queues.order.push_back(ToOrder::Replica(group, message));
+        self.queues.replicator.push_back(ToReplicator::Replica(group, message));
     }
 
     pub(super) fn push_group(&mut self, group: GroupId, message: ToGroup) {
@@ -79,7 +79,7 @@ impl Turn<'_> {
     }
 
     pub(super) fn push_lane(&mut self, group: GroupId, message: ToLane) {
-        self.queues.edge.push_back(ToEdge::Lane(group, message));
+        self.queues.frontend.push_back(ToFrontend::Lane(group, message));
     }
 
     pub(super) fn output(&mut self, output: Output) {
@@ -109,7 +109,7 @@ impl Turn<'_> {
 
 /// A message for the order machine.
 #[derive(Debug)]
-pub(super) enum ToOrder {
+pub(super) enum ToReplicator {
     Replica(GroupId, ToReplica),
     /// A peer's frame for one of the replicas, or its shared heartbeat.
     Frame {
@@ -245,7 +245,7 @@ pub(super) enum ToReplica {
     StateAtCut(Box<StateAtCut>),
     /// As the leader, get a lease.
     Lease(LeaseNeed),
-    /// Transfer the leadership to any voter. Group 0 does that through `ToEdge::Resign`.
+    /// Transfer the leadership to any voter. Group 0 does that through `ToFrontend::Resign`.
     Resign,
     /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can go on. `None` if no
     /// member has taken it.
@@ -352,7 +352,7 @@ pub(super) enum ToGroup {
     SnapshotFailed,
 }
 
-/// What a group lacks, which decides the writes that the edge refuses.
+/// What a group lacks, which decides the writes that the frontend refuses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shortage {
     /// The level of its quorum's disks.
@@ -361,9 +361,9 @@ pub(super) struct Shortage {
     pub(super) lacks_memory: bool,
 }
 
-/// A message for the edge machine.
+/// A message for the frontend machine.
 #[derive(Debug)]
-pub(super) enum ToEdge {
+pub(super) enum ToFrontend {
     Lane(GroupId, ToLane),
     Call {
         id: RequestId,
@@ -429,7 +429,7 @@ pub(super) enum GossipUpdate {
     Published(Bytes),
 }
 
-/// A message for the edge machine, about one group.
+/// A message for the frontend machine, about one group.
 #[derive(Debug)]
 pub(super) enum ToLane {
     Role(RoleState),
@@ -511,7 +511,7 @@ impl RoleState {
     }
 }
 
-/// A read on its way from the edge to the state machine.
+/// A read on its way from the frontend to the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
     /// Who gets the answer: a local call, or a peer.
@@ -532,7 +532,7 @@ pub(super) enum ReadKind {
     Digest,
 }
 
-/// What the edge knows of group 0's applied state.
+/// What the frontend knows of group 0's applied state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     pub(super) version: ClusterVersion,

@@ -124,7 +124,7 @@ impl Capacity {
 
 impl KafkaApi {
     pub(super) fn capacity(&self) -> Capacity {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let started = topology.members.iter().filter(|member| member.is_started());
         Capacity {

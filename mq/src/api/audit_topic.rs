@@ -67,7 +67,7 @@ impl KafkaApi {
             return Err(QueueError::OffsetOutOfRange.into());
         }
         // "Nothing new" would keep the reader at a member that is cut off.
-        if page.entries.is_empty() && !self.bridge.is_following(FIRST_GROUP) {
+        if page.entries.is_empty() && !self.member_client.is_following(FIRST_GROUP) {
             return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
         }
 
@@ -91,7 +91,7 @@ impl KafkaApi {
     ) -> Result<AuditPage, Rejection> {
         let kind = AuditKind::ALL.into_iter().find(|kind| *kind as i32 == partition);
         let query = AuditQuery { kind: kind.ok_or(QueueError::UnknownTopicOrPartition)?, from, bytes_max };
-        let page = AuditLog::read(&self.bridge, query, linearizable).await;
+        let page = AuditLog::read(&self.member_client, query, linearizable).await;
         page.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
     }
 }

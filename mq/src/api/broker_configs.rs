@@ -149,7 +149,7 @@ impl KafkaApi {
     }
 
     fn check_broker(&self, broker: &str) -> Result<(), Rejection> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let is_known = broker.is_empty() || topology.borrow().members.iter().any(|it| it.ordinal.to_string() == broker);
         if !is_known {
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the name must be the id of a broker, or empty"));
@@ -170,7 +170,7 @@ impl KafkaApi {
         let delay_ms = own.initial_rebalance_delay_ms;
         let timeout_ms = own.transaction_timeout_ms_max;
         // `max` looks up this member's setting of a limit.
-        let connections = self.bridge.gauges().max(limits::CONNECTIONS);
+        let connections = self.member_client.gauges().max(limits::CONNECTIONS);
         [
             ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),

@@ -61,7 +61,7 @@ impl KafkaApi {
     pub(super) fn all_holders(&self, brokers: &Brokers) -> BTreeMap<GroupId, Holders> {
         let global = self.global_groups().map(|group| (group, Some(brokers.leader_of(group).node_id)));
         let leaders = global.chain(brokers.data_leaders.clone());
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         leaders.map(|(group, leader)| (group, self.holders(&topology, group, leader, &brokers.silent))).collect()
     }
@@ -71,7 +71,7 @@ impl KafkaApi {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
         timeout(LEADER_WAIT_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
         timeout(LEADER_WAIT_MAX, self.learn_layout()).await.or(Err(Closed::NoCluster))?;
-        match timeout(LEADER_WAIT_MAX, self.bridge.topology().wait_for(has_joined)).await {
+        match timeout(LEADER_WAIT_MAX, self.member_client.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),
         }
@@ -80,7 +80,7 @@ impl KafkaApi {
     /// Lists the brokers, and chooses one for each group. Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
         let answers = self.probe_leaders().await;
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
         // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
@@ -135,7 +135,8 @@ impl KafkaApi {
     pub(super) async fn removed_lately(&self) -> Vec<i32> {
         let linearizable = false;
         let call = Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, linearizable);
-        let Ok(Some(system::MembershipReply::Ordinals(ordinals))) = self.bridge.ask(call).await.map(Reply::answer)
+        let Ok(Some(system::MembershipReply::Ordinals(ordinals))) =
+            self.member_client.ask(call).await.map(Reply::answer)
         else {
             return Vec::new();
         };
@@ -159,14 +160,14 @@ impl KafkaApi {
 
     /// Returns the group's leader, if it is known and connected.
     pub(super) fn known_leader(&self, group: GroupId) -> Option<NodeId> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
     }
 
     /// The number of members that have synced each acknowledged record of a new topic.
     pub(super) fn majority(&self) -> usize {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let voters = topology.members.iter().filter(|member| !member.learner).count();
         // The placement table is used once data groups exist. New topics then go to those.
@@ -176,7 +177,7 @@ impl KafkaApi {
 
     /// The number of members that have synced each record that `group` acknowledges now.
     pub(super) fn majority_in(&self, group: GroupId) -> usize {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         // During a move, the smaller side counts.
         let sizes = topology.placement.rows.get(&group).map(|row| [row.voters().count(), row.target().count()]);
@@ -187,7 +188,7 @@ impl KafkaApi {
 
     /// Tells a client whether its address still leads to the broker that it expects.
     pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let is_own =
             |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
@@ -205,7 +206,7 @@ impl KafkaApi {
 
     /// Lists the started members that this one does not [reach](Self::reaches).
     pub(super) fn members_down(&self) -> Vec<NodeId> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let started = topology.members.iter().filter(|member| member.is_started()).map(MemberRecord::node);
         started.filter(|member| !self.reaches(&topology, *member)).collect()
@@ -254,7 +255,7 @@ impl KafkaApi {
     /// are idle.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
-        let is_current = |group: &GroupId| !self.may_lag_in(&self.bridge.topology().borrow(), *group);
+        let is_current = |group: &GroupId| !self.may_lag_in(&self.member_client.topology().borrow(), *group);
         for group in self.global_groups().filter(is_current) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
@@ -271,13 +272,13 @@ impl KafkaApi {
     /// Whether this member may lag in `group`. A read then fails even if the leader answers, and this member is a poor
     /// substitute for the leader.
     pub(super) fn may_lag_in(&self, topology: &Topology, group: GroupId) -> bool {
-        self.bridge.may_lag_in(group) || topology.slow.contains(&topology.node)
+        self.member_client.may_lag_in(group) || topology.slow.contains(&topology.node)
     }
 
     /// Sends a client to the group's leader, if this member has handed over because it is slow. It would still serve
     /// the request, but only at the pace of its own log, and a client looks for another broker only after an error.
     pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), Refusal> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         // While it leads any group, that group's clients must stay, and their transactions need the other groups here.
         let mut leaders = topology.other_leaders.values().chain([&topology.leader]);
@@ -294,7 +295,7 @@ impl KafkaApi {
 
     /// Whether `node` is this member, or is connected and not stuck on a full disk.
     pub(super) fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
-        let is_connected = || self.bridge.transport().is_some_and(|peers| peers.is_connected(node));
+        let is_connected = || self.member_client.transport().is_some_and(|peers| peers.is_connected(node));
         node == topology.node || (is_connected() && !topology.stuck.contains(&node))
     }
 

@@ -1,7 +1,7 @@
 //! One client's connection: reads requests, runs them and writes the responses.
 //!
 //! The clients that share a quota are one *bucket*, and a request waits for its *turn* in it. *Room* is a reservation
-//! in a memory budget that all connections share. `Presence` lets a call see whether its client has disconnected.
+//! in a memory budget that all connections share. `DisconnectSignal` lets a call see whether its client has disconnected.
 //! `request_stamp` tracks how much the member had applied at each response, so that late writes can be refused.
 //!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
@@ -27,7 +27,7 @@ use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use triune_listener::requests::{Caller, Outcome};
 use triune_listener::{Client, Place};
-use triune_member::Presence;
+use triune_member::DisconnectSignal;
 use triune_transport::NodeId;
 
 use super::configs::Omitted;
@@ -78,7 +78,7 @@ struct Run {
     bytes: usize,
     rights: Rights,
     caller: Caller,
-    client: Presence,
+    client: DisconnectSignal,
     throttle_time_ms: i32,
     order: RunOrder,
 }
@@ -122,8 +122,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
         // Release the records that the client has locked in share groups. The client has gone, and its own calls would
-        // be given up for that reason, so this runs with an empty `Presence`.
-        Box::pin(Presence::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
+        // be given up for that reason, so this runs with an empty `DisconnectSignal`.
+        Box::pin(DisconnectSignal::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
     }
@@ -136,7 +136,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.log_in().await?;
                 self.place.log_in();
             }
-            let bytes_max = frame_bytes_max(self.kafka.bridge.gauges().max(limits::LARGE_REQUEST_BYTES));
+            let bytes_max = frame_bytes_max(self.kafka.member_client.gauges().max(limits::LARGE_REQUEST_BYTES));
             self.serve_next(bytes_max).await?;
         }
     }
@@ -430,9 +430,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
         // A producer that wanted responses and has disconnected sends these batches again to another member, and then
         // newer ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a
-        // disconnect is normal, and the empty `Presence` ignores it.
-        let client =
-            if requests.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
+        // disconnect is normal, and the empty `DisconnectSignal` ignores it.
+        let client = if requests.iter().any(|(_, it)| it.acks != 0) {
+            DisconnectSignal::current()
+        } else {
+            DisconnectSignal::default()
+        };
         if client.has_hung_up() {
             return Err(Closed::ByClient);
         }
@@ -890,7 +893,12 @@ mod tests {
     }
 
     fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, Refusal>) {
-        kafka.bridge.deliver(Output::Reply { id, header: Default::default(), result, timeline: Default::default() });
+        kafka.member_client.deliver(Output::Reply {
+            id,
+            header: Default::default(),
+            result,
+            timeline: Default::default(),
+        });
     }
 
     /// The member's reply to a Produce that it has applied.
@@ -923,7 +931,7 @@ mod tests {
     async fn slow_runs_overlap_and_keep_their_order_when_the_member_is_busy() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
-        kafka.bridge.connect(Box::new(Writes(port)));
+        kafka.member_client.connect(Box::new(Writes(port)));
         let (mut producer, stream) = tokio::io::duplex(64 << 10);
         let script = async {
             send_produce(&mut producer, 0).await;
@@ -961,7 +969,7 @@ mod tests {
     async fn a_run_goes_on_while_the_client_does_not_read_an_earlier_response() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
-        kafka.bridge.connect(Box::new(Writes(port)));
+        kafka.member_client.connect(Box::new(Writes(port)));
         // No response fits.
         let (mut producer, stream) = tokio::io::duplex(8);
         let script = async {
@@ -989,12 +997,12 @@ mod tests {
         for acks_of_run in [&[1][..], &[1, -1]] {
             let (kafka, client) = kafka_and_client(AuthSettings::default());
             let (port, mut writes) = mpsc::unbounded_channel();
-            kafka.bridge.connect(Box::new(Writes(port)));
+            kafka.member_client.connect(Box::new(Writes(port)));
             let (mut producer, stream) = tokio::io::duplex(64 << 10);
-            // Only a real socket has a `Presence`.
+            // Only a real socket has a `DisconnectSignal`.
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-            let (socket, presence) = ClientStream::new(socket.into());
+            let (socket, disconnect) = ClientStream::new(socket.into());
             let script = async {
                 send_produce(&mut producer, 0).await;
                 let (first, _) = writes.recv().await.unwrap();
@@ -1011,7 +1019,7 @@ mod tests {
                 assert_eq!(read_response(&mut producer).await, 0);
                 assert!(timeout(WAIT_MAX / 2, writes.recv()).await.is_err(), "{acks_of_run:?}");
             };
-            presence.scope(serve_during(&kafka, &client, stream, script)).await;
+            disconnect.scope(serve_during(&kafka, &client, stream, script)).await;
         }
     }
 
@@ -1044,7 +1052,7 @@ mod tests {
     async fn the_next_requests_are_read_while_a_produce_waits() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let mut writer = Writer::default();
-        kafka.bridge.connect(Box::new(NeverAnswers));
+        kafka.member_client.connect(Box::new(NeverAnswers));
         let batch = crate::Batch::build(&[crate::Record::new(vec![0; 200_000])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];

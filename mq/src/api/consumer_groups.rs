@@ -77,15 +77,16 @@ impl KafkaApi {
             self.metrics.count(code)
         } else if self.known_leader(group).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
-            let bridge = Arc::clone(&self.bridge);
+            let member_client = Arc::clone(&self.member_client);
             let call = Call::ask::<MqStore>(&request.into());
-            let task = tokio::spawn(async move { super::call_patiently(&bridge, group, call, LEADER_WAIT_MAX).await });
+            let task =
+                tokio::spawn(async move { super::call_patiently(&member_client, group, call, LEADER_WAIT_MAX).await });
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
                 Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer)),
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
-        } else if !self.bridge.is_following(group) {
+        } else if !self.member_client.is_following(group) {
             self.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
@@ -384,7 +385,7 @@ impl KafkaApi {
             ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
             answer => return answer,
         };
-        consumer_group_answer(self.bridge.while_following(group, self.read_local(wait)).await)
+        consumer_group_answer(self.member_client.while_following(group, self.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {

@@ -222,18 +222,18 @@ impl KafkaApi {
             && topic.partitions == [QuorumRequestPartition::default()]);
         let known = if is_known { Ok(()) } else { Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) };
         let allowed = rights.cluster(Need::Describe).and(known);
-        let status = if allowed.is_ok() { self.bridge.status().await } else { None };
+        let status = if allowed.is_ok() { self.member_client.status().await } else { None };
         let Some((header, status)) = status.filter(|(_, status)| status.has_leader) else {
             let code = allowed.err().unwrap_or(ErrorCode::LEADER_NOT_AVAILABLE);
             return DescribeQuorumResponse { error_code: self.metrics.count(code), topics: Vec::new() };
         };
 
-        let topology = self.bridge.topology().borrow().clone();
+        let topology = self.member_client.topology().borrow().clone();
         let reported = |node| self.replica_progress.replica(node, FIRST_GROUP);
         // This member may be behind the others.
         let applied = topology.members.iter().filter_map(|member| Some(reported(member.node())?.applied));
         let high_watermark = applied.fold(status.commit, u64::max).cast_signed();
-        let now_ms = self.bridge.clock.now().day_ms().cast_signed();
+        let now_ms = self.member_client.clock.now().day_ms().cast_signed();
         let to_ms = |at: Instant| now_ms - at.elapsed().as_millis() as i64;
         let leader_epoch = header.raft_term.try_into().unwrap_or(i32::MAX);
         let mut quorum = QuorumPartition { leader_epoch, high_watermark, ..Default::default() };

@@ -70,7 +70,7 @@ impl KafkaApi {
         let bytes = memory_bytes(&request);
         let _request_room = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
-            let bytes = bytes.min(self.bridge.gauges().max(limits::FETCH_REQUEST_BYTES));
+            let bytes = bytes.min(self.member_client.gauges().max(limits::FETCH_REQUEST_BYTES));
             self.fetch_requests.acquire_many(bytes as u32).await.ok()
         } else {
             None
@@ -218,7 +218,7 @@ impl KafkaApi {
         let names = request.topics.iter().map(|topic| lookup_name(&topic.topic).to_owned()).collect();
         let found = topics_of(self.read_local(Query::Topics(Some(names))).await, request.topics.len(), Kind::Read);
         let capacity = self.capacity();
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let holders_of = |group| {
             let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
@@ -256,7 +256,8 @@ impl KafkaApi {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
             let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await;
-            let cut_off = if self.bridge.is_following(FIRST_GROUP) { Vec::new() } else { (0..results.len()).collect() };
+            let cut_off =
+                if self.member_client.is_following(FIRST_GROUP) { Vec::new() } else { (0..results.len()).collect() };
             (results, cut_off)
         };
 
@@ -317,7 +318,7 @@ impl KafkaApi {
         let fetch_of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
         let cut_off = || {
             Vec::from_iter(
-                parts.iter().filter(|it| !self.bridge.is_following(it.group)).flat_map(|it| it.places.clone()),
+                parts.iter().filter(|it| !self.member_client.is_following(it.group)).flat_map(|it| it.places.clone()),
             )
         };
         match parts.as_slice() {
@@ -380,8 +381,8 @@ impl KafkaApi {
         let linearizable = false;
         let read =
             |fetch| self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX);
-        if self.bridge.is_following(group) {
-            self.bridge.while_following(group, read(fetch)).await
+        if self.member_client.is_following(group) {
+            self.member_client.while_following(group, read(fetch)).await
         } else {
             read(Fetch { wait: Nanos::ZERO, ..fetch }).await
         }
@@ -413,7 +414,7 @@ impl KafkaApi {
     /// all limits, so its size is known only once it is read.
     pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
         let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
-        let budget = self.bridge.gauges().max(limits::FETCH_RESPONSE_BYTES);
+        let budget = self.member_client.gauges().max(limits::FETCH_RESPONSE_BYTES);
         // One batch of the default size may exceed the room. A response that is larger than the whole budget takes all
         // of it, or it could never be sent.
         bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)

@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::unconstrained;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
-use triune_member::Presence;
+use triune_member::DisconnectSignal;
 use triune_member::api::Refusal;
 use triune_transport::tcp::Unread;
 
@@ -165,11 +165,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         }
     }
 
-    /// Whether the client has sent nothing beyond the frames that were returned. `Presence` looks at the socket of this
+    /// Whether the client has sent nothing beyond the frames that were returned. `DisconnectSignal` looks at the socket of this
     /// task's connection, without reading from it.
     pub(super) fn is_quiet(&mut self) -> bool {
         let has_no_input = self.ahead.is_empty() && self.buffer.is_empty() && self.ended.is_none();
-        if !has_no_input || Presence::current().unread() != Unread::Nothing {
+        if !has_no_input || DisconnectSignal::current().unread() != Unread::Nothing {
             return false;
         }
         // TLS may have decrypted bytes, which only a read shows.

@@ -1,6 +1,6 @@
 //! The Kafka port: turns requests into calls of the member, and its answers into responses.
 //!
-//! The *member* is this server, and the *bridge* carries calls to it. A *group* is one replicated log. Every member has
+//! The *member* is this server, and the *member client* carries calls to it. A *group* is one replicated log. Every member has
 //! the *global* groups, which hold the topic table (group 0) and the coordinators. A *data group* has only partitions,
 //! and only its voters have it. The *topology* is the member's current view of members, leaders and placement.
 //!
@@ -80,7 +80,7 @@ use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
-use triune_member::{Bridge, Handle};
+use triune_member::{Handle, MemberClient};
 use triune_storage::Disk;
 use triune_transport::GroupId;
 
@@ -160,7 +160,7 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
 /// The state that all Kafka connections of one member share. Its methods are the handlers of the requests.
 #[derive(Debug)]
 struct KafkaApi {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     logins: Logins,
     /// How far the member has come in each group. Writes carry that in a *stamp*, so that the queue can refuse one that
     /// its client's later requests have overtaken.
@@ -195,14 +195,14 @@ struct KafkaApi {
 
 impl KafkaApi {
     fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
-        let bridge = Arc::clone(logins.bridge());
+        let member_client = Arc::clone(logins.member_client());
         let progress = Arc::new(SharedProgress::default());
         let topic_settings = Arc::new(TopicSettings::default());
         let replica_progress = Arc::new(Progress::default());
-        bridge.observe(replica_progress.clone());
-        bridge.observe(progress.clone());
-        bridge.observe(topic_settings.clone());
-        let budget = |limit| Semaphore::new(permits(&bridge, limit));
+        member_client.observe(replica_progress.clone());
+        member_client.observe(progress.clone());
+        member_client.observe(topic_settings.clone());
+        let budget = |limit| Semaphore::new(permits(&member_client, limit));
         Self {
             logins,
             progress,
@@ -217,13 +217,13 @@ impl KafkaApi {
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
-            throttle: Throttle::new(bridge.gauges().max(limits::QUOTA_CLIENTS)),
-            share_sessions: share::Sessions::new(bridge.gauges().max(limits::SHARE_SESSION_BYTES)),
+            throttle: Throttle::new(member_client.gauges().max(limits::QUOTA_CLIENTS)),
+            share_sessions: share::Sessions::new(member_client.gauges().max(limits::SHARE_SESSION_BYTES)),
             layout: OnceLock::new(),
             leaderless: Mutex::default(),
             removed: Mutex::default(),
             opened: Instant::now(),
-            bridge,
+            member_client,
         }
     }
 
@@ -262,8 +262,10 @@ impl KafkaApi {
     fn report_limits(self: &Arc<Self>) {
         let measure = |limit, used: fn(&Self, usize) -> usize| {
             let kafka = Arc::downgrade(self);
-            let max = permits(&self.bridge, limit);
-            self.bridge.gauges().measure(limit, move || kafka.upgrade().map_or(0, |kafka| used(&kafka, max) as u64));
+            let max = permits(&self.member_client, limit);
+            self.member_client
+                .gauges()
+                .measure(limit, move || kafka.upgrade().map_or(0, |kafka| used(&kafka, max) as u64));
         };
         measure(limits::LARGE_REQUEST_BYTES, |kafka, max| max - kafka.large_frames.available_permits());
         measure(limits::FETCH_REQUEST_BYTES, |kafka, max| max - kafka.fetch_requests.available_permits());
@@ -301,7 +303,7 @@ impl KafkaApi {
         }
         let changes = auditing::changes_of_call(&call);
         let result = match request_stamp::add(self, group, call).await {
-            Ok(call) => call_patiently(&self.bridge, group, call, wait_max).await,
+            Ok(call) => call_patiently(&self.member_client, group, call, wait_max).await,
             Err(refusal) => Err(refusal),
         };
         recording::note_changes(auditing::with_outcomes(changes, &result));
@@ -314,7 +316,7 @@ impl KafkaApi {
 
 /// Makes a call, and repeats it while the member is busy: Kafka slows clients down instead of failing them.
 async fn call_patiently(
-    bridge: &Bridge,
+    member_client: &MemberClient,
     group: GroupId,
     call: Call,
     wait_max: Duration,
@@ -327,7 +329,7 @@ async fn call_patiently(
         let within = if is_local { None } else { Some(left.into()) };
         // The call waits for an election, instead of failing at once without a leader.
         let needs_leader = false;
-        match bridge.call(call.clone().in_group(group), within, needs_leader).await {
+        match member_client.call(call.clone().in_group(group), within, needs_leader).await {
             Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
             Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
             Err(error) => return Err(error.refusal),
@@ -345,8 +347,8 @@ const fn is_local(call: &Call) -> bool {
     matches!(call, Call::Read { linearizable: false, .. })
 }
 
-fn permits(bridge: &Bridge, limit: Limit) -> usize {
-    bridge.gauges().max(limit).min(Semaphore::MAX_PERMITS)
+fn permits(member_client: &MemberClient, limit: Limit) -> usize {
+    member_client.gauges().max(limit).min(Semaphore::MAX_PERMITS)
 }
 
 /// Panics on an answer of the wrong kind. Each kind of call has one kind of answer, so any other is a bug in the store.

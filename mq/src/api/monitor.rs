@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, select_ok};
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Call;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
@@ -29,7 +29,7 @@ use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition, OffsetQuery, OffsetTarget, 
 /// Reads any group, and answers the monitors of other members.
 #[derive(Debug)]
 pub(super) struct Monitor {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     relay: Arc<Relay>,
 }
 
@@ -121,16 +121,16 @@ impl Start<'_> {
 impl Monitor {
     /// Adds a monitor to `host`. It also answers those that other members have added with the same `service`.
     pub(super) fn add(host: &mut Host, service: ServiceId) -> Self {
-        let bridge = Arc::clone(host.bridge());
+        let member_client = Arc::clone(host.member_client());
         let relay = Relay::add(host, service);
-        let shared = Arc::clone(&bridge);
+        let shared = Arc::clone(&member_client);
         host.spawn(Arc::clone(&relay).serve(move |body| serve(Arc::clone(&shared), body)));
-        Self { bridge, relay }
+        Self { member_client, relay }
     }
 
     /// Reads this member's replica of group 0.
     pub(super) async fn ask_first(&self, query: Query) -> Option<QueueReply> {
-        ask(&self.bridge, 0, query).await
+        ask(&self.member_client, 0, query).await
     }
 
     /// Returns the input of [`LagReport::merge`]. It lacks the topics of a data group whose replicas are all down.
@@ -139,7 +139,7 @@ impl Monitor {
         let mut reports = Vec::new();
         // These are the *global* groups. Every member has them, and they hold the consumer groups.
         for group in 0..layout.count {
-            let QueueReply::Lag(report) = ask(&self.bridge, group, Query::Lag).await? else { return None };
+            let QueueReply::Lag(report) = ask(&self.member_client, group, Query::Lag).await? else { return None };
             reports.push(*report);
         }
         // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
@@ -189,15 +189,17 @@ impl Monitor {
     pub(super) async fn consumer_group(&self, id: &str) -> Option<DescribedGroup> {
         let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
         let query = Query::ConsumerGroup(consumer_group::Query::Describe(id.into()).into());
-        let QueueReply::ConsumerGroup(reply) = ask(&self.bridge, layout.of_name(id), query).await? else { return None };
+        let QueueReply::ConsumerGroup(reply) = ask(&self.member_client, layout.of_name(id), query).await? else {
+            return None;
+        };
         let ConsumerGroupReply::Described(group) = *reply else { return None };
         Some(group)
     }
 
     async fn read(&self, request: Request) -> Option<Response> {
         let group = GroupId(request.group);
-        if self.bridge.topology().borrow().hosts(group) {
-            return respond(&self.bridge, request).await;
+        if self.member_client.topology().borrow().hosts(group) {
+            return respond(&self.member_client, request).await;
         }
         // The voters are asked one after the other, without cancelling the earlier ones. The first answer wins.
         let body = &Bytes::from(request.encode_to_vec());
@@ -217,8 +219,8 @@ impl Monitor {
 
     /// Lists the connected voters of `group`. The leader comes first, because it does not lag.
     fn running_voters(&self, group: GroupId) -> Vec<NodeId> {
-        let topology = self.bridge.topology();
-        let transport = self.bridge.transport();
+        let topology = self.member_client.topology();
+        let transport = self.member_client.transport();
         let topology = topology.borrow();
         let leader = topology.leader_of(group);
         let row = topology.placement.rows.get(&group);
@@ -229,29 +231,33 @@ impl Monitor {
 }
 
 /// Answers another member's monitor.
-async fn serve(bridge: Arc<Bridge>, body: Bytes) -> Bytes {
-    let response = async { respond(&bridge, Request::decode(body).ok()?).await };
+async fn serve(member_client: Arc<MemberClient>, body: Bytes) -> Bytes {
+    let response = async { respond(&member_client, Request::decode(body).ok()?).await };
     // The default response has `is_served` false, so the other monitor asks the next voter.
     response.await.unwrap_or_default().encode_to_vec().into()
 }
 
 /// Serves a request from this member's replica.
-async fn respond(bridge: &Bridge, request: Request) -> Option<Response> {
+async fn respond(member_client: &MemberClient, request: Request) -> Option<Response> {
     let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics } = request;
     let served = Response { is_served: true, ..Response::default() };
     if !sized_topics.is_empty() {
-        let QueueReply::Sizes(sizes) = ask(bridge, group, Query::Sizes(sized_topics)).await? else { return None };
+        let QueueReply::Sizes(sizes) = ask(member_client, group, Query::Sizes(sized_topics)).await? else {
+            return None;
+        };
         return Some(Response { sizes: sizes.into_iter().map(Sizes).collect(), ..served });
     }
     let Some(partition) = partition else {
-        let QueueReply::Ranges(ranges) = ask(bridge, group, Query::Ranges(topic)).await? else { return None };
+        let QueueReply::Ranges(ranges) = ask(member_client, group, Query::Ranges(topic)).await? else { return None };
         return Some(Response { ranges, ..served });
     };
 
     let topic = topic?;
     if let Some(time_ms) = time_ms {
         let query = OffsetQuery { topic: topic.clone(), partition, target: OffsetTarget::Time(time_ms) };
-        let QueueReply::Offsets(plan) = ask(bridge, group, Query::Offsets(vec![query])).await? else { return None };
+        let QueueReply::Offsets(plan) = ask(member_client, group, Query::Offsets(vec![query])).await? else {
+            return None;
+        };
         match finish(plan).await.pop()? {
             // No record is that late.
             Ok(found) if found.offset < 0 => return Some(served),
@@ -264,7 +270,7 @@ async fn respond(bridge: &Bridge, request: Request) -> Option<Response> {
     let bytes_max = if is_probe { 1 } else { RECORD_BYTES_MAX };
     let partitions = vec![FetchPartition { topic, partition, offset, bytes_max }];
     let fetch = Fetch { partitions, bytes_max, read_committed: true, ..Fetch::default() };
-    let QueueReply::Fetch(plan) = ask(bridge, group, Query::Fetch(fetch)).await? else { return None };
+    let QueueReply::Fetch(plan) = ask(member_client, group, Query::Fetch(fetch)).await? else { return None };
     Some(match finish(plan).await.pop()? {
         Ok(fetched) => {
             let aborted = fetched.aborted.iter();
@@ -277,11 +283,11 @@ async fn respond(bridge: &Bridge, request: Request) -> Option<Response> {
     })
 }
 
-async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
+async fn ask(member_client: &MemberClient, group: u32, query: Query) -> Option<QueueReply> {
     let linearizable = false;
     let needs_leader = false;
     let read = Call::read::<MqStore>(query, linearizable).in_group(GroupId(group));
-    let call = bridge.call(read, Some(READ_TIMEOUT.into()), needs_leader);
+    let call = member_client.call(read, Some(READ_TIMEOUT.into()), needs_leader);
     let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
     reply.answer()
 }

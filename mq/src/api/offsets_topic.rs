@@ -73,7 +73,7 @@ impl KafkaApi {
         if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp) && !matches!(rights, Rights::All) {
             return Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into());
         }
-        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
+        let day_offset_ms = self.member_client.clock.now().day_offset_ms;
         let from = match target {
             OffsetTarget::Time(day_ms) => {
                 CommitsFrom::Time(day_ms.saturating_sub(day_offset_ms).max(0).cast_unsigned())
@@ -107,11 +107,11 @@ impl KafkaApi {
             return Err(QueueError::OffsetOutOfRange.into());
         }
         // "Nothing new" would keep the reader at a member that is cut off.
-        if page.commits.is_empty() && !self.bridge.is_following(GroupId(wanted.partition.cast_unsigned())) {
+        if page.commits.is_empty() && !self.member_client.is_following(GroupId(wanted.partition.cast_unsigned())) {
             return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
         }
 
-        let batches = to_batches(rights, &page.commits, self.bridge.clock.now().day_offset_ms);
+        let batches = to_batches(rights, &page.commits, self.member_client.clock.now().day_offset_ms);
         Ok(Fetched {
             high_watermark: page.end,
             last_stable_offset: page.end,

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use triune_member::Presence;
+use triune_member::DisconnectSignal;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
@@ -66,7 +66,7 @@ impl KafkaApi {
         if !is_plain {
             order.wait_until_first().await;
             // The producer may have left meanwhile, and have sent newer batches to another member.
-            if Presence::current().has_hung_up() {
+            if DisconnectSignal::current().has_hung_up() {
                 return Err(Closed::ByClient);
             }
         }
@@ -246,7 +246,7 @@ impl KafkaApi {
             return Vec::new();
         };
 
-        let now_ms = self.bridge.clock.now().day_ms();
+        let now_ms = self.member_client.clock.now().day_ms();
         let fault = move |has_key: bool, timestamp_ms| {
             let key_fault = (lacks_keys && !has_key).then_some(QueueError::KeyRequired);
             topic.settings.timestamp_fault(timestamp_ms, now_ms).or(key_fault)

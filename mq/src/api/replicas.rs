@@ -101,7 +101,7 @@ impl KafkaApi {
 
     /// Whether this member has a replica of `group`.
     pub(super) fn hosts(&self, group: GroupId) -> bool {
-        !is_data_group(group) || self.bridge.topology().borrow().hosts(group)
+        !is_data_group(group) || self.member_client.topology().borrow().hosts(group)
     }
 
     /// Whether this is a data group that has been without a known leader for longer than an election takes.
@@ -111,7 +111,7 @@ impl KafkaApi {
 
     /// Tracks since when each data group has had no leader.
     pub(super) async fn watch_data_groups(&self) {
-        let mut receiver = self.bridge.topology();
+        let mut receiver = self.member_client.topology();
         loop {
             {
                 let topology = receiver.borrow_and_update();

@@ -6,7 +6,7 @@
 //!
 //! An applied request leaves numbered *marks*. The member's *progress* is the term and the number of marks in each of
 //! its replicated logs. A *stamp* has the number of marks from a moment when the client still waited, and a higher mark
-//! on the same subject, such as the producer's transaction, refuses the write. `Presence` looks at the client's socket.
+//! on the same subject, such as the producer's transaction, refuses the write. `DisconnectSignal` looks at the client's socket.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use triune_listener::login::random;
 use triune_member::api::{Call, Output, Refusal};
 use triune_member::store::Ops;
-use triune_member::{Observer, Presence};
+use triune_member::{DisconnectSignal, Observer};
 use triune_transport::GroupId;
 use triune_transport::tcp::Unread;
 
@@ -62,10 +62,10 @@ pub(super) fn update(change: impl FnOnce(&mut Connection)) {
 /// Keeps an idle connection's state current. Run it while the connection waits for a request. It notes that nothing had
 /// arrived when the term changed, so that the next request is not suspected of having waited through the election.
 pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
-    let mut topology = kafka.bridge.topology();
+    let mut topology = kafka.member_client.topology();
     while topology.changed().await.is_ok() {
         let now = now(kafka);
-        if Presence::current().unread() == Unread::Nothing {
+        if DisconnectSignal::current().unread() == Unread::Nothing {
             update(|connection| connection.still_idle(now));
         }
     }
@@ -77,9 +77,9 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
     let Call::Write { ops: Ops::One(op), .. } = call else { return Ok(call) };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
     let Some(stamp) = op.stamp() else { return Ok(Call::write(op)) };
-    let client = Presence::current();
+    let client = DisconnectSignal::current();
     let now = if op.goes_to_any_broker() {
-        progress_after(kafka.bridge.ask(Call::CatchUp(group)), || now(kafka), || client.has_hung_up()).await?
+        progress_after(kafka.member_client.ask(Call::CatchUp(group)), || now(kafka), || client.has_hung_up()).await?
     } else {
         now(kafka)
     };

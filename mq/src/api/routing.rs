@@ -60,7 +60,7 @@ impl KafkaApi {
     pub(super) fn is_spread(&self) -> bool {
         // This `placement` is the cluster's table of which members store which group. It is used once data groups
         // exist.
-        self.layout().count > 1 || self.bridge.topology().borrow().placement.has_data_groups()
+        self.layout().count > 1 || self.member_client.topology().borrow().placement.has_data_groups()
     }
 
     /// Returns the global group that coordinates this consumer group or transactional id.

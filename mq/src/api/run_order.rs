@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use triune_member::Presence;
+use triune_member::DisconnectSignal;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
@@ -91,7 +91,7 @@ impl KafkaApi {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
             // The producer may have left while this entry waited, and have sent newer batches to another member.
-            if Presence::current().has_hung_up() {
+            if DisconnectSignal::current().has_hung_up() {
                 return Err(Refusal::NeverProposed);
             }
             let call = match previous {
@@ -100,7 +100,7 @@ impl KafkaApi {
             };
             let left = deadline.saturating_duration_since(Instant::now());
             let needs_leader = false;
-            let (id, result) = self.bridge.start_with_id(call, Some(left.into()), needs_leader);
+            let (id, result) = self.member_client.start_with_id(call, Some(left.into()), needs_leader);
             if is_last {
                 order.announce(group, id);
             }

@@ -167,7 +167,7 @@ impl KafkaApi {
             }
         };
         // The coordinator keeps log time, and clients expect the time of day.
-        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
+        let day_offset_ms = self.member_client.clock.now().day_offset_ms;
         for state in &mut transaction_states {
             if state.transaction_start_time_ms > 0 {
                 state.transaction_start_time_ms += day_offset_ms;
@@ -185,7 +185,7 @@ impl KafkaApi {
         rights: &Rights,
         request: ListTransactionsRequest,
     ) -> ListTransactionsResponse {
-        let now_ms = self.bridge.clock.now().log_ms.cast_signed();
+        let now_ms = self.member_client.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
             // Clients ask every broker and concatenate the lists, so only one broker returns any.

@@ -2,7 +2,7 @@
 //!
 //! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot refuse.
 //! So the caller runs [`check_room`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
-//! the member through its `Bridge`.
+//! the member through its `MemberClient`.
 //!
 //! A *group* is one replicated log. Every member has the *global* groups. A *data group* has only partitions, and only
 //! some members have it. A transaction has two *branches* of steps, of which its compares select one. The steps for one
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use triune_member::api::{Call, Refusal, Reply};
 use triune_member::placement::{DATA_VOTERS, is_data_group};
 use triune_member::store::Engine;
-use triune_member::{Bridge, Topology};
+use triune_member::{MemberClient, Topology};
 use triune_transport::GroupId;
 
 use super::remote::Question;
@@ -28,8 +28,8 @@ use crate::{DATA_GROUPS_MAX, Decided, Publish, Published, Step, TopicDescription
 /// Returns the value for [`Txn::replication_factor`]: three, or the number of members of a smaller cluster.
 ///
 /// It is 0 while this member does not know the members yet.
-pub fn default_replication_factor(bridge: &Bridge) -> u32 {
-    let topology = bridge.topology();
+pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
+    let topology = member_client.topology();
     let started = topology.borrow().members.iter().filter(|member| member.is_started()).count();
     started.min(DATA_VOTERS) as u32
 }
@@ -42,15 +42,15 @@ pub fn default_replication_factor(bridge: &Bridge) -> u32 {
 /// # Errors
 /// [`Refusal::Exhausted`] if a group has no room for offsets, [`Refusal::NoSpace`] if a data group has none for
 /// records, [`Refusal::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
-pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
-    check_data_groups(bridge, txn).await?;
+pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), Refusal> {
+    check_data_groups(member_client, txn).await?;
     let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
         return Ok(());
     }
     // Until the queue is spread over several groups, the layout is `None`. Group 0 then has all offsets and checks them
     // itself.
-    let reply = bridge.ask(local_read(Query::Layout)).await?;
+    let reply = member_client.ask(local_read(Query::Layout)).await?;
     let Some(QueueReply::Layout(Some(layout))) = reply.answer() else { return Ok(()) };
     let mut by_group = BTreeMap::<_, Vec<_>>::new();
     for offset in offsets {
@@ -59,7 +59,7 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
     // Group 0 checks its own offsets when it applies the transaction.
     by_group.remove(&0);
     for (index, offsets) in by_group {
-        bridge.ask(local_read(Query::Room(offsets)).in_group(GroupId(index))).await?;
+        member_client.ask(local_read(Query::Room(offsets)).in_group(GroupId(index))).await?;
     }
     Ok(())
 }
@@ -67,15 +67,15 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
 /// Waits until the data groups that may get a record have a leader, and checks that they have disk space.
 ///
 /// Records for a group without a leader would fill the outbox of group 0, which all transactions share.
-async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
-    let mut topology = bridge.topology();
+async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<(), Refusal> {
+    let mut topology = member_client.topology();
     if are_all_ready(&topology.borrow()) {
         return Ok(());
     }
 
     let records: Vec<_> = txn.all_steps().filter_map(Step::as_publish).collect();
     let query = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
-    let reply = bridge.ask(local_read(query)).await?;
+    let reply = member_client.ask(local_read(query)).await?;
     let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(()) };
     let mut groups = BTreeSet::new();
     for (record, topic) in records.into_iter().zip(topics) {
@@ -121,9 +121,9 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
 ///
 /// # Cancel safety
 /// Dropping the future ends only the wait.
-pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
+pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
     while let Some((group, position)) = decided.awaited() {
-        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(bridge, group, position)).await;
+        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
         // The transaction is committed. Passing on the read's own refusal could tell the caller that nothing has
         // changed, so every refusal becomes `Unknown`.
         match reply.or(Err(Refusal::TimedOut))?.ok().and_then(|reply| reply.answer()) {
@@ -138,16 +138,16 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
 ///
 /// # Errors
 /// [`Refusal::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
-pub async fn end_offset(bridge: &Bridge, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
+pub async fn end_offset(member_client: &MemberClient, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
     let linearizable = true;
     let read = |query| Call::read::<MqStore>(query, linearizable);
-    let reply = bridge.ask(read(Query::Topics(Some(vec![topic.into()])))).await?;
+    let reply = member_client.ask(read(Query::Topics(Some(vec![topic.into()])))).await?;
     let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(None) };
     let Some(found) = topics.iter().flatten().find(|found| (0..found.partitions).contains(&partition)) else {
         return Ok(None);
     };
     let group = GroupId(found.placement.group_of(partition));
-    let reply = bridge.ask(read(Query::Ranges(Some(topic.into()))).in_group(group)).await?;
+    let reply = member_client.ask(read(Query::Ranges(Some(topic.into()))).in_group(group)).await?;
     let Some(QueueReply::Ranges(ranges)) = reply.answer() else { return Ok(None) };
     Ok(ranges.first().and_then(|ranges| ranges.end_of(partition)))
 }
@@ -161,13 +161,13 @@ pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
 }
 
 /// Waits until `group` has applied the subtransaction at `position`, and returns the offsets of its records.
-async fn arrival(bridge: &Bridge, group: u32, position: u64) -> Result<Reply, Refusal> {
+async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Result<Reply, Refusal> {
     // The local replica is enough: it applies only what is committed.
-    match bridge.ask(local_read(Query::Arrival(position)).in_group(GroupId(group))).await {
+    match member_client.ask(local_read(Query::Arrival(position)).in_group(GroupId(group))).await {
         Err(Refusal::NotHosted(_)) => {
             let [receipt, offsets] = remote_arrival(group, position);
-            bridge.ask(receipt).await?;
-            bridge.ask(offsets).await
+            member_client.ask(receipt).await?;
+            member_client.ask(offsets).await
         }
         reply => reply,
     }

@@ -61,7 +61,7 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
     let bucket = Client::new(settings.bucket.as_ref());
 
     let shell = Shell {
-        bridge: Arc::clone(host.bridge()),
+        member_client: Arc::clone(host.member_client()),
         bucket: bucket.clone(),
         directory: creation_time(&host.settings().data_dir),
     };

@@ -3,7 +3,7 @@
 //! The repairer runs on the member's *store thread*, which writes the state files, between two of its flushes. Its
 //! frames bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
 //!
-//! A *group* is one replicated log, with its own state file and segment files. The *bridge* gives access to the member.
+//! A *group* is one replicated log, with its own state file and segment files. The *member client* gives access to the member.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::host::Host;
 use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
@@ -27,14 +27,14 @@ pub(super) struct Repair {
     repairer: Arc<Mutex<Repairer>>,
     /// A copy of the repairer's counters, so that reading them never waits for the disk.
     stats: Arc<Mutex<RepairStats>>,
-    bridge: Weak<Bridge>,
+    member_client: Weak<MemberClient>,
 }
 
 impl Repair {
     /// Registers for the frames of other members, and starts the timer.
     pub(super) fn start(host: &mut Host, scrub_interval: Option<Duration>) -> Self {
         let repairer = Arc::new(Mutex::new(Repairer::new(scrub_interval.map(Into::into))));
-        let repair = Self { repairer, stats: Arc::default(), bridge: Arc::downgrade(host.bridge()) };
+        let repair = Self { repairer, stats: Arc::default(), member_client: Arc::downgrade(host.member_client()) };
         host.route(SERVICE, Arc::new(repair.clone()));
         host.spawn(repair.clone().run());
         repair
@@ -61,9 +61,9 @@ impl Repair {
 
     /// Lets the repairer do a step, and sends its requests. It runs on the store thread.
     fn tick(&self, started: Instant, stores: &GroupStores<'_>) {
-        let Some(bridge) = self.bridge.upgrade() else { return };
-        let Some(transport) = bridge.transport() else { return };
-        let table = Arc::clone(&bridge.topology().borrow().placement);
+        let Some(member_client) = self.member_client.upgrade() else { return };
+        let Some(transport) = member_client.transport() else { return };
+        let table = Arc::clone(&member_client.topology().borrow().placement);
         // Every member has a replica of a global group, so all connected peers can help. A data group is only on the
         // members that its row in the placement table names.
         let peers = |group| {
@@ -84,7 +84,7 @@ impl Repair {
     }
 
     fn send(&self, peer: NodeId, message: &RepairMessage) {
-        if let Some(transport) = self.bridge.upgrade().and_then(|bridge| bridge.transport()) {
+        if let Some(transport) = self.member_client.upgrade().and_then(|member_client| member_client.transport()) {
             let _requested_again_if_lost =
                 transport.send(peer, SERVICE.channel, SERVICE.frame(&message.encode_to_vec()));
         }
@@ -92,9 +92,9 @@ impl Repair {
 
     /// Runs `work` on the store thread, with the segment store of each group that has a part of the queue.
     fn with_stores(&self, work: impl FnOnce(&Self, &GroupStores<'_>) + Send + 'static) {
-        let Some(bridge) = self.bridge.upgrade() else { return };
+        let Some(member_client) = self.member_client.upgrade() else { return };
         let this = self.clone();
-        bridge.with_files(move |files| {
+        member_client.with_files(move |files| {
             let stores = files.iter().filter(|(group, _)| has_queue(**group));
             let stores =
                 stores.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));

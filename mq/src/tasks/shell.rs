@@ -2,10 +2,10 @@
 //! all groups that it has.
 //!
 //! A *group* is one replicated log. The cleaner does retention and compaction, the scheduler moves delayed records that
-//! are due, and tiering copies records to the bucket. The *bridge* carries their calls to the member.
+//! are due, and tiering copies records to the bucket. The *member client* carries their calls to the member.
 //!
 //! The tasks make all decisions about the queue (see `task.rs`). This file starts them, and performs their actions
-//! with the member's bridge, the bucket's client, timers and blocking threads. Each `run_` function goes on until it is
+//! with the member's member client, the bucket's client, timers and blocking threads. Each `run_` function goes on until it is
 //! dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::sleep;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Reply;
 use triune_member::placement::is_data_group;
 use triune_transport::GroupId;
@@ -33,7 +33,7 @@ use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout};
 /// What the tasks of one member act on. A clone shares it.
 #[derive(Clone)]
 pub(super) struct Shell {
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) member_client: Arc<MemberClient>,
     pub(super) bucket: Client,
     /// The [`creation_time`] of the data directory.
     pub(super) directory: u64,
@@ -52,7 +52,7 @@ impl Shell {
     pub(super) async fn run_cleaner(self, interval: Duration) {
         loop {
             sleep(interval).await;
-            let led = self.bridge.topology().borrow().led();
+            let led = self.member_client.topology().borrow().led();
             for group in led {
                 self.drive(group, CleanerVisit::new(group)).await;
             }
@@ -108,7 +108,7 @@ impl Shell {
 
     /// Lists the groups that have a part of the queue on this member.
     fn hosted(&self) -> BTreeSet<GroupId> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let global = topology.other_leaders.keys().copied().filter(|group| group.0 < GLOBAL_GROUPS_MAX);
         global.chain([GroupId(0)]).chain(topology.hosted.iter().copied()).collect()
@@ -117,7 +117,7 @@ impl Shell {
     /// Describes this member for a visit of `group`. Returns `None` while it is not in the member table, or the group
     /// has no leader.
     fn visitor(&self, group: GroupId) -> Option<Visitor> {
-        let topology = self.bridge.topology();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         let own = topology.members.iter().find(|member| member.node() == topology.node)?;
         // Every member has a replica of a global group. A data group is only on the members that its row names.
@@ -136,7 +136,7 @@ impl Shell {
     /// Probes the bucket until it passes. A bucket that fails does not stop the member, because the other stores and
     /// topics do not need it.
     pub(super) async fn run_bucket_probe(self, interval: Duration) {
-        let mut topology = self.bridge.topology();
+        let mut topology = self.member_client.topology();
         let known = topology.wait_for(|topology| topology.cluster_id != 0).await;
         // The key is the same after a restart, so a crash leaves nothing behind for long.
         let Ok(key) = known.map(|it| format!("{:016x}/probe-{:016x}/object", it.cluster_id, it.node.0)) else { return };
@@ -150,7 +150,7 @@ impl Shell {
         loop {
             sleep(Duration::from_secs(1)).await;
             for problem in self.bucket.take_problems(Instant::now()) {
-                self.bridge.note_failure(problem);
+                self.member_client.note_failure(problem);
             }
         }
     }
@@ -164,7 +164,7 @@ impl Shell {
     }
 
     async fn schedule_while_leading(&self, group: GroupId) {
-        let mut topology = self.bridge.topology();
+        let mut topology = self.member_client.topology();
         while topology.wait_for(|topology| topology.leader_of(group) == Some(topology.node)).await.is_ok() {
             // The box keeps this future small for the many groups that the member never leads.
             tokio::select! {
@@ -181,7 +181,7 @@ impl Shell {
         loop {
             outcome = match task.step(self.now(group), outcome) {
                 Next::Call(call) => {
-                    let answer = self.bridge.ask(call).await.map(Reply::answer).map_err(TaskError::Refused);
+                    let answer = self.member_client.ask(call).await.map(Reply::answer).map_err(TaskError::Refused);
                     answer.map(|answer| answer.map_or(Output::None, Output::Reply))
                 }
                 Next::Read => {
@@ -206,8 +206,8 @@ impl Shell {
     }
 
     fn now(&self, group: GroupId) -> Now {
-        let time = self.bridge.clock.known();
-        let topology = self.bridge.topology();
+        let time = self.member_client.clock.known();
+        let topology = self.member_client.topology();
         let topology = topology.borrow();
         Now { time, is_leader: topology.leader_of(group) == Some(topology.node) }
     }

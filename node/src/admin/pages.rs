@@ -37,12 +37,12 @@ pub(crate) fn routes(logins: Logins) -> Router {
 }
 
 async fn healthz(State(logins): State<Logins>) -> Response {
-    verdict(logins.bridge().watchdog().not_live())
+    verdict(logins.member_client().watchdog().not_live())
 }
 
 async fn readyz(State(logins): State<Logins>) -> Response {
-    let bridge = logins.bridge();
-    verdict(bridge.not_ready().await.map(String::from).or_else(|| bridge.watchdog().not_serving()))
+    let member_client = logins.member_client();
+    verdict(member_client.not_ready().await.map(String::from).or_else(|| member_client.watchdog().not_serving()))
 }
 
 fn verdict(failure: Option<String>) -> Response {
@@ -55,7 +55,7 @@ fn verdict(failure: Option<String>) -> Response {
 /// Lists this member's view of every group as a JSON array, one group per line.
 async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
     let needs_leader = false;
-    match logins.bridge().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), needs_leader).await {
+    match logins.member_client().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), needs_leader).await {
         Ok((_, Reply::Groups(groups))) => {
             let lines: Vec<String> = groups.iter().flat_map(serde_json::to_string).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
@@ -68,7 +68,7 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
     let needs_leader = false;
-    match logins.bridge().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), needs_leader).await {
+    match logins.member_client().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), needs_leader).await {
         Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()

@@ -30,7 +30,7 @@ use triune_cache::{store as cache_store, txn as cache_txn};
 use triune_kv::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::store::KvError;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, Refusal};
 use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
@@ -44,7 +44,7 @@ use crate::read_through::BoundKeys;
 /// Commits the transactions of all clients and sources.
 #[derive(Debug)]
 pub(crate) struct Commits {
-    pub(crate) bridge: Arc<Bridge>,
+    pub(crate) member_client: Arc<MemberClient>,
     pub(crate) bound_keys: BoundKeys,
     /// The most compares, and steps of a branch, in a transaction of an etcd client.
     pub(crate) txn_ops_max: usize,
@@ -128,7 +128,7 @@ impl Commits {
             return layout.replies(committed, records).map(Some).ok_or(CommitError::Unknown);
         }
         if let Some(position) = position
-            && let Some(error) = position.diagnose(&self.bridge).await
+            && let Some(error) = position.diagnose(&self.member_client).await
         {
             return Err(CommitError::Rejected(error));
         }
@@ -149,14 +149,14 @@ impl Commits {
         }
         if transaction.get::<triune_mq::Txn>().is_some() {
             let queue = transaction.part::<triune_mq::Txn>();
-            queue.replication_factor = triune_mq::store::default_replication_factor(&self.bridge);
+            queue.replication_factor = triune_mq::store::default_replication_factor(&self.member_client);
             // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
             // their limits are checked first.
-            triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
+            triune_mq::store::check_room(&self.member_client, queue).await.map_err(Error::Refused)?;
         }
 
         attempt.outcome = Outcome::Unknown;
-        let result = transaction.commit_with(&self.bridge, options).await;
+        let result = transaction.commit_with(&self.member_client, options).await;
         attempt.outcome = match &result {
             Ok(Committed { branch: Branch::Success, .. }) => Outcome::Committed,
             Ok(_) => Outcome::GuardFailed,
@@ -167,7 +167,7 @@ impl Commits {
         // The transaction is committed, so whatever fails from here on must not look like a refusal. `delivered` waits
         // until the logs of its partitions have appended the records.
         let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();
-        let records = triune_mq::store::delivered(&self.bridge, decided).await.map_err(Error::Unknown)?;
+        let records = triune_mq::store::delivered(&self.member_client, decided).await.map_err(Error::Unknown)?;
         if needs_sync {
             self.bound_keys.sync(committed.header.revision).await.map_err(Error::Unknown)?;
         }

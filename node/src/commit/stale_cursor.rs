@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use triune_member::{Bridge, Handle};
+use triune_member::{Handle, MemberClient};
 use triune_mq::store::end_offset;
 use triune_mq::{CommitOffset, Step};
 use triune_txn::global::{Branch, CursorTxn, Cursors, Transaction};
@@ -34,18 +34,18 @@ impl Position {
     }
 
     /// Returns a Redis error if the cursor is stale. `None` also means that this member cannot tell.
-    pub(super) async fn diagnose(&self, bridge: &Arc<Bridge>) -> Option<String> {
+    pub(super) async fn diagnose(&self, member_client: &Arc<MemberClient>) -> Option<String> {
         let Self { cursor, commit: CommitOffset { topic, partition, offset, .. } } = self;
         // This cursor does not expire, so the time of the read does not matter.
         let now_ms = 0;
         // Both reads are linearizable, and the end is read last. A valid cursor is therefore never beyond it.
-        let values = Handle::<Cursors>::new(Arc::clone(bridge)).read((cursor.clone(), now_ms)).await.ok()?;
+        let values = Handle::<Cursors>::new(Arc::clone(member_client)).read((cursor.clone(), now_ms)).await.ok()?;
         let value = values.first()?.cast_signed();
         // Another guard has failed, or the last transaction was repeated.
         if value <= *offset {
             return None;
         }
-        let end = end_offset(bridge, topic, *partition).await.ok()??;
+        let end = end_offset(member_client, topic, *partition).await.ok()??;
         let has_record = *offset <= end;
         (has_record && value > end).then(|| {
             format!(

@@ -42,10 +42,10 @@ pub(super) async fn run_member(
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
     };
-    let bridge = Arc::clone(host.bridge());
+    let member_client = Arc::clone(host.member_client());
     let metrics = Arc::clone(host.metrics());
     let running = host.run(&*network, stop.clone(), ready);
-    if shows_progress { phases::show_during(bridge, metrics, stop, running).await } else { running.await }
+    if shows_progress { phases::show_during(member_client, metrics, stop, running).await } else { running.await }
 }
 
 /// Locks the data directory, adds the stores and opens the client ports. The caller chooses the network.

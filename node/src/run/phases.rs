@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::host::Metrics;
 
 use crate::progress::{self, Unit};
@@ -19,7 +19,7 @@ use crate::progress::{self, Unit};
 ///
 /// They have a thread of their own, because drawing blocks while the terminal is paused.
 pub(super) async fn show_during<T>(
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
     running: impl Future<Output = T>,
@@ -30,7 +30,7 @@ pub(super) async fn show_during<T>(
         let Ok(runtime) = Builder::new_current_thread().enable_time().build() else { return };
         runtime.block_on(async {
             tokio::select! {
-                never = show(bridge, metrics, stop) => match never {},
+                never = show(member_client, metrics, stop) => match never {},
                 _ = finished => {}
             }
         });
@@ -44,24 +44,24 @@ pub(super) async fn show_during<T>(
 }
 
 /// Draws the bars until it is dropped.
-async fn show(bridge: Arc<Bridge>, metrics: Arc<Metrics>, mut stop: watch::Receiver<bool>) -> Infallible {
+async fn show(member_client: Arc<MemberClient>, metrics: Arc<Metrics>, mut stop: watch::Receiver<bool>) -> Infallible {
     let until_stopped = async {
-        joining(&bridge, &metrics).await;
+        joining(&member_client, &metrics).await;
         pending().await
     };
     tokio::select! {
         () = until_stopped => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
-    draining(&bridge).await
+    draining(&member_client).await
 }
 
 /// Shows the snapshot that arrives, or else the entries to apply, or else why the member is not ready.
-async fn joining(bridge: &Bridge, metrics: &Metrics) {
+async fn joining(member_client: &MemberClient, metrics: &Metrics) {
     let mut shown = Unit::None;
     let mut bar = progress::bar("joining", shown, None);
-    while let Some(reason) = bridge.not_ready().await {
-        let (unit, done, total, message) = match bridge.status().await {
+    while let Some(reason) = member_client.not_ready().await {
+        let (unit, done, total, message) = match member_client.status().await {
             _ if let Some((offset, bytes)) = metrics.incoming_snapshot() => (Unit::Bytes, offset, bytes, "snapshot"),
             Some((_, status)) if status.applied < status.commit => {
                 (Unit::Count("entries"), status.applied, status.commit, "")
@@ -83,8 +83,8 @@ async fn joining(bridge: &Bridge, metrics: &Metrics) {
 }
 
 /// Counts the groups whose leadership the member has handed over.
-async fn draining(bridge: &Bridge) -> Infallible {
-    let groups_led = async || bridge.status().await.map_or(0, |(_, status)| status.groups_led);
+async fn draining(member_client: &MemberClient) -> Infallible {
+    let groups_led = async || member_client.status().await.map_or(0, |(_, status)| status.groups_led);
     let total = groups_led().await;
     let unit = if total == 0 { Unit::None } else { Unit::Count("groups handed over") };
     let bar = progress::bar("draining", unit, Some(total));

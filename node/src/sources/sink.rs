@@ -90,7 +90,7 @@ impl Sink for StoreSink {
     ///
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
-        let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.bridge));
+        let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.member_client));
         // `classes` says of each cache database whether it is durable or kept only in memory.
         let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
             CacheReply::Ownership(ownership) => ownership.layout.classes(),
@@ -124,13 +124,13 @@ impl Sink for StoreSink {
     ///
     /// Cache keys of other groups need no wait: they are locked until their group has applied the decision.
     async fn flush(&self) -> Result<(), String> {
-        let Commits { bridge, bound_keys, .. } = &*self.commits;
+        let Commits { member_client, bound_keys, .. } = &*self.commits;
         let flush = async {
             // The queue answers this read once the other groups have applied all records that group 0 has sent them.
             let linearizable = true;
             let within = None;
             let needs_leader = false;
-            let read = bridge.call(
+            let read = member_client.call(
                 MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, linearizable),
                 within,
                 needs_leader,

@@ -74,7 +74,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             put(&to, "k", name.as_bytes()).await.unwrap();
             assert_eq!(get(&from, "k", false).await.unwrap().unwrap(), name.as_bytes());
 
-            let [to, from] = [writer, reader].map(|n| Handle::<MqStore>::new(members[n].bridge().clone()));
+            let [to, from] = [writer, reader].map(|n| Handle::<MqStore>::new(members[n].member_client().clone()));
             to.write(Op::CreateTopics(vec![NewTopic::new(name, 1)])).await.unwrap();
             let topics = from.read(Query::Topics(Some(vec![name.clone()]))).await.unwrap();
             assert!(matches!(&topics, QueueReply::Topics(topics) if topics[0].is_ok()), "{topics:?}");

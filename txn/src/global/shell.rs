@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use triune_member::api::Refusal;
 use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
-use triune_member::{Bridge, Presence, Stopwatch};
+use triune_member::{DisconnectSignal, MemberClient, Stopwatch};
 
 use super::coordinator::{Coordinator, Next, Now};
 use super::{Committed, Error, Options, Transaction};
@@ -27,27 +27,31 @@ impl Transaction {
     ///
     /// # Cancel safety
     /// Dropping the future ends the wait. The transaction then takes effect completely or not at all.
-    pub async fn commit(self, bridge: &Arc<Bridge>, principal: Option<Principal>) -> Result<Committed, Error> {
-        self.commit_with(bridge, Options { principal, ..Options::default() }).await
+    pub async fn commit(
+        self,
+        member_client: &Arc<MemberClient>,
+        principal: Option<Principal>,
+    ) -> Result<Committed, Error> {
+        self.commit_with(member_client, Options { principal, ..Options::default() }).await
     }
 
     /// Like [`Self::commit`], for a client that has a deadline.
     ///
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
-    pub async fn commit_with(self, bridge: &Arc<Bridge>, options: Options) -> Result<Committed, Error> {
+    pub async fn commit_with(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
         // Data groups hold only partitions of the queue, so they never take part in a transaction.
-        let has_groups = bridge.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
+        let has_groups = member_client.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
         let needs_leader = options.needs_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
 
         let (client, result) = oneshot::channel();
-        let run = run(coordinator, Arc::clone(bridge), needs_leader, client);
+        let run = run(coordinator, Arc::clone(member_client), needs_leader, client);
         if has_groups {
-            // The coordinator must outlive this future, to release its locks. `Presence` ties its calls to the client's
+            // The coordinator must outlive this future, to release its locks. `DisconnectSignal` ties its calls to the client's
             // connection, so that the member does not send a decision again after the client has hung up.
             let mut stopwatch = Stopwatch::current();
-            tokio::spawn(Presence::current().scope(async move { stopwatch.time(pin!(run)).await }));
+            tokio::spawn(DisconnectSignal::current().scope(async move { stopwatch.time(pin!(run)).await }));
         } else {
             run.await;
         }
@@ -60,14 +64,14 @@ impl Transaction {
 /// Steps the coordinator until it is done, and sends the result to `client`, with the time of its calls.
 async fn run(
     mut coordinator: Coordinator,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     needs_leader: bool,
     mut client: oneshot::Sender<(Result<Committed, Error>, Stopwatch)>,
 ) {
     let began = Instant::now();
     let mut answers = Vec::new();
     loop {
-        let now = Now { elapsed: began.elapsed().into(), log_ms: bridge.clock.now().log_ms };
+        let now = Now { elapsed: began.elapsed().into(), log_ms: member_client.clock.now().log_ms };
         let (calls, within, pause) = match coordinator.step(now, mem::take(&mut answers)) {
             Next::Calls(calls, within) => (calls, within, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
@@ -79,7 +83,8 @@ async fn run(
         };
 
         let mut round = pin!(async {
-            let started: Vec<_> = calls.into_iter().map(|call| bridge.start(call, within, needs_leader)).collect();
+            let started: Vec<_> =
+                calls.into_iter().map(|call| member_client.start(call, within, needs_leader)).collect();
             for call in started {
                 answers.push(call.await.map_err(|error| error.refusal));
             }

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use triune_member::host::{Host, Relay};
-use triune_member::{Bridge, Handle};
+use triune_member::{Handle, MemberClient};
 use triune_transport::{Channel, ServiceId};
 
 use super::cursor::Cursor;
@@ -36,7 +36,7 @@ pub type Connect = Box<dyn Fn() -> Box<dyn Outbox> + Send + Sync>;
 pub struct Sources(Arc<Shared>);
 
 struct Shared {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     store: Handle<SourceStore>,
     /// Carries requests from this member to the leader, and repeats them until they are answered.
     relay: Arc<Relay>,
@@ -130,10 +130,10 @@ impl Sources {
             connect,
         };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
-        let bridge = Arc::clone(host.bridge());
+        let member_client = Arc::clone(host.member_client());
         let store = host.add_store(());
         let relay = Relay::add(host, SERVICE);
-        let sources = Self(Arc::new(Shared { bridge, store, relay: Arc::clone(&relay), databases }));
+        let sources = Self(Arc::new(Shared { member_client, store, relay: Arc::clone(&relay), databases }));
         let served = sources.clone();
         host.spawn(relay.serve(move |body| served.clone().respond(body)));
         sources
@@ -181,7 +181,7 @@ impl Sources {
     }
 
     async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Keep) {
-        let mut topology = self.0.bridge.topology();
+        let mut topology = self.0.member_client.topology();
         // A follower reads the cursor too. If that has moved by the time it leads, it does not have to knock.
         let mut standing = loop {
             if let Ok(Answer::Cursors(cursors)) = self.0.store.read(Query::Cursors).await {
@@ -195,7 +195,7 @@ impl Sources {
         while topology.wait_for(leads).await.is_ok() {
             let task = Task::new(&name, &database.signals, (database.connect)(), self.0.store.clone(), &*sink);
             tokio::select! {
-                () = task.run(&self.0.bridge, &mut standing, keep) => {}
+                () = task.run(&self.0.member_client, &mut standing, keep) => {}
                 _ = topology.wait_for(|topology| !leads(topology)) => {}
             }
         }
@@ -205,7 +205,7 @@ impl Sources {
     /// request goes to the new one.
     async fn ask_leader(&self, wait_for: Option<&str>, limit: Duration) -> Result<Vec<Report>, SourceError> {
         let began = Instant::now();
-        let mut topology = self.0.bridge.topology();
+        let mut topology = self.0.member_client.topology();
         let ask = async {
             loop {
                 let (leader, node) = {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use triune_member::{Bridge, Handle, Topology};
+use triune_member::{Handle, MemberClient, Topology};
 
 use super::outbox::{Call, Error, FailedCall, Keep, Outbox};
 use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader, Standing};
@@ -106,8 +106,8 @@ impl<'a> Task<'a> {
     }
 
     /// Runs until it is dropped. It keeps `standing` up to date, for the next term.
-    pub(super) async fn run(mut self, bridge: &Arc<Bridge>, standing: &mut Standing, keep: Keep) {
-        let cluster_id = bridge.topology().borrow().cluster_id;
+    pub(super) async fn run(mut self, member_client: &Arc<MemberClient>, standing: &mut Standing, keep: Keep) {
+        let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *standing);
         let mut waits = self.signals.asked.subscribe();
         let mut maintenance = Chore::new("maintenance");

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, watch};
 use triune_listener::{Client, Place, User};
 use triune_member::users::SUBJECT_PREFIX;
-use triune_member::{Presence, Topology};
+use triune_member::{DisconnectSignal, Topology};
 use triune_transport::Nanos;
 use triune_transport::tcp::starts_tls;
 
@@ -37,7 +37,7 @@ pub(super) struct Redis {
     clock: Arc<Shared>,
     users: RefCell<UserFeed>,
     /// The task of each connection, and the means to ask whether its client has hung up.
-    wakers: RefCell<HashMap<ConnectionId, (Waker, Presence)>>,
+    wakers: RefCell<HashMap<ConnectionId, (Waker, DisconnectSignal)>>,
     /// When the thread last ran. The server's tick wakes it several times a second.
     ran_at: Cell<Option<Nanos>>,
     /// Until this time, connections and input may be left over from a stall.
@@ -74,10 +74,12 @@ impl Redis {
     }
 
     /// The presence of the clients that wait for `call`. The member stops repeating a write once one of them is gone.
-    pub(super) fn presence_of(&self, call: u64) -> Presence {
+    pub(super) fn disconnect_signal_of(&self, call: u64) -> DisconnectSignal {
         let server = self.server.borrow();
         let wakers = self.wakers.borrow();
-        Presence::of_all(server.callers_of(call).filter_map(|id| wakers.get(&id)).map(|(_, presence)| presence))
+        DisconnectSignal::of_all(
+            server.callers_of(call).filter_map(|id| wakers.get(&id)).map(|(_, disconnect)| disconnect),
+        )
     }
 
     /// Drops the clients that hung up while the thread did not run, and with them their commands. Returns whether a
@@ -98,7 +100,7 @@ impl Redis {
 
         tracing::warn!("the Redis port stood still for a second or more; dropping the commands of closed connections");
         self.backlog_until.set(now.after(BACKLOG_TIME));
-        for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, presence))| presence.has_hung_up()) {
+        for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, disconnect))| disconnect.has_hung_up()) {
             self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
         }
         true
@@ -151,7 +153,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 ) {
     let id = redis.current_server().connect(description);
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-    redis.wakers.borrow_mut().insert(id, (waker, Presence::current()));
+    redis.wakers.borrow_mut().insert(id, (waker, DisconnectSignal::current()));
 
     let mut connection = Connection {
         redis,
@@ -188,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Writes what there is and reads at most once. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The client has hung up during a stall, so its unread commands must not run.
-        if self.redis.notice_stall() && Presence::current().has_hung_up() {
+        if self.redis.notice_stall() && DisconnectSignal::current().has_hung_up() {
             return Poll::Ready(Ok(()));
         }
 
@@ -295,12 +297,12 @@ mod tests {
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
         let clock = CacheService::new(|| Nanos::ZERO, Arc::default()).1.shared;
-        let bridge = Arc::<triune_member::Bridge>::default();
+        let member_client = Arc::<triune_member::MemberClient>::default();
         let redis = Redis::new(
             Settings::default(),
             clock,
-            UserFeed::new(triune_listener::login::Logins::new(Arc::clone(&bridge), Default::default())),
-            bridge.topology(),
+            UserFeed::new(triune_listener::login::Logins::new(Arc::clone(&member_client), Default::default())),
+            member_client.topology(),
         );
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };

@@ -1,27 +1,27 @@
 //! Carries out [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the member.
 //!
 //! The *durable class* is the databases that are replicated through the log. The *member* runs that log, and the
-//! `Bridge` is the way to call it. The event loop and the threads of scripts use this file.
+//! `MemberClient` is the way to call it. The event loop and the threads of scripts use this file.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_transport::GroupId;
 
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
 
 /// Calls the member until the request has its result. A read can turn out to need the log, and then takes two calls.
-pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest) -> DurableResult {
+pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, request: DurableRequest) -> DurableResult {
     // Keys expire by the cluster's clock, which a member that has just started may not know yet.
-    let is_known = bridge.clock.known().is_some();
-    let (durable, mut call) = DurableCall::new(group, request, bridge.clock.now().log_ms, is_known);
+    let is_known = member_client.clock.known().is_some();
+    let (durable, mut call) = DurableCall::new(group, request, member_client.clock.now().log_ms, is_known);
     // The member's own time limit applies, and the call waits through an election.
     let time_limit = None;
     let needs_leader = false;
     loop {
-        let result = bridge.call(call, time_limit, needs_leader).await;
+        let result = member_client.call(call, time_limit, needs_leader).await;
         call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.refusal)) {
             Continue(next) => next,
             Break(result) => return result,

@@ -3,7 +3,7 @@
 //! Each turn waits for something to happen, handles all messages that have arrived, and then takes the effects. An
 //! effect that has to wait becomes a task, whose result is a later input. The connections have tasks of their own.
 //!
-//! The server is a state machine without I/O. The *member* runs the replicated logs on other threads, and the `Bridge`
+//! The server is a state machine without I/O. The *member* runs the replicated logs on other threads, and the `MemberClient`
 //! is the way to call it. A *call* is a numbered request of the server, whose result comes back under the same number.
 
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use triune_listener::ConnectionLimit;
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Request;
 use triune_storage::Disk;
 use triune_transport::Nanos;
@@ -39,7 +39,7 @@ use crate::memory::messages::{Mode, SourceEvent};
 pub(super) struct EventLoop {
     redis: Rc<Redis>,
     inbox: Inbox,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     logins: Logins,
     /// The store that the cache reads through to, if any keys are bound to one.
     source: Option<Arc<dyn Source>>,
@@ -66,15 +66,15 @@ impl EventLoop {
         source: Option<Arc<dyn Source>>,
         recorder: Recorder,
     ) -> Self {
-        let bridge = Arc::clone(logins.bridge());
+        let member_client = Arc::clone(logins.member_client());
         let users = UserFeed::new(logins.clone());
-        let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, bridge.topology()));
+        let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, member_client.topology()));
         redis.server.borrow_mut().set_command_sink(Box::new(recorder));
         let (ask, questions) = mpsc::unbounded_channel();
         Self {
             redis,
             inbox,
-            bridge,
+            member_client,
             logins,
             source,
             commits: None,
@@ -94,7 +94,7 @@ impl EventLoop {
         let mut messages = Vec::new();
         let mut effects = Vec::new();
         // The thread serves the clients of other members too, so it is watched even if it has no port.
-        let pulse = self.bridge.watchdog().watch("the cache".into());
+        let pulse = self.member_client.watchdog().watch("the cache".into());
         loop {
             tokio::select! {
                 count = self.inbox.messages.recv_many(&mut messages, MESSAGES_PER_TURN) => {
@@ -221,37 +221,37 @@ impl EventLoop {
         match effect {
             Effect::Wake(id) => self.redis.wake(id),
             Effect::Send(to, frame) => {
-                if let Some(transport) = self.bridge.transport() {
+                if let Some(transport) = self.member_client.transport() {
                     let _resent_if_lost = transport.send(to, SERVICE.channel, SERVICE.frame(&frame));
                 }
             }
             Effect::Durable(call, group, request) => {
-                // `presence_of` lets the member see whether the client has hung up. It then stops repeating the write.
-                let result = durable::call(Arc::clone(&self.bridge), group, request);
-                let result = self.redis.presence_of(call).scope(result);
+                // `disconnect_signal_of` lets the member see whether the client has hung up. It then stops repeating the write.
+                let result = durable::call(Arc::clone(&self.member_client), group, request);
+                let result = self.redis.disconnect_signal_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
                 self.calls.insert(call, task);
             }
             Effect::Commit(call, request) => {
-                let result = self.redis.presence_of(call).scope(commits::call(self.commits.clone(), request));
+                let result = self.redis.disconnect_signal_of(call).scope(commits::call(self.commits.clone(), request));
                 let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
                 self.calls.insert(call, task);
             }
             Effect::User(call, request) => {
-                let result = self.redis.presence_of(call).scope(users::call(self.logins.clone(), request));
+                let result = self.redis.disconnect_signal_of(call).scope(users::call(self.logins.clone(), request));
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::User(call, result.await))) });
                 self.calls.insert(call, task);
             }
             Effect::Load(load) => {
                 let source = self.source.as_ref().expect("only bound keys are loaded");
-                let value = source.load(Arc::clone(&self.bridge), &load);
+                let value = source.load(Arc::clone(&self.member_client), &load);
                 self.tasks.spawn_local(async move { Ok(Some(Input::Source(SourceEvent::Loaded(load, value.await)))) });
             }
             Effect::Synced(revision) => self.inbox.shared.synced_revision.send_modify(|synced| *synced = revision),
             Effect::Scripts(round) => {
                 let clock = Arc::clone(&self.inbox.shared);
-                let bridge = Arc::clone(&self.bridge);
-                let mut host = Host { clock, bridge, questions: self.ask.clone() };
+                let member_client = Arc::clone(&self.member_client);
+                let mut host = Host { clock, member_client, questions: self.ask.clone() };
                 self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
             }
             Effect::Cancel(call) => {
@@ -277,9 +277,9 @@ impl EventLoop {
 
     /// Sends a request in the background, and repeats it while the member is busy.
     fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
-        let bridge = Arc::clone(&self.bridge);
+        let member_client = Arc::clone(&self.member_client);
         self.tasks.spawn_local(async move {
-            bridge.tell(request).await;
+            member_client.tell(request).await;
             Ok(None)
         });
     }

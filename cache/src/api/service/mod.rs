@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! clients ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
-//!                                                └─▶ Bridge (durable class, transactions), peer transport
+//!                                                └─▶ MemberClient (durable class, transactions), peer transport
 //! ```
 //!
 //! Databases of the *durable class* go through the member's replicated log. Those of the *memory class* exist only at
@@ -32,7 +32,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, LocalOptions};
 use triune_listener::login::random;
 use triune_listener::{HostPort, Listeners, Protocol};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::clock::boot_time;
 use triune_member::host::{Departure, Host, HostedService};
 use triune_storage::Disk;
@@ -71,7 +71,7 @@ pub async fn serve(
 /// The store behind the keys that are read through. It reports its changes to [`CacheService::source_event`].
 pub trait Source: fmt::Debug + Send + Sync {
     /// Reads a key. `None` means that the read has failed, and the owner tries again at once.
-    fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
+    fn load(&self, member_client: Arc<MemberClient>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
 }
 
 /// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis
@@ -88,7 +88,7 @@ pub fn add_store(
     ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
     let maxmemory = settings.maxmemory.bytes(host.settings().memory);
 
-    let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
+    let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
     let server = server_settings(host, settings, maxmemory);
     let logins = listeners.logins().clone();
     let recorder = listeners.requests().add_port(PROTOCOL.name);
@@ -106,12 +106,12 @@ pub fn add_store(
 
     host.add_service(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
     host.route(SERVICE, Arc::new(cache.clone()));
-    host.bridge().observe(Arc::new(cache.clone()));
+    host.member_client().observe(Arc::new(cache.clone()));
     listeners.collectors().add(Arc::new(cache.clone()));
 
     let measure = |limit, used: fn(Capacities) -> usize| {
         let cache = cache.clone();
-        host.bridge().gauges().measure(limit, move || used(cache.figures().used) as u64);
+        host.member_client().gauges().measure(limit, move || used(cache.figures().used) as u64);
     };
     measure(limits::SCRIPT_BYTES, |used| used.script_bytes);
     measure(limits::TRACKING_BYTES, |used| used.tracking_bytes);

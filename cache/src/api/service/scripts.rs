@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_transport::GroupId;
 
 use super::durable;
@@ -21,7 +21,7 @@ pub(super) type Asked = (Question, oneshot::Sender<Vec<u8>>);
 /// What a round needs from outside its thread. Its calls block that thread, and end when the service does.
 pub(super) struct Host {
     pub(super) clock: Arc<Shared>,
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) member_client: Arc<MemberClient>,
     pub(super) questions: mpsc::UnboundedSender<Asked>,
 }
 
@@ -33,7 +33,7 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
-        let call = durable::call(Arc::clone(&self.bridge), group, request);
+        let call = durable::call(Arc::clone(&self.member_client), group, request);
         Handle::current().block_on(async {
             tokio::select! {
                 result = call => result,

@@ -15,14 +15,14 @@ use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
 use triune_member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
-use triune_member::{Bridge, Topology};
+use triune_member::{MemberClient, Topology};
 
 use crate::api::status_of;
 use crate::mvcc::RangeOp;
 use crate::store as kv;
 
 /// The three endpoints, and below `/livez` and `/readyz` a path for each check.
-pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
+pub(super) fn routes(member_client: Arc<MemberClient>) -> Router {
     let mut router = Router::new().route("/health", get(health));
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
         let excludable = true;
@@ -33,7 +33,7 @@ pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
             router = router.route(&format!("{path}/{}", check.name()), single);
         }
     }
-    router.with_state(bridge)
+    router.with_state(member_client)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,34 +56,34 @@ impl Check {
         }
     }
 
-    async fn run(self, bridge: &Bridge) -> Result<(), String> {
+    async fn run(self, member_client: &MemberClient) -> Result<(), String> {
         let fail_if = |failed, reason: &str| if failed { Err(reason.to_owned()) } else { Ok(()) };
         match self {
             Self::DataCorruption => {
-                let corrupt = status(bridge).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
+                let corrupt = status(member_client).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
                 fail_if(corrupt, "alarm activated: CORRUPT")
             }
-            Self::Running => bridge.watchdog().not_live().map_or(Ok(()), Err),
+            Self::Running => member_client.watchdog().not_live().map_or(Ok(()), Err),
             Self::SerializableRead => {
-                check_ports(bridge)?;
+                check_ports(member_client)?;
                 let serializable = true;
-                read(bridge, serializable).await
+                read(member_client, serializable).await
             }
             Self::LinearizableRead => {
                 // A read needs no disk, so it can succeed although no write does.
-                fail_if(status(bridge).await?.health.is_disk_stuck(), "the disk hangs")?;
+                fail_if(status(member_client).await?.health.is_disk_stuck(), "the disk hangs")?;
                 let serializable = false;
-                read(bridge, serializable).await?;
+                read(member_client, serializable).await?;
                 // The read covers only the main log. The member must also have caught up in its other *groups*, that is
                 // replicated logs.
-                if let Some(group) = bridge.lagging_group() {
+                if let Some(group) = member_client.lagging_group() {
                     return Err(format!("catching up in group {}", group.0));
                 }
-                fail_if(!status(bridge).await?.is_announced, "waiting for the members' addresses")
+                fail_if(!status(member_client).await?.is_announced, "waiting for the members' addresses")
             }
             Self::NonLearner => {
-                let is_learner = status(bridge).await?.role == Role::Learner;
-                fail_if(is_learner && !is_full_member(&bridge.topology().borrow()), "not supported for learner")
+                let is_learner = status(member_client).await?.role == Role::Learner;
+                fail_if(is_learner && !is_full_member(&member_client.topology().borrow()), "not supported for learner")
             }
         }
     }
@@ -96,8 +96,8 @@ fn is_full_member(Topology { node, members, .. }: &Topology) -> bool {
 }
 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.
-fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<Bridge>> {
-    get(move |State(bridge): State<Arc<Bridge>>, uri: Uri| async move {
+fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<MemberClient>> {
+    get(move |State(member_client): State<Arc<MemberClient>>, uri: Uri| async move {
         let mut report = String::new();
         let mut failed = false;
         for check in checks {
@@ -105,7 +105,7 @@ fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<Brid
             if excludable && is_excluded(&uri, name) {
                 continue;
             }
-            let outcome = check.run(&bridge).await;
+            let outcome = check.run(&member_client).await;
             failed |= outcome.is_err();
             let _ = match outcome {
                 Ok(()) => writeln!(report, "[+]{name} ok"),
@@ -123,8 +123,8 @@ fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<Brid
     })
 }
 
-async fn health(State(bridge): State<Arc<Bridge>>, uri: Uri) -> Response {
-    match check_health(&bridge, &uri).await {
+async fn health(State(member_client): State<Arc<MemberClient>>, uri: Uri) -> Response {
+    match check_health(&member_client, &uri).await {
         Ok(()) => json(StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned()),
         Err(reason) => {
             tracing::warn!(path = uri.path(), reason, "health check failed");
@@ -134,10 +134,10 @@ async fn health(State(bridge): State<Arc<Bridge>>, uri: Uri) -> Response {
     }
 }
 
-async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
+async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), String> {
     let serializable = parameter(uri, "serializable").next() == Some("true");
     let range_error = |error| format!("RANGE ERROR:{error}");
-    let status = status(bridge).await.map_err(range_error)?;
+    let status = status(member_client).await.map_err(range_error)?;
     if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
     }
@@ -154,31 +154,32 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
         if !status.has_leader {
             return Err("RAFT NO LEADER".to_owned());
         }
-        check_ports(bridge)?;
+        check_ports(member_client)?;
     }
-    read(bridge, serializable).await.map_err(range_error)
+    read(member_client, serializable).await.map_err(range_error)
 }
 
-async fn status(bridge: &Bridge) -> Result<Box<Status>, String> {
-    match ask(bridge, Call::Status).await? {
+async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
+    match ask(member_client, Call::Status).await? {
         Reply::Status(status) => Ok(status),
         _ => Err("unexpected reply to a status request".to_owned()),
     }
 }
 
-async fn read(bridge: &Bridge, serializable: bool) -> Result<(), String> {
+async fn read(member_client: &MemberClient, serializable: bool) -> Result<(), String> {
     let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
-    ask(bridge, Call::read::<kv::KvStore>(kv::Query::Range(op), !serializable)).await.map(drop)
+    ask(member_client, Call::read::<kv::KvStore>(kv::Query::Range(op), !serializable)).await.map(drop)
 }
 
-fn check_ports(bridge: &Bridge) -> Result<(), String> {
-    bridge.watchdog().not_serving().map_or(Ok(()), Err)
+fn check_ports(member_client: &MemberClient) -> Result<(), String> {
+    member_client.watchdog().not_serving().map_or(Ok(()), Err)
 }
 
-async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {
+async fn ask(member_client: &MemberClient, call: Call) -> Result<Reply, String> {
     let needs_leader = false;
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
-    let refusal = match tokio::time::timeout(WITHIN, bridge.call(call, Some(WITHIN.into()), needs_leader)).await {
+    let refusal = match tokio::time::timeout(WITHIN, member_client.call(call, Some(WITHIN.into()), needs_leader)).await
+    {
         Ok(Ok((_, reply))) => return Ok(reply),
         Ok(Err(error)) => error.refusal,
         Err(_) => Refusal::TimedOut,

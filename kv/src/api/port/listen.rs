@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use triune_listener::http::{HANDSHAKE_TIMEOUT, WithClient};
 use triune_listener::{Acceptor, Client, Place};
 use triune_member::users::Accounts;
-use triune_member::{ClientStream, Presence};
+use triune_member::{ClientStream, DisconnectSignal};
 
 use super::authority::AuthorityRewriter;
 use super::connection;
@@ -63,9 +63,9 @@ pub(super) async fn serve_grpc(
                 end,
             );
             tokio::select! {
-                // `Presence` tells the member whether the client is still there. gRPC can also cancel a call and keep
+                // `DisconnectSignal` tells the member whether the client is still there. gRPC can also cancel a call and keep
                 // the connection.
-                () = Presence::current().cancelling_in_band().scope(serving) => {}
+                () = DisconnectSignal::current().cancelling_in_band().scope(serving) => {}
                 () = abort => {}
             }
         }

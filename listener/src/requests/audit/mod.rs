@@ -29,7 +29,7 @@ use triune_member::api::{Call, Refusal};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::store::{Plain, PlainAnswer};
-use triune_member::{Bridge, PlainHandle};
+use triune_member::{MemberClient, PlainHandle};
 
 use self::backlog::{Backlog, Event};
 pub use self::store::{AuditBatch, AuditEntry, AuditFrom, AuditPage, AuditQuery, AuditStore};
@@ -67,7 +67,7 @@ impl AuditLog {
                 log: self.clone(),
                 kind,
                 member: host.settings().name.clone(),
-                bridge: Arc::clone(host.bridge()),
+                member_client: Arc::clone(host.member_client()),
                 store: store.clone(),
                 unconfirmed: Vec::new(),
             };
@@ -91,8 +91,12 @@ impl AuditLog {
     ///
     /// # Errors
     /// The refusals of any read, also if the member has no audit log.
-    pub async fn read(bridge: &Bridge, query: AuditQuery, linearizable: bool) -> Result<AuditPage, Refusal> {
-        match bridge.ask(Call::read::<Plain<AuditStore>>(query, linearizable)).await?.answer() {
+    pub async fn read(
+        member_client: &MemberClient,
+        query: AuditQuery,
+        linearizable: bool,
+    ) -> Result<AuditPage, Refusal> {
+        match member_client.ask(Call::read::<Plain<AuditStore>>(query, linearizable)).await?.answer() {
             Some(PlainAnswer::Done(page)) => Ok(page),
             _ => Err(Refusal::Unknown),
         }
@@ -127,7 +131,7 @@ struct Writer {
     log: AuditLog,
     kind: AuditKind,
     member: String,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     store: PlainHandle<AuditStore>,
     /// The batch that is being written.
     unconfirmed: Vec<AuditEntry>,
@@ -171,7 +175,7 @@ impl Writer {
 
     fn take_entries(&self) -> Vec<AuditEntry> {
         let events = self.log.queue(self.kind).backlog.lock().take(boot_time());
-        let day_ms_at_boot = self.bridge.clock.now().day_ms().saturating_sub(boot_time().as_millis());
+        let day_ms_at_boot = self.member_client.clock.now().day_ms().saturating_sub(boot_time().as_millis());
         events.iter().map(|event| self.entry_of(event, day_ms_at_boot + event.began_at.as_millis())).collect()
     }
 

@@ -23,13 +23,13 @@ use crate::archive::{
     Archive, ArchiveError, Chain, ChainSettings, EntriesObject, EntryRange, Manifest, prune, remaining,
 };
 use crate::cut::{Cut, CutOutcome};
-use crate::handle::{Bridge, Topology};
+use crate::handle::{MemberClient, Topology};
 use crate::ids::is_data_group;
 
 pub(super) struct Coordinator<'a> {
     pub(super) archive: Archive,
     pub(super) settings: &'a ArchiveSettings,
-    pub(super) bridge: &'a Bridge,
+    pub(super) member_client: &'a MemberClient,
     pub(super) relay: &'a Relay,
     pub(super) uploader: &'a Arc<Uploader>,
     pub(super) metrics: &'a Metrics,
@@ -52,7 +52,7 @@ impl From<ArchiveError> for Failure {
 impl Coordinator<'_> {
     /// Coordinates whenever this member leads group 0.
     pub(super) async fn run(&self) {
-        let mut topology = self.bridge.topology();
+        let mut topology = self.member_client.topology();
         let term = |topology: &Topology| (topology.leader == Some(topology.node)).then_some(topology.epoch);
         while let Ok(own) = topology.wait_for(|topology| term(topology).is_some()).await.map(|it| term(&it)) {
             let has_ended = async { topology.wait_for(|topology| term(topology) != own).await.is_ok() };
@@ -124,7 +124,7 @@ impl Coordinator<'_> {
     /// Archives all that the logs have now.
     async fn round(&self, chain: &Mutex<Chain>) -> Result<(), Failure> {
         let call = Call::Cut { unless_at: chain.lock().unless_at() };
-        match self.bridge.ask(call).await.map_err(Failure::NoCut)? {
+        match self.member_client.ask(call).await.map_err(Failure::NoCut)? {
             Reply::Cut(outcome) => match *outcome {
                 CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
                 CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
@@ -153,7 +153,7 @@ impl Coordinator<'_> {
         let was_down = manifest.key.is_restorable() && self.metrics.archive().is_some_and(|it| it.current_at_ms == 0);
         if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
             tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
-            self.bridge.note_failure(GAP);
+            self.member_client.note_failure(GAP);
         }
         chain.on_put(manifest);
         Ok(())
@@ -189,7 +189,7 @@ impl Coordinator<'_> {
         let mut objects = Vec::from_iter(results.into_iter().flatten().flat_map(|result| result.objects));
 
         // A leader may have failed, or got the entries inside a snapshot. The other replicas still have them.
-        let topology = self.bridge.topology().borrow().clone();
+        let topology = self.member_client.topology().borrow().clone();
         for member in topology.members.iter().map(|record| record.node()).filter(|member| self.is_connected(*member)) {
             let is_there = |range: &EntryRange| {
                 let row = topology.placement.rows.get(&GroupId(range.group));
@@ -216,7 +216,7 @@ impl Coordinator<'_> {
     async fn order_bases(&self, chain: &Mutex<Chain>) {
         loop {
             let order = chain.lock().due_base();
-            let leader = order.and_then(|order| self.bridge.topology().borrow().leader_of(GroupId(order.group)));
+            let leader = order.and_then(|order| self.member_client.topology().borrow().leader_of(GroupId(order.group)));
             let (Some(order), Some(leader)) = (order, leader) else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
@@ -228,7 +228,7 @@ impl Coordinator<'_> {
                 }
                 result => {
                     tracing::warn!(group = order.group, cause = result.err(), "cannot archive a base; trying again");
-                    self.bridge.note_failure(BASE_FAILS);
+                    self.member_client.note_failure(BASE_FAILS);
                     sleep(BASE_RETRY_INTERVAL).await;
                 }
             }
@@ -249,11 +249,11 @@ impl Coordinator<'_> {
                 continue;
             }
 
-            let Some(now) = self.bridge.clock.known() else { continue };
+            let Some(now) = self.member_client.clock.known() else { continue };
             let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
             if let Err(error) = on_archive(&self.archive, move |archive| prune(archive, window_start_ms)).await {
                 tracing::warn!(%error, "cannot delete old objects of the archive; trying again later");
-                self.bridge.note_failure(PRUNE_FAILS);
+                self.member_client.note_failure(PRUNE_FAILS);
             }
         }
     }
@@ -270,7 +270,7 @@ impl Coordinator<'_> {
     /// Lets a member do a job, and waits for as long as it answers.
     async fn run_job(&self, member: NodeId, job: Job) -> Result<JobState, String> {
         let job = Job { id: random_id().map_err(|error| error.to_string())?, ..job };
-        let is_local = member == self.bridge.topology().borrow().node;
+        let is_local = member == self.member_client.topology().borrow().node;
         loop {
             let state = if is_local {
                 Arc::clone(self.uploader).poll(job.clone()).await
@@ -290,8 +290,8 @@ impl Coordinator<'_> {
     }
 
     fn is_connected(&self, member: NodeId) -> bool {
-        let is_own = member == self.bridge.topology().borrow().node;
-        is_own || self.bridge.transport().is_some_and(|transport| transport.is_connected(member))
+        let is_own = member == self.member_client.topology().borrow().node;
+        is_own || self.member_client.transport().is_some_and(|transport| transport.is_connected(member))
     }
 
     /// Shows the end of the chain to this member, and to those that ask.

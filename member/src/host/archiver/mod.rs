@@ -36,14 +36,14 @@ use super::settings::ArchiveSettings;
 use super::setup::Host;
 use crate::api::{Fatal, Request};
 use crate::archive::Archive;
-use crate::handle::Bridge;
+use crate::handle::MemberClient;
 use crate::handle::clock::boot_time;
 use crate::list::StoreList;
 
 /// A member's part in the archive, before the member runs.
 pub(super) struct Archiver {
     settings: ArchiveSettings,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     relay: Arc<Relay>,
     metrics: Arc<Metrics>,
     disk: Arc<dyn Disk>,
@@ -58,7 +58,7 @@ impl Archiver {
         Some(Self {
             settings,
             relay: Relay::add(host, SERVICE),
-            bridge: Arc::clone(&host.bridge),
+            member_client: Arc::clone(&host.member_client),
             metrics: Arc::clone(&host.metrics),
             disk: Arc::clone(&host.disk),
             stores: host.stores.clone(),
@@ -90,11 +90,11 @@ impl Archiver {
     /// Runs all tasks until it is dropped. It sends to `fatal` when the member must stop.
     pub(super) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
         let archive = self.archive(cluster);
-        let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.bridge)));
+        let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.member_client)));
         let coordinator = Coordinator {
             archive: archive.clone(),
             settings: &self.settings,
-            bridge: &self.bridge,
+            member_client: &self.member_client,
             relay: &self.relay,
             uploader: &uploader,
             metrics: &self.metrics,
@@ -121,7 +121,7 @@ impl Archiver {
             self.fetch_report().await;
             let status = self.metrics.archive().unwrap_or_default();
             let now = boot_time();
-            let log_ms = self.bridge.clock.known().map(|time| time.log_ms);
+            let log_ms = self.member_client.clock.known().map(|time| time.log_ms);
             // Until a report says otherwise, the archive is as old as this process.
             let age = |at_ms: u64| match log_ms.filter(|_| at_ms != 0) {
                 Some(log_ms) => Nanos::from_millis(log_ms.saturating_sub(at_ms)),
@@ -134,7 +134,7 @@ impl Archiver {
             let time_left = self.lag_max(&status).since(age(status.unfenced_at_ms));
             let writable_until = if is_known { now.after(time_left) } else { Nanos::ZERO };
             let indexes = status.indexes.iter().map(|(group, index)| (GroupId(*group), *index)).collect();
-            let _repeated_if_lost = self.bridge.request(Request::Archived { indexes, writable_until });
+            let _repeated_if_lost = self.member_client.request(Request::Archived { indexes, writable_until });
             sleep(if is_known { REPORT_INTERVAL } else { FIRST_REPORT_INTERVAL }).await;
         }
     }
@@ -146,7 +146,7 @@ impl Archiver {
             return own;
         }
         if own == Nanos::ZERO {
-            self.bridge.note_failure(NO_LAG_MAX);
+            self.member_client.note_failure(NO_LAG_MAX);
         }
         own.min(Nanos::from_millis(status.lag_ms_max))
     }
@@ -154,7 +154,7 @@ impl Archiver {
     /// Takes over the status of the coordinator, unless that is this member.
     async fn fetch_report(&self) {
         let leader = {
-            let topology = self.bridge.topology();
+            let topology = self.member_client.topology();
             let topology = topology.borrow();
             topology.leader.filter(|leader| *leader != topology.node)
         };
@@ -179,8 +179,8 @@ impl Archiver {
         tracing::warn!("a standby is being promoted; this cluster takes no more requests");
         let fence_groups = async {
             loop {
-                self.bridge.note_failure(FENCED);
-                let _repeated_if_lost = self.bridge.request(Request::Fence);
+                self.member_client.note_failure(FENCED);
+                let _repeated_if_lost = self.member_client.request(Request::Fence);
                 sleep(FIRST_REPORT_INTERVAL).await;
             }
         };

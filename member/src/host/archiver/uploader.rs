@@ -18,7 +18,7 @@ use super::threads::{contain, on_thread};
 use crate::api::{Call, Reply};
 use crate::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
 use crate::format::applied_state::applied_mark;
-use crate::handle::{Bridge, View};
+use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
 
 /// What one member asks of another. Without a job, it asks the coordinator for its status.
@@ -63,7 +63,7 @@ pub(super) struct Uploader {
     archive: Archive,
     log: WalReader,
     tables: BTreeSet<Table>,
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     jobs: Mutex<BTreeMap<u64, Running>>,
 }
 
@@ -84,8 +84,8 @@ impl Demand {
 }
 
 impl Uploader {
-    pub(super) fn new(archive: Archive, log: WalReader, stores: &StoreList, bridge: Arc<Bridge>) -> Self {
-        Self { archive, log, tables: stores.state_tables(), bridge, jobs: Mutex::default() }
+    pub(super) fn new(archive: Archive, log: WalReader, stores: &StoreList, member_client: Arc<MemberClient>) -> Self {
+        Self { archive, log, tables: stores.state_tables(), member_client, jobs: Mutex::default() }
     }
 
     /// Begins the job unless it is known, and waits up to [`POLL_WAIT`] for its end.
@@ -139,7 +139,7 @@ impl Uploader {
     async fn applied_of(&self, mut ranges: Vec<EntryRange>) -> Result<Vec<EntryRange>, String> {
         let began = Instant::now();
         loop {
-            let Ok(Reply::Groups(groups)) = self.bridge.ask(Call::Groups).await else {
+            let Ok(Reply::Groups(groups)) = self.member_client.ask(Call::Groups).await else {
                 return Err("the member does not answer".into());
             };
             let applied = BTreeMap::from_iter(groups.iter().map(|group| (group.group, group.applied)));
@@ -172,7 +172,7 @@ impl Uploader {
     async fn view_from(&self, group: GroupId, index: u64, demand: &Demand) -> Result<View, String> {
         let began = Instant::now();
         while !demand.has_ceased() && began.elapsed() < FLUSH_WAIT {
-            let view = self.bridge.view(vec![group]).await.or(Err("the member has no replica of the group"))?;
+            let view = self.member_client.view(vec![group]).await.or(Err("the member has no replica of the group"))?;
             let view = view.map_err(|error| error.to_string())?;
             let mark = view.groups.first().map(|rows| applied_mark(&**rows)).transpose();
             if mark.map_err(|error| error.to_string())?.flatten().is_some_and(|mark| mark.position.index.0 >= index) {

@@ -1,10 +1,10 @@
 //! Admits an API's call and turns it into a command, a read or an administrative request.
 //!
-//! [`Edge::on_call`] is the entry point. A call that it refuses has reached no log, so its error is definite. An
+//! [`Frontend::on_call`] is the entry point. A call that it refuses has reached no log, so its error is definite. An
 //! admitted write or linearizable read goes to its group's lane, which answers it later. Calls about members, groups and
 //! alarms first become ordinary writes and reads of the system tables.
 //!
-//! The *edge* is the part of a member that keeps calls until they are answered, and a *lane* is its state for one
+//! The *frontend* is the part of a member that keeps calls until they are answered, and a *lane* is its state for one
 //! group. The *system tables* in group 0 hold the members, the alarms and the placement of groups. A *data group* has
 //! replicas on only some members. A *probe* is a command without effect, and a *question* (`Call::Ask`) is a request
 //! that only the group's leader can answer.
@@ -15,14 +15,14 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::lane::Lane;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
-use super::{AdminWait, Edge, EdgeConfig};
+use super::{AdminWait, Frontend, FrontendConfig};
 use crate::accounts::Principal;
 use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline};
 use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
-use crate::machine::queues::{Read, ReadKind, Shortage, ToGroup, ToOrder, ToState, Turn};
+use crate::machine::queues::{Read, ReadKind, Shortage, ToGroup, ToReplicator, ToState, Turn};
 use crate::placement::Pace;
 use crate::placement::op::Change;
 use crate::sizes::{REQUEST_BYTES_CEILING, WRITE_BYTES_MAX};
@@ -39,7 +39,7 @@ pub(super) struct Caller {
     pub(super) needs_leader: bool,
 }
 
-impl Edge {
+impl Frontend {
     /// Starts a call. On an error, the caller must send the reply.
     pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), Refusal> {
         let (principal, call) = match call {
@@ -102,10 +102,10 @@ impl Edge {
                     groups_repairing: self.repairing.len() as u64,
                     ..self.status()
                 };
-                turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(status)));
+                turn.queues.replicator.push_back(ToReplicator::Status(caller.id, Box::new(status)));
             }
-            Call::Cut { unless_at } => turn.queues.order.push_back(ToOrder::Cut(caller.id, unless_at)),
-            Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
+            Call::Cut { unless_at } => turn.queues.replicator.push_back(ToReplicator::Cut(caller.id, unless_at)),
+            Call::Groups => turn.queues.replicator.push_back(ToReplicator::GroupList(caller.id)),
             Call::Placement => {
                 turn.reply(caller.id, self.state.header, Ok(Reply::Placement(self.placement_status(now).into())));
             }
@@ -301,7 +301,7 @@ impl Edge {
 
     /// Checks a write against its stores, the cluster version, the size limits and the alarms, and encodes it.
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
-        let EdgeConfig { limits, stores, .. } = &self.config;
+        let FrontendConfig { limits, stores, .. } = &self.config;
         if limits.is_read_only && !ops.as_slice().iter().all(Op::passes_read_only) {
             return Err(Refusal::Invalid("this cluster is a read-only copy of a backup".into()));
         }
@@ -439,7 +439,7 @@ impl Edge {
         self.busy_lanes().map(|lane| lane.window.bytes()).sum()
     }
 
-    /// The edge's part of the status. The order and state machines add theirs.
+    /// The frontend's part of the status. The order and state machines add theirs.
     fn status(&self) -> Status {
         let mut usage = Usage::default();
         let limits = &self.config.limits;

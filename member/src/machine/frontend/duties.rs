@@ -1,7 +1,7 @@
 //! What a member does without a client: it forms the cluster, announces its addresses, raises the quota's alarm, hands
 //! over its leaderships at shutdown, and helps removed members to learn of their removal.
 //!
-//! Each of these tasks is a *duty*. The edge, the part of a member that submits commands, derives them from the current
+//! Each of these tasks is a *duty*. The frontend, the part of a member that submits commands, derives them from the current
 //! state after each batch of inputs (a *turn*). So a lost command needs no retry logic.
 //!
 //! A *founder* is a member that the cluster was formed with. A leader is *established* once it has applied all that
@@ -9,18 +9,18 @@
 
 use triune_transport::Nanos;
 
-use super::Edge;
+use super::Frontend;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{AlarmKind, FIRST_GROUP, Output};
 use crate::format::command::{Body, ConfigSettled, ControlOp};
 use crate::machine::forward::Forward;
-use crate::machine::queues::{ToOrder, ToState, Turn};
+use crate::machine::queues::{ToReplicator, ToState, Turn};
 use crate::store::Ops;
 use crate::system::op::AlarmOp;
 use crate::system::{self, MemberRecord, alarm_number};
 
-/// What the edge remembers for its duties.
+/// What the frontend remembers for its duties.
 #[derive(Debug, Default)]
 pub(super) struct Duties {
     /// A write was refused because of the quota, and the alarm has yet to be proposed.
@@ -57,7 +57,7 @@ impl Duties {
     }
 }
 
-impl Edge {
+impl Frontend {
     /// Runs at the end of each turn.
     pub(super) fn do_duties(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
@@ -95,7 +95,7 @@ impl Edge {
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
         turn.queues.state.push_back(ToState::Drain);
-        turn.queues.order.push_back(ToOrder::Drain);
+        turn.queues.replicator.push_back(ToReplicator::Drain);
     }
 
     pub(super) fn propose_system(&mut self, now: Nanos, duty: Duty, op: system::Op) {

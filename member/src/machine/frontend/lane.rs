@@ -1,9 +1,9 @@
 //! A *lane* is this member's client of one replicated group: it tracks the leader, and the commands and reads in
 //! flight.
 //!
-//! The *edge* is the part of a member that takes the calls of the *APIs* (the etcd, Redis and Kafka front ends). It
+//! The *frontend* is the part of a member that takes the calls of the *APIs* (the etcd, Redis and Kafka front ends). It
 //! pushes commands and reads here. [`Lane::end_turn`] sends them together at the end of the *turn*, one run over all
-//! waiting inputs. While anything waits, the edge also calls `tick` every 50 ms, for deadlines and retries.
+//! waiting inputs. While anything waits, the frontend also calls `tick` every 50 ms, for deadlines and retries.
 //!
 //! A *session* is the replicated identity of one run of this member. Its commands have sequence numbers, by which the
 //! group discards duplicates. A command waits in the *window* until this member applies it, or gives it up. Each

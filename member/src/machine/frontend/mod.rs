@@ -1,4 +1,4 @@
-//! The edge machine: the APIs' side of a member. It keeps each call until it is answered or its time is up.
+//! The frontend machine: the APIs' side of a member. It keeps each call until it is answered or its time is up.
 //!
 //! ```text
 //!         ┌─ refused: breaks a rule, an alarm is active, or too many calls wait            calls.rs
@@ -10,12 +10,12 @@
 //! runs the consensus replicas, and the *state* machine, which applies entries. `Member` calls `step` for each message,
 //! and `idle` at the end of each *turn*, one run over all waiting inputs.
 //!
-//! Each replicated group has a *lane*, which holds its calls in flight. This file routes the edge's messages to the
+//! Each replicated group has a *lane*, which holds its calls in flight. This file routes the frontend's messages to the
 //! lanes, and runs the *tick*, a timer that finds expired calls and lost messages while anything waits. Group 0 holds
 //! the member table. A *data group* has replicas on only some members, and the others know of it by *gossip*, frames
 //! that its leader sends each second. A *question* is a request that only a group's leader can answer.
 //!
-//! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
+//! The frontend also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
 //! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
 //!
 //! A leader is *established* once it has applied all that earlier leaders committed. A member is named by its *disk*
@@ -40,7 +40,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::config::MemberLimits;
 use super::forward::Forward;
 use super::queues::{
-    Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToEdge, ToLane, ToReplica, ToState, Turn,
+    Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToFrontend, ToLane, ToReplica, ToState, Turn,
 };
 use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room, Timeline};
 use crate::format::command::{Command, OpenSession};
@@ -58,9 +58,9 @@ use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
 use window::{Pending, Waiter};
 
-/// The part of `MemberConfig` that the edge needs.
+/// The part of `MemberConfig` that the frontend needs.
 #[derive(Debug, Default)]
-pub(super) struct EdgeConfig {
+pub(super) struct FrontendConfig {
     pub(super) node: NodeId,
     pub(super) boot: u64,
     pub(super) version_max: ClusterVersion,
@@ -74,15 +74,15 @@ pub(super) struct EdgeConfig {
     pub(super) election_max: Nanos,
 }
 
-impl EdgeConfig {
+impl FrontendConfig {
     fn new_lane(&self, group: GroupId) -> Lane {
         Lane::new(group, OpenSession { node: self.node.0, boot: self.boot })
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Edge {
-    config: EdgeConfig,
+pub(super) struct Frontend {
+    config: FrontendConfig,
     rng: Rng,
     /// The state machine's last report about group 0.
     state: Progress,
@@ -143,8 +143,8 @@ enum AdminWait {
     Reconcile { intent: Option<(u64, Intent)>, at: Nanos },
 }
 
-impl Edge {
-    pub(super) fn new(config: EdgeConfig) -> Self {
+impl Frontend {
+    pub(super) fn new(config: FrontendConfig) -> Self {
         Self {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
@@ -175,19 +175,19 @@ impl Edge {
         }
     }
 
-    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToEdge) {
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToFrontend) {
         match message {
-            ToEdge::Call { id, within, needs_leader, call } => {
+            ToFrontend::Call { id, within, needs_leader, call } => {
                 let caller = calls::Caller { id, within, needs_leader };
                 if let Err(refusal) = self.on_call(turn, caller, call) {
                     turn.reply(id, self.state.header, Err(refusal));
                 }
             }
-            ToEdge::Lane(group, message) => self.step_lane(turn, group, message),
-            ToEdge::Cancel(id) => {
+            ToFrontend::Lane(group, message) => self.step_lane(turn, group, message),
+            ToFrontend::Cancel(id) => {
                 self.cancelled.insert(Ticket::Call(id));
             }
-            ToEdge::Progress(progress) => {
+            ToFrontend::Progress(progress) => {
                 // The state machine rebuilds the member table whenever any system table changes, also the placement.
                 let is_rebuilt = !Arc::ptr_eq(&progress.members, &self.state.members);
                 self.table_changed |= is_rebuilt && progress.placement.has_data_groups();
@@ -197,18 +197,18 @@ impl Edge {
                     self.steps.is_any_missing = !self.missing_steps().is_empty();
                 }
             }
-            ToEdge::ShortGroups(groups) => self.short_groups = groups,
-            ToEdge::SpareBytes(disk, bytes) => {
+            ToFrontend::ShortGroups(groups) => self.short_groups = groups,
+            ToFrontend::SpareBytes(disk, bytes) => {
                 self.spare_bytes.insert(disk, bytes);
             }
-            ToEdge::Followers(followers) => self.on_followers(turn.now, followers),
-            ToEdge::Report(group, update) => self.gossip.update_own(group, update),
-            ToEdge::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
-            ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
-            ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
-            ToEdge::Room(room) => self.room = room,
-            ToEdge::WritableUntil(time) => self.writable_until = self.writable_until.max(time),
-            ToEdge::StorageFault(fault) => {
+            ToFrontend::Followers(followers) => self.on_followers(turn.now, followers),
+            ToFrontend::Report(group, update) => self.gossip.update_own(group, update),
+            ToFrontend::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
+            ToFrontend::Placed(group, version) => self.report_placed(turn.now, group, version),
+            ToFrontend::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
+            ToFrontend::Room(room) => self.room = room,
+            ToFrontend::WritableUntil(time) => self.writable_until = self.writable_until.max(time),
+            ToFrontend::StorageFault(fault) => {
                 self.storage_fault = fault;
                 // This member applies nothing, so its clients should go to another member now.
                 match fault {
@@ -217,19 +217,19 @@ impl Edge {
                     None => {}
                 }
             }
-            ToEdge::Link { peer, up: true } => {
+            ToFrontend::Link { peer, up: true } => {
                 self.links.insert(peer, turn.now);
                 // A peer whose binary is too old for this cluster version stops when it gets this frame.
                 turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
             }
-            ToEdge::Link { peer, up: false } => {
+            ToFrontend::Link { peer, up: false } => {
                 self.links.remove(&peer);
                 self.down_since.insert(peer, turn.now);
                 self.forget_leaders(turn, |leader, _| leader == peer);
             }
-            ToEdge::Timeout => self.on_timeout(turn),
-            ToEdge::Resign => self.resign(turn),
-            ToEdge::Drain => self.begin_drain(turn),
+            ToFrontend::Timeout => self.on_timeout(turn),
+            ToFrontend::Resign => self.resign(turn),
+            ToFrontend::Drain => self.begin_drain(turn),
         }
     }
 

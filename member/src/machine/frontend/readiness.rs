@@ -1,4 +1,4 @@
-//! Decides when the member table is complete enough for this member to take clients. `Bridge::not_ready` asks.
+//! Decides when the member table is complete enough for this member to take clients. `MemberClient::not_ready` asks.
 //!
 //! After each start, a member *announces* its addresses by writing them into the member table (`duties.rs`). Clients
 //! learn the whole cluster from one member's table, so a member waits for three things:
@@ -14,11 +14,11 @@
 
 use triune_transport::Nanos;
 
-use super::Edge;
+use super::Frontend;
 use crate::cut::ArchiveMode;
 use crate::system::MemberRecord;
 
-impl Edge {
+impl Frontend {
     /// Returns `Status::is_announced`.
     pub(super) fn review_readiness(&mut self, now: Nanos) -> bool {
         if !self.was_ready && self.duties.is_announced {

@@ -1,10 +1,10 @@
 //! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
 //! The *member table* in group 0 says which members should vote. Operators change only that table, and the consensus
-//! configurations follow it. A member votes under the ID of its *disk*. The *edge* is the part of a member that submits
+//! configurations follow it. A member votes under the ID of its *disk*. The *frontend* is the part of a member that submits
 //! commands, and its *tick* is a timer that runs while work remains.
 //!
-//! `system/reconcile.rs` computes the steps, and the edge's tick calls [`Edge::reconcile`] to request one.
+//! `system/reconcile.rs` computes the steps, and the frontend's tick calls [`Frontend::reconcile`] to request one.
 //!
 //! 1. A disk that leaves group 0 is told to stop. So that step waits until no row of the
 //!    [placement table](crate::placement) names the disk: every other group has then confirmed that it does without.
@@ -17,7 +17,7 @@ use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
 use triune_transport::Nanos;
 
 use super::window::Duty;
-use super::{AdminWait, Edge};
+use super::{AdminWait, Frontend};
 use crate::machine::queues::Turn;
 use crate::system::op::MemberChange;
 use crate::system::reconcile::{ConfigStep, steps_of_first_group};
@@ -44,7 +44,7 @@ impl Steps {
     }
 }
 
-impl Edge {
+impl Frontend {
     /// Returns the changes that group 0's configuration needs to match the member table.
     pub(super) fn missing_steps(&self) -> Vec<ConfigStep> {
         steps_of_first_group(&self.state.members, &self.state.config)
@@ -145,44 +145,44 @@ mod tests {
     use triune_consensus::Role;
     use triune_transport::{GroupId, NodeId};
 
-    use super::super::{EdgeConfig, FormCluster};
+    use super::super::{FormCluster, FrontendConfig};
     use super::*;
-    use crate::machine::queues::{Queues, ToOrder, ToReplica};
+    use crate::machine::queues::{Queues, ToReplica, ToReplicator};
     use crate::placement::Row;
 
     /// The leader of five reachable members with two groups. Group 1 has `row`.
-    fn leader(leaving: &[u64], row: Row) -> Edge {
-        let mut edge = Edge::new(EdgeConfig {
+    fn leader(leaving: &[u64], row: Row) -> Frontend {
+        let mut frontend = Frontend::new(FrontendConfig {
             node: NodeId(1),
             form: FormCluster { groups: 2, ..FormCluster::default() },
             election_max: Nanos::from_secs(2),
-            ..EdgeConfig::default()
+            ..FrontendConfig::default()
         });
         let record = |disk| {
             let intent = if leaving.contains(&disk) { Intent::Remove } else { Intent::None };
             MemberRecord { disk, member_id: disk, intent: intent.into(), ..MemberRecord::default() }
         };
-        edge.lane(GroupId(0)).role.role = Role::Leader;
-        edge.links = (2..=5).map(|disk| (NodeId(disk), Nanos::ZERO)).collect();
-        edge.state.established = true;
-        edge.state.members = Arc::new((1..=5).map(record).collect());
-        edge.state.config = Arc::new(Configuration::of((1..=5).map(NodeId)));
-        Arc::make_mut(&mut edge.state.placement).rows.insert(GroupId(1), row);
-        edge
+        frontend.lane(GroupId(0)).role.role = Role::Leader;
+        frontend.links = (2..=5).map(|disk| (NodeId(disk), Nanos::ZERO)).collect();
+        frontend.state.established = true;
+        frontend.state.members = Arc::new((1..=5).map(record).collect());
+        frontend.state.config = Arc::new(Configuration::of((1..=5).map(NodeId)));
+        Arc::make_mut(&mut frontend.state.placement).rows.insert(GroupId(1), row);
+        frontend
     }
 
     /// One tick, in which group 0 refuses any change. Returns the disk that the leader tried to remove.
-    fn tick(edge: &mut Edge) -> Option<u64> {
+    fn tick(frontend: &mut Frontend) -> Option<u64> {
         let turn = &mut Turn { now: Nanos::ZERO, queues: &mut Queues::default(), out: &mut Vec::new() };
-        edge.reconcile(turn);
-        let Some(ToOrder::Replica(
+        frontend.reconcile(turn);
+        let Some(ToReplicator::Replica(
             _,
             ToReplica::Admin { id, op: AdminOp::Change { change: ConfigChange::Remove(disk), .. } },
-        )) = turn.queues.order.pop_back()
+        )) = turn.queues.replicator.pop_back()
         else {
             return None;
         };
-        edge.on_admin(turn, id, &Err(AdminError::NoQuorum));
+        frontend.on_admin(turn, id, &Err(AdminError::NoQuorum));
         Some(disk.0)
     }
 
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_refused_step_does_not_block_another() {
-        let mut edge = leader(&[4, 5], Row::founded_by(vec![1, 2, 3]));
-        assert_eq!([(); 2].map(|()| tick(&mut edge)), [Some(4), Some(5)]);
+        let mut frontend = leader(&[4, 5], Row::founded_by(vec![1, 2, 3]));
+        assert_eq!([(); 2].map(|()| tick(&mut frontend)), [Some(4), Some(5)]);
     }
 }

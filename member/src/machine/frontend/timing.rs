@@ -1,10 +1,10 @@
-//! The intervals and time limits that the files of the edge machine share.
+//! The intervals and time limits that the files of the frontend machine share.
 //!
-//! The *edge* is the part of a member that keeps the clients' calls until they are answered.
+//! The *frontend* is the part of a member that keeps the clients' calls until they are answered.
 
 use triune_transport::Nanos;
 
-/// How often the edge looks for expired calls and lost messages, while anything waits.
+/// How often the frontend looks for expired calls and lost messages, while anything waits.
 pub(super) const TICK: Nanos = Nanos::from_millis(50);
 /// An unanswered message is repeated after this. For a command, the interval then doubles up to three times.
 pub(super) const RESEND_FIRST: Nanos = Nanos::from_millis(500);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use triune_consensus::{Index, Input, ReadId};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::Order;
+use super::Replicator;
 use crate::api::{FIRST_GROUP, Header, Refusal, Reply, RequestId};
 use crate::cut::{Cut, CutOutcome, CutPoint};
 use crate::machine::forward::{CutFrame, CutStep, Forward};
@@ -102,7 +102,7 @@ impl Cuts {
         }
     }
 
-    /// Whether a cut has made this read. The edge counts its own from 1.
+    /// Whether a cut has made this read. The frontend counts its own from 1.
     pub(super) const fn owns(read: ReadId) -> bool {
         read.0 & ID_FLAG != 0
     }
@@ -116,7 +116,7 @@ impl Cuts {
 }
 
 /// The coordinator's side.
-impl Order {
+impl Replicator {
     pub(super) fn begin_cut(&mut self, turn: &mut Turn<'_>, call: RequestId, unless_at: BTreeMap<GroupId, u64>) {
         if let Err(refusal) = self.check_can_cut() {
             return turn.reply(call, Header::default(), Err(refusal));
@@ -253,7 +253,7 @@ impl Order {
 }
 
 /// The side of each leader, and the inputs of both sides.
-impl Order {
+impl Replicator {
     pub(super) fn on_cut_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, frame: CutFrame) {
         let is_for_this_hold = self.cuts.hold.as_ref().is_some_and(|hold| hold.id == frame.id);
         match frame.step() {

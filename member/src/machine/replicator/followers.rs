@@ -1,4 +1,4 @@
-//! What the leader of group 0 measures about the other members, so that the *edge* can choose the voters.
+//! What the leader of group 0 measures about the other members, so that the *frontend* can choose the voters.
 //!
 //! Every member has a replica of group 0, and that group never sleeps. So its leader hears from each running member at
 //! every heartbeat, and needs no message of its own for this. A process that hangs keeps its links, but falls silent.
@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use triune_consensus::{Index, View};
 use triune_transport::{Nanos, NodeId};
 
-use super::Order;
+use super::Replicator;
 use super::health::Fitness;
 use crate::api::FIRST_GROUP;
-use crate::machine::queues::{Follower, ToEdge, Turn};
+use crate::machine::queues::{Follower, ToFrontend, Turn};
 
 /// The measurements of one leadership of group 0.
 #[derive(Debug, Default)]
@@ -33,8 +33,8 @@ impl Followers {
     }
 }
 
-impl Order {
-    /// Sends the edge a report, if one is due. It needs no timer, because each heartbeat ends a turn.
+impl Replicator {
+    /// Sends the frontend a report, if one is due. It needs no timer, because each heartbeat ends a turn.
     pub(super) fn report_followers(&mut self, turn: &mut Turn<'_>) {
         let Some(first) = self.slots.get(&FIRST_GROUP).filter(|slot| slot.role.leads()) else {
             self.followers = Followers::default();
@@ -62,7 +62,7 @@ impl Order {
             report.insert(disk, Follower { heard_at, is_fit });
         }
         if !report.is_empty() {
-            turn.queues.edge.push_back(ToEdge::Followers(report));
+            turn.queues.frontend.push_back(ToFrontend::Followers(report));
         }
     }
 }

@@ -17,9 +17,9 @@ use std::ops::Bound;
 use triune_consensus::{Index, View};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, FIRST_GROUP, Health, Output};
-use crate::machine::queues::{StorageFault, ToEdge, ToGroup, Turn};
+use crate::machine::queues::{StorageFault, ToFrontend, ToGroup, Turn};
 
 /// The inputs that all groups share.
 #[derive(Debug, Default)]
@@ -60,14 +60,14 @@ impl FollowState {
     }
 }
 
-impl Order {
+impl Replicator {
     /// Reviews all groups. Call it periodically, and when a storage fault may have begun or ended.
     pub(super) fn review_following(&mut self, turn: &mut Turn<'_>) {
         let health = self.health.status(turn.now);
         let fault = self.storage_fault(health);
         if fault != self.following.fault {
             self.following.fault = fault;
-            turn.queues.edge.push_back(ToEdge::StorageFault(fault));
+            turn.queues.frontend.push_back(ToFrontend::StorageFault(fault));
         }
         let mut start = Bound::Unbounded;
         while let Some((&group, _)) = self.slots.range((start, Bound::Unbounded)).next() {

@@ -1,7 +1,7 @@
 //! Delays a planned change of leader until the data that it keeps outside the log is copied to the successor.
 //!
 //! This concerns the *leased* groups (`Engine::LEASED_GROUPS`), such as those whose leader holds the cache's
-//! unreplicated databases in memory. Every transfer and every configuration change passes through [`Order::admin`]. If
+//! unreplicated databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If
 //! it would end this member's leadership of such a group, the copy comes first. That is the *handover*:
 //!
 //! ```text
@@ -12,14 +12,14 @@
 use triune_consensus::{AdminError, AdminId, AdminOp, ConfigChange, Input};
 use triune_transport::{GroupId, NodeId};
 
-use super::Order;
+use super::Replicator;
 use crate::api::{FIRST_GROUP, Output};
-use crate::machine::queues::{ToEdge, Turn};
+use crate::machine::queues::{ToFrontend, Turn};
 
 /// The ID of a request whose outcome nobody waits for. All others count from 1.
 pub(super) const UNTRACKED: AdminId = AdminId(0);
 
-impl Order {
+impl Replicator {
     /// Transfers a leadership that this member is unfit for to the replica `to`. The caller repeats it if it fails.
     pub(super) fn transfer(&mut self, turn: &mut Turn<'_>, group: GroupId, to: NodeId) {
         self.admin(turn, group, UNTRACKED, AdminOp::Transfer { to: Some(to) });
@@ -76,7 +76,7 @@ impl Order {
         }
     }
 
-    /// Returns the outcome of a request to its sender: the edge for group 0, and `placement` for the others.
+    /// Returns the outcome of a request to its sender: the frontend for group 0, and `placement` for the others.
     pub(super) fn on_admin_done(
         &mut self,
         turn: &mut Turn<'_>,
@@ -85,7 +85,7 @@ impl Order {
         outcome: Result<(), AdminError>,
     ) {
         if group == FIRST_GROUP {
-            turn.queues.edge.push_back(ToEdge::AdminDone { id, outcome });
+            turn.queues.frontend.push_back(ToFrontend::AdminDone { id, outcome });
         } else {
             self.placement.on_done(turn.now, group, id);
         }

@@ -39,7 +39,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::handover::UNTRACKED;
 use super::ouster::Accusation;
 use super::peers::Peers;
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, Health, MemoryLevel, Output, ReplicaProgress};
 use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
@@ -452,7 +452,7 @@ impl HealthMonitor {
     }
 }
 
-impl Order {
+impl Replicator {
     /// Runs the tick, if it is due.
     pub(super) fn review_health(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;

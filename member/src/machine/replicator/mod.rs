@@ -1,7 +1,7 @@
 //! The order machine: one consensus replica for each group. It decides the order of commands and never sees the state.
 //!
 //! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs. The
-//! other two machines are the *edge*, which submits the clients' commands, and the *state* machine, which applies
+//! other two machines are the *frontend*, which submits the clients' commands, and the *state* machine, which applies
 //! entries. Every member has the *global groups*. A *data group* has replicas on only some members, and these vote
 //! under IDs of their own instead of their members' *disk* IDs. The leader of a *leased* group keeps data outside the
 //! log.
@@ -18,7 +18,7 @@
 //! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
 //! | `ouster` | replaces a leader whose links are too bad for a handover |
-//! | `followers` | tells the edge which members answer group 0's leader, and which have caught up |
+//! | `followers` | tells the frontend which members answer group 0's leader, and which have caught up |
 //! | `following` | tells the stores and the ports when this member does not follow a log |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
@@ -53,7 +53,7 @@ use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use super::forward::Rejection;
-use super::queues::{GossipUpdate, RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{GossipUpdate, RoleState, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn};
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status, Timeline};
 use crate::ids::{CommandId, is_data_group};
 use crate::placement::Transferred;
@@ -73,14 +73,14 @@ use retention::Retention;
 use space::Space;
 use sync_times::SyncTimes;
 
-pub(super) struct Order {
+pub(super) struct Replicator {
     node: NodeId,
     slots: BTreeMap<GroupId, ReplicaSlot>,
     /// One element for each replica that has a deadline.
     deadlines: BTreeSet<(Nanos, GroupId)>,
     /// The groups with commands or reads in this turn.
     gathered: BTreeSet<GroupId>,
-    /// This turn's rejections of commands, by sender and group. The sender `None` is this member's own edge.
+    /// This turn's rejections of commands, by sender and group. The sender `None` is this member's own frontend.
     rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
     /// The connected peers.
     links: BTreeMap<NodeId, LinkSession>,
@@ -157,17 +157,17 @@ struct ReplicaSlot {
     snapshot_bytes: u64,
     /// The time of day minus the log time, in the last applied command.
     day_offset_ms: i64,
-    /// The replica's deadline, as recorded in `Order::deadlines`.
+    /// The replica's deadline, as recorded in `Replicator::deadlines`.
     deadline: Option<Nanos>,
-    /// Whether `Order::heartbeats` counts the replica as asleep.
+    /// Whether `Replicator::heartbeats` counts the replica as asleep.
     asleep: bool,
 }
 
-impl Order {
+impl Replicator {
     /// Starts with group 0's replica. `factory` makes the others once the member table confirms that they exist.
     pub(super) fn new(now: Nanos, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
         let node = factory.config.node;
-        let mut order = Self {
+        let mut replicator = Self {
             node,
             slots: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -193,42 +193,42 @@ impl Order {
             effects: Vec::new(),
             fatal: None,
         };
-        order.insert(FIRST_GROUP, first, Aliases::default(), IoSeq::NONE);
-        order
+        replicator.insert(FIRST_GROUP, first, Aliases::default(), IoSeq::NONE);
+        replicator
     }
 
-    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToOrder) {
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToReplicator) {
         match message {
-            ToOrder::Replica(group, message) => {
+            ToReplicator::Replica(group, message) => {
                 if let Some(message) = self.cuts.defer(group, message) {
                     self.step_replica(turn, group, message);
                 }
             }
-            ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
-            ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
-            ToOrder::CrashHint { peer, except } => self.on_crash_hint(turn, peer, &except),
-            ToOrder::Timeout => self.on_timeout(turn),
-            ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
-            ToOrder::DiskSpace(space) => {
+            ToReplicator::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
+            ToReplicator::Link { peer, session, up } => self.on_link(turn, peer, session, up),
+            ToReplicator::CrashHint { peer, except } => self.on_crash_hint(turn, peer, &except),
+            ToReplicator::Timeout => self.on_timeout(turn),
+            ToReplicator::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
+            ToReplicator::DiskSpace(space) => {
                 let spare_bytes = self.space.on_measured(turn.now, space);
-                turn.queues.edge.push_back(ToEdge::SpareBytes(self.node, spare_bytes));
+                turn.queues.frontend.push_back(ToFrontend::SpareBytes(self.node, spare_bytes));
             }
-            ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
-            ToOrder::Memory(used) => self.on_memory_measured(turn, used),
-            ToOrder::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
-            ToOrder::CatchingUp(groups) => self.peers.catching_up = Some(groups),
-            ToOrder::CaughtUp(group) => self.peers.on_caught_up(group),
-            ToOrder::Clock(message) => self.step_clocks(turn, message),
-            ToOrder::Groups(marks) => {
+            ToReplicator::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
+            ToReplicator::Memory(used) => self.on_memory_measured(turn, used),
+            ToReplicator::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
+            ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
+            ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
+            ToReplicator::Clock(message) => self.step_clocks(turn, message),
+            ToReplicator::Groups(marks) => {
                 for (group, mark) in marks {
                     self.open_group(turn, group, self.node, mark);
                 }
             }
-            ToOrder::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
-            ToOrder::Erase(group) => self.erase_group(turn, group),
-            ToOrder::Close(group) => self.close_group(turn, group),
-            ToOrder::Force { group, replica, applied } => self.force_group(turn, group, replica, applied),
-            ToOrder::Placement { index, config, table } => {
+            ToReplicator::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
+            ToReplicator::Erase(group) => self.erase_group(turn, group),
+            ToReplicator::Close(group) => self.close_group(turn, group),
+            ToReplicator::Force { group, replica, applied } => self.force_group(turn, group, replica, applied),
+            ToReplicator::Placement { index, config, table } => {
                 for (group, row) in table.data_rows() {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.aliases.learn(row);
@@ -236,15 +236,15 @@ impl Order {
                 }
                 self.placement.set_tables(turn.now, index, config, table);
             }
-            ToOrder::Cut(call, unless_at) => self.begin_cut(turn, call, unless_at),
-            ToOrder::CutFrame(from, frame) => self.on_cut_frame(turn, from, frame),
-            ToOrder::Archived(indexes) => self.retention.on_archived(indexes),
-            ToOrder::Drain => self.placement.begin_drain(turn.now),
-            ToOrder::GroupList(id) => {
+            ToReplicator::Cut(call, unless_at) => self.begin_cut(turn, call, unless_at),
+            ToReplicator::CutFrame(from, frame) => self.on_cut_frame(turn, from, frame),
+            ToReplicator::Archived(indexes) => self.retention.on_archived(indexes),
+            ToReplicator::Drain => self.placement.begin_drain(turn.now),
+            ToReplicator::GroupList(id) => {
                 let groups = self.slots.iter().map(|(group, slot)| slot.status(*group)).collect();
                 turn.queues.state.push_back(ToState::GroupList(id, groups));
             }
-            ToOrder::Status(id, mut status) => {
+            ToReplicator::Status(id, mut status) => {
                 self.report(turn.now, &mut status);
                 turn.queues.state.push_back(ToState::Status(id, status));
             }
@@ -405,7 +405,9 @@ impl Order {
                     }
                     SnapshotEvent::Chunk { offset, data: Some(data), .. } if is_data_group(group) => {
                         let sent = Transferred { bytes: offset + data.len() as u64, total_bytes: slot.snapshot_bytes };
-                        turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(Some(sent))));
+                        turn.queues
+                            .frontend
+                            .push_back(ToFrontend::Report(group, GossipUpdate::Transferred(Some(sent))));
                     }
                     _ => {}
                 }
@@ -604,7 +606,7 @@ impl Order {
                 }
             }
             SnapshotOp::Drop { .. } if is_data_group(group) => {
-                turn.queues.edge.push_back(ToEdge::Report(group, GossipUpdate::Transferred(None)));
+                turn.queues.frontend.push_back(ToFrontend::Report(group, GossipUpdate::Transferred(None)));
             }
             _ => {}
         }
@@ -725,8 +727,11 @@ impl ReplicaSlot {
     }
 }
 
-impl std::fmt::Debug for Order {
+impl std::fmt::Debug for Replicator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Order").field("node", &self.node).field("groups", &self.slots.len()).finish_non_exhaustive()
+        f.debug_struct("Replicator")
+            .field("node", &self.node)
+            .field("groups", &self.slots.len())
+            .finish_non_exhaustive()
     }
 }

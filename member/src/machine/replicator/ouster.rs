@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use triune_consensus::{AdminOp, Input, Role, Wake};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::Order;
+use super::Replicator;
 use super::handover::UNTRACKED;
 use crate::machine::queues::{RoleState, Turn};
 
@@ -75,7 +75,7 @@ impl LastVote {
     }
 }
 
-impl Order {
+impl Replicator {
     /// Begins or ends an accusation, and looks for its quorum. It runs at each tick of `health`, and when a peer's
     /// accusation changes. `voters` are those of group 0.
     pub(super) fn review_accusation(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {

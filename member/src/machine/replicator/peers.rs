@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::api::{DiskLevel, FIRST_GROUP, MemoryLevel, Output, ReplicaProgress};
 use crate::machine::forward::Forward;
 use crate::machine::peer_status::{Availability, PeerStatus};
-use crate::machine::queues::{ToClock, ToEdge, Turn};
+use crate::machine::queues::{ToClock, ToFrontend, Turn};
 
 /// What the peers have last reported, and what this member has.
 #[derive(Debug, Default)]
@@ -79,7 +79,7 @@ impl Peers {
     }
 }
 
-impl Order {
+impl Replicator {
     /// Whether `member`, which may be this one, can be given a leadership. Its fitness ranks those that can.
     pub(super) fn may_lead(&self, member: NodeId) -> bool {
         let availability = self.availability_of(member);
@@ -120,7 +120,7 @@ impl Order {
         if let Some(bytes) = spare_bytes
             && previous.is_none_or(|previous| previous.spare_bytes != spare_bytes)
         {
-            turn.queues.edge.push_back(ToEdge::SpareBytes(from, bytes));
+            turn.queues.frontend.push_back(ToFrontend::SpareBytes(from, bytes));
         }
         if !replicas.is_empty() {
             self.on_peer_progress(turn.now, from, &replicas);

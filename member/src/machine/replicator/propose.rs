@@ -1,6 +1,6 @@
 //! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
 //!
-//! The *order machine* runs the consensus replicas, and gets commands from the *edge* of any member, which keeps the
+//! The *order machine* runs the consensus replicas, and gets commands from the *frontend* of any member, which keeps the
 //! clients' calls. To *prepare* a command, the stores add what only the leader knows. To *stamp* it, the leader adds
 //! the time and a random seed, so that applying is deterministic. A *turn* is one run over all waiting inputs.
 //!
@@ -10,7 +10,7 @@
 //! 3. A batch is proposed in the term in which it was gathered, or not at all.
 //! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender repeats the command.
 //!
-//! The edge has a *lane* for each group, which sends and repeats its commands. *Log time* is the cluster's measure of
+//! The frontend has a *lane* for each group, which sends and repeats its commands. *Log time* is the cluster's measure of
 //! elapsed time, and the *day offset* is the time of day minus log time. A command's *sections* are payloads that are
 //! logged beside its encoded operations.
 
@@ -21,7 +21,7 @@ use triune_consensus::{Index, Input, Proposal, ProposalId, ProposeOutcome, ReadI
 use triune_storage::Epoch;
 use triune_transport::{GroupId, NodeId};
 
-use super::Order;
+use super::Replicator;
 use crate::format::command::{Command, ControlOp, ENVELOPE_BYTES, Envelope};
 use crate::ids::CommandId;
 use crate::machine::forward::{Forward, Rejection};
@@ -46,7 +46,7 @@ pub(super) struct Proposals {
 
 #[derive(Clone, Copy, Debug)]
 struct Sender {
-    /// The peer, or `None` for this member's own edge.
+    /// The peer, or `None` for this member's own frontend.
     from: Option<NodeId>,
     id: CommandId,
     /// The term in which the stores prepared the command, if they did.
@@ -73,8 +73,8 @@ impl Proposals {
     }
 }
 
-impl Order {
-    /// Takes a command from an edge, or from the state machine if it was prepared in the term `prepared_in`.
+impl Replicator {
+    /// Takes a command from a frontend, or from the state machine if it was prepared in the term `prepared_in`.
     pub(super) fn propose(
         &mut self,
         turn: &mut Turn<'_>,

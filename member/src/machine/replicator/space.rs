@@ -1,7 +1,7 @@
 //! Decides what follows from full disks and full memory. Nothing here is replicated, because a full member cannot write its log.
 //!
 //! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a group's
-//! voters follows the level of its quorum, by which the edge refuses writes.
+//! voters follows the level of its quorum, by which the frontend refuses writes.
 //!
 //! The levels of the peers come from their statuses, so a shortage ends by itself, and a dead member stops nothing.
 //!
@@ -19,18 +19,18 @@
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
 //! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
-//! calls this file. The *edge* admits the clients' writes. A *data group* has replicas only on its voters.
+//! calls this file. The *frontend* admits the clients' writes. A *data group* has replicas only on its voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, Room, Status};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::peer_status::Availability;
-use crate::machine::queues::{Shortage, ToEdge, Turn};
+use crate::machine::queues::{Shortage, ToFrontend, Turn};
 use crate::memory::{MemoryBudget, MemoryUse};
 
 /// This member's disk and memory, and what it has concluded from those of all members.
@@ -48,9 +48,9 @@ pub(super) struct Space {
     snapshot_refused: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
-    /// The levels of this member and of group 0's quorum, as last sent to the edge.
+    /// The levels of this member and of group 0's quorum, as last sent to the frontend.
     pub(super) room: Room,
-    /// The data groups that are short of disk space or memory, as last sent to the edge.
+    /// The data groups that are short of disk space or memory, as last sent to the frontend.
     short_groups: BTreeMap<GroupId, Shortage>,
     /// The members that are stuck, as last sent to the host.
     pub(super) stuck: Vec<NodeId>,
@@ -127,7 +127,7 @@ impl Space {
     }
 }
 
-impl Order {
+impl Replicator {
     pub(super) fn on_memory_measured(&mut self, turn: &mut Turn<'_>, used: MemoryUse) {
         let space = &mut self.space;
         let is_short = used.is_short(space.is_short_of_memory);
@@ -160,7 +160,7 @@ impl Order {
         self.publish_short_groups(turn);
         if before != room {
             log_change(before, room);
-            turn.queues.edge.push_back(ToEdge::Room(room));
+            turn.queues.frontend.push_back(ToFrontend::Room(room));
             self.review_following(turn);
         }
         self.publish_stuck(turn);
@@ -184,7 +184,7 @@ impl Order {
         let short_groups: BTreeMap<_, _> = groups.filter(|(_, shortage)| *shortage != Shortage::default()).collect();
         if short_groups != self.space.short_groups {
             self.space.short_groups.clone_from(&short_groups);
-            turn.queues.edge.push_back(ToEdge::ShortGroups(short_groups));
+            turn.queues.frontend.push_back(ToFrontend::ShortGroups(short_groups));
         }
     }
 

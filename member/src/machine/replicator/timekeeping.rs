@@ -9,13 +9,13 @@
 
 use triune_transport::{GroupId, Nanos};
 
-use super::Order;
+use super::Replicator;
 use super::clock::SKEW_MS_MAX;
 use crate::api::{FIRST_GROUP, Output};
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
 use crate::machine::queues::{ToClock, Turn};
 
-impl Order {
+impl Replicator {
     pub(super) fn step_clocks(&mut self, turn: &mut Turn<'_>, message: ToClock) {
         let before = self.clocks.get();
         self.update_clocks(turn.now, message);

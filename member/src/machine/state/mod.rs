@@ -1,7 +1,7 @@
 //! The state machine: applies each group's log, answers reads, and hands out flushes. It never decides what is logged.
 //!
 //! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs.
-//! Entries come from the *order* machine, which runs the replicas. Answers go to the *edge*, which keeps the clients'
+//! Entries come from the *order* machine, which runs the replicas. Answers go to the *frontend*, which keeps the clients'
 //! calls. Every member has the *global groups*, but only some have a *data group*. Group 0 has its own state file, and
 //! all others share one.
 //!
@@ -12,7 +12,7 @@
 //!
 //! The log and the store files share one disk, and each can block the other: rows that cannot be written hold back the
 //! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the log
-//! gives up what it keeps for followers. `order/space.rs` decides what that means for writes.
+//! gives up what it keeps for followers. `replicator/space.rs` decides what that means for writes.
 //!
 //! A group's *mark* says how far its log is applied. The *host* is the code that does the member's I/O.
 
@@ -31,7 +31,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
 use super::data_log::Owner;
-use super::queues::{STALL_MIN, ToGroup, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
@@ -77,7 +77,7 @@ pub(super) struct State {
     disk_full: bool,
     /// A copy of group 0's member table, and what follows from it.
     roster: Roster,
-    /// Whether a store has reached its own size limit over all groups, as the edge last heard it.
+    /// Whether a store has reached its own size limit over all groups, as the frontend last heard it.
     spare_was_used: bool,
     /// How many more turns end with `Engine::coordinate`, unless the groups get new work.
     turns_to_coordinate: u8,
@@ -393,7 +393,7 @@ impl State {
         }
     }
 
-    /// Runs work that can change a group's position or role, and reports the change to the edge.
+    /// Runs work that can change a group's position or role, and reports the change to the frontend.
     fn advance(
         &mut self,
         turn: &mut Turn<'_>,
@@ -496,7 +496,7 @@ impl State {
         let full = self.log_full || self.first_file.is_disk_full() || self.shared_file.is_disk_full();
         if self.disk_full != full {
             self.disk_full = full;
-            turn.queues.order.push_back(ToOrder::DiskFull(full));
+            turn.queues.replicator.push_back(ToReplicator::DiskFull(full));
         }
         if write_refused {
             let disk_full = true;

@@ -1,10 +1,10 @@
 //! Draws the consequences when the system tables of group 0 change.
 //!
 //! The *roster* is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
-//! or its removal, tells the order machine which voters the other groups should have, and reports to the edge and the host.
+//! or its removal, tells the order machine which voters the other groups should have, and reports to the frontend and the host.
 //!
 //! The *system tables* hold the members, the alarms and the placement of groups. A member is named by its *disk* ID.
-//! The *order machine* runs the replicas, the *edge* keeps the clients' calls, and the *host* does the I/O. A
+//! The *order machine* runs the replicas, the *frontend* keeps the clients' calls, and the *host* does the I/O. A
 //! configuration is *settled* once a quorum of its voters is known to have it on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use super::State;
 use super::group::Urgency;
 use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Output};
 use crate::machine::forward::Forward;
-use crate::machine::queues::{Progress, ToEdge, ToOrder, ToReplica, Turn};
+use crate::machine::queues::{Progress, ToFrontend, ToReplica, ToReplicator, Turn};
 use crate::placement::Placement;
 use crate::system::MemberRecord;
 use crate::system::reconcile::goal_of_groups;
@@ -86,7 +86,7 @@ impl State {
 
         self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
         let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
-        turn.queues.order.push_back(ToOrder::Placement { index, config: goal, table });
+        turn.queues.replicator.push_back(ToReplicator::Placement { index, config: goal, table });
         // A disk that joined later learns the founding configuration only from the first member table.
         self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").mark.config = config;
         if !self.roster.groups_open {
@@ -96,7 +96,7 @@ impl State {
         Ok(())
     }
 
-    /// Sends the changed tables to the edge and the host. Runs at the end of each turn.
+    /// Sends the changed tables to the frontend and the host. Runs at the end of each turn.
     pub(super) fn publish_members(&mut self, turn: &mut Turn<'_>) {
         if std::mem::take(&mut self.roster.unpublished) {
             self.report_progress(turn);
@@ -110,12 +110,12 @@ impl State {
         }
     }
 
-    /// Sends the edge what it needs to know of group 0.
+    /// Sends the frontend what it needs to know of group 0.
     pub(super) fn report_progress(&mut self, turn: &mut Turn<'_>) {
         let spare_is_used = self.publish_spare();
         let first = self.first();
         let tables = &self.system().tables;
-        turn.queues.edge.push_back(ToEdge::Progress(Progress {
+        turn.queues.frontend.push_back(ToFrontend::Progress(Progress {
             version: first.mark.version,
             header: first.header(),
             bytes: first.stores.quota_bytes(),
@@ -153,7 +153,9 @@ impl State {
             return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
         }
         let others = || self.groups.values().skip(1);
-        turn.queues.order.push_back(ToOrder::Groups(others().map(|group| (group.id, group.mark.applied())).collect()));
+        turn.queues
+            .replicator
+            .push_back(ToReplicator::Groups(others().map(|group| (group.id, group.mark.applied())).collect()));
         for group in others() {
             turn.push_replica(group.id, ToReplica::TableIndexMin(group.mark.table_index_min));
         }

@@ -82,7 +82,7 @@ impl KafkaApi {
     }
 
     pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
-        let answers = self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?;
+        let answers = self.read_all_shares(Query::List(self.member_client.clock.now().log_ms)).await?;
         let lists = answers.into_iter().map(|answer| match answer {
             ShareReply::Listed(groups) => groups,
             other => unexpected(&other),
@@ -157,7 +157,7 @@ impl KafkaApi {
 
     async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.consumer_group(Need::Describe, id)?;
-        let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
+        let query = ShareQuery::State(Query::Describe(id.into(), self.member_client.clock.now().log_ms));
         let answer = self.read_share(self.group_of_name(id), query, Freshness::Current).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?) {
             ShareReply::Described(group) => {
@@ -173,7 +173,7 @@ impl KafkaApi {
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let global = self.read_all_shares(Query::Offsets(id.into())).await?;
         // This member may lack a replica of a data group, so it asks their leaders.
-        let table = self.bridge.topology().borrow().placement.clone();
+        let table = self.member_client.topology().borrow().placement.clone();
         let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
         let questions = table.data_rows().map(|(group, _)| self.call_in(group, question.clone(), LEADER_WAIT_MAX));
         let of_data_groups =

@@ -184,7 +184,7 @@ impl KafkaApi {
                 }
             }
 
-            for (_, poll) in search.polls.iter().filter(|(group, _)| !self.bridge.is_following(*group)) {
+            for (_, poll) in search.polls.iter().filter(|(group, _)| !self.member_client.is_following(*group)) {
                 search.found.fail(&poll.partitions, unavailable(Refusal::NoLeader));
             }
             if search.found.partitions.values().any(|slot| slot.error_code != ErrorCode::NONE) {
@@ -231,8 +231,9 @@ impl KafkaApi {
         // `idle` has the ends of the partitions in which a new record could be delivered at once. `plan` reads the
         // records that are available now.
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
-        let mut retry = next_expiry_ms
-            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
+        let mut retry = next_expiry_ms.map_or(PAUSE_MAX, |at| {
+            Duration::from_millis(at.saturating_sub(self.member_client.clock.now().log_ms) + 1)
+        });
         if !plan.partitions().is_empty() {
             if self.claim_records(search, group, &poll, plan).await? {
                 return Ok(Acquisition::Records);
@@ -244,7 +245,7 @@ impl KafkaApi {
     }
 
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
+        let query = ShareQuery::Outlook(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
         match self.read_share(group, query, Freshness::Local).await.map_err(unavailable)? {
             mq::QueueReply::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
@@ -270,7 +271,7 @@ impl KafkaApi {
         }
 
         let mut starts = BTreeMap::new();
-        let target = settings.first_record(self.bridge.clock.now().day_ms());
+        let target = settings.first_record(self.member_client.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
         let read_committed = false;
         let found = self.find_offsets(group, partitions.iter().map(query).collect(), read_committed).await;

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use triune_listener::http::{self, Visitor};
 use triune_member::api::{Call, Refusal, Reply};
 use triune_member::users::Principal;
-use triune_member::{Bridge, Topology};
+use triune_member::{MemberClient, Topology};
 
 use super::AdminApi;
 use super::error::ApiError;
@@ -60,13 +60,13 @@ impl FromRequestParts<AdminApi> for Root {
 
 impl Root {
     /// Returns the handle through which calls reach the member's state machine.
-    pub(super) fn bridge(&self) -> &Bridge {
-        self.api.logins.bridge()
+    pub(super) fn member_client(&self) -> &MemberClient {
+        self.api.logins.member_client()
     }
 
     /// Returns a copy of this member's view of the cluster.
     pub(super) fn topology(&self) -> Topology {
-        self.bridge().topology().borrow().clone()
+        self.member_client().topology().borrow().clone()
     }
 
     /// Waits until this member has applied every earlier change. A member plans by its own tables, so each change
@@ -80,7 +80,7 @@ impl Root {
     /// Waits until the member table has the addresses and zones of all founding members. The choice of voters for new
     /// groups (replicated logs) depends on them. Only a member that has just started has to wait.
     pub(super) async fn await_member_table(&self) -> Result<(), ApiError> {
-        let is_complete = async || self.bridge().status().await.is_some_and(|(_, status)| status.is_announced);
+        let is_complete = async || self.member_client().status().await.is_some_and(|(_, status)| status.is_announced);
         let completion = async {
             while !is_complete().await {
                 sleep(MEMBER_TABLE_POLL).await;
@@ -102,7 +102,7 @@ impl Root {
 
     /// Makes any call, and leaves the meaning of a refusal to the caller.
     pub(super) async fn call(&self, call: Call) -> Result<Reply, Refusal> {
-        self.bridge().ask(call.by(self.principal.clone())).await
+        self.member_client().ask(call.by(self.principal.clone())).await
     }
 
     fn check_rights(&self) -> Result<(), ApiError> {

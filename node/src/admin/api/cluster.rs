@@ -51,7 +51,7 @@ pub(super) async fn upgrade(root: Root) -> Answer<Upgrade> {
     };
     let newest = upgrade.newest_version();
     let own = root.topology().node;
-    let transport = root.bridge().transport();
+    let transport = root.member_client().transport();
     for member in &members {
         if u32::from(member.version_max().0) < newest {
             upgrade.behind.push(member.name.clone());

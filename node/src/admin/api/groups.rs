@@ -70,8 +70,8 @@ pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> An
     let from = request.from.map(|name| disk_of(&before, &name)).transpose()?;
     root.change(Call::RecoverGroup { group, from, allow_empty: request.allow_empty }).await?;
 
-    // `Bridge::topology` is a copy that may still have the old placement table when the reply arrives.
-    let mut topology = root.bridge().topology();
+    // `MemberClient::topology` is a copy that may still have the old placement table when the reply arrives.
+    let mut topology = root.member_client().topology();
     let changed = timeout(TABLE_TIMEOUT, topology.wait_for(|now| voters_of(now, group) != former_voters)).await;
     let Ok(Ok(after)) = changed else { return Err(ApiError::unavailable("see `triune group list`").after_change()) };
     let survivor = names_of(&after, &voters_of(&after, group)).into_iter().next().unwrap_or_default();

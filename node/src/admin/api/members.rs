@@ -25,7 +25,7 @@ pub(super) async fn remove(
     let is_this_member = member.node() == root.topology().node;
     tracing::info!(member = member.name, "removing a member");
 
-    let mut topology = root.bridge().topology();
+    let mut topology = root.member_client().topology();
     let is_leaving = |now: &Topology| now.members.iter().any(|member| member.member_id == id && member.is_leaving());
     // The call is answered only at the end of the removal, so the handler also watches the member table. Once the
     // member is listed as leaving, the removal is in the log, and dropping the call does not stop it.

@@ -93,7 +93,7 @@ impl AdminApi {
 
     /// `local` is the address that the client has connected to.
     fn location(&self, local: SocketAddr, is_admin_port: bool) -> Location {
-        let topology = self.logins.bridge().topology();
+        let topology = self.logins.member_client().topology();
         let topology = topology.borrow();
         // Behind NAT the client knows this machine by another address, so an IP is sent only if it is a different one.
         let other_ip = self.addr.map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified() && *ip != local.ip());

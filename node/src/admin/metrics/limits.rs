@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use triune_listener::metrics::Page;
-use triune_member::Bridge;
+use triune_member::MemberClient;
 use triune_member::api::Status;
 use triune_member::limits::{Level, Usage};
 
 use crate::config::keys;
 
 /// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
-pub(super) async fn watch(bridge: Arc<Bridge>) {
+pub(super) async fn watch(member_client: Arc<MemberClient>) {
     // The limits that were warned of. The gap between the two levels keeps a limit from being logged again and again.
     let mut near = BTreeSet::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let member = bridge.status().await;
-        let usage = usage(&bridge, member.as_ref().map(|(_, status)| &**status));
+        let member = member_client.status().await;
+        let usage = usage(&member_client, member.as_ref().map(|(_, status)| &**status));
         for (limit, level @ Level { used, max }) in usage.iter() {
             if level.reaches_percent(80) && !near.contains(limit) {
                 near.insert(limit);
@@ -42,12 +42,12 @@ pub(super) async fn watch(bridge: Arc<Bridge>) {
 }
 
 /// Returns the use of all limits: those that the member reports in its `status`, and those that the ports measure.
-pub(super) fn usage(bridge: &Bridge, status: Option<&Status>) -> Usage {
+pub(super) fn usage(member_client: &MemberClient, status: Option<&Status>) -> Usage {
     let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
     if let Some(status) = status {
         usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes);
     }
-    bridge.gauges().report(&mut usage);
+    member_client.gauges().report(&mut usage);
     usage
 }
 

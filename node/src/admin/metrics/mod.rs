@@ -48,9 +48,9 @@ impl Exporter {
     pub(crate) fn new(host: &mut Host, listeners: &Listeners, certificates: Arc<Certificates>) -> Self {
         let disk = Arc::clone(host.metrics());
         let peers = Arc::new(PeerMetrics::default());
-        host.bridge().observe(peers.clone());
-        host.spawn(Arc::clone(&peers).probe(Arc::clone(host.bridge())));
-        host.spawn(limits::watch(Arc::clone(host.bridge())));
+        host.member_client().observe(peers.clone());
+        host.spawn(Arc::clone(&peers).probe(Arc::clone(host.member_client())));
+        host.spawn(limits::watch(Arc::clone(host.member_client())));
         Self {
             collectors: listeners.collectors().clone(),
             logins: listeners.logins().clone(),
@@ -66,7 +66,7 @@ impl Exporter {
 
     /// Adds the member's own metrics to those of the collectors. `member` is `None` if the member does not answer.
     fn render(&self, mut page: Page, member: Option<&(Header, Box<Status>)>) -> String {
-        let bridge = self.logins.bridge();
+        let member_client = self.logins.member_client();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
         let has_leader = member.is_some_and(|(_, status)| status.has_leader);
         page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
@@ -78,10 +78,10 @@ impl Exporter {
             export_consensus(&mut page, header, status);
             export_space(&mut page, status);
         }
-        if let Some(stats) = bridge.driver_stats() {
+        if let Some(stats) = member_client.driver_stats() {
             export_driver(&mut page, &stats);
         }
-        if let Some(transport) = bridge.transport() {
+        if let Some(transport) = member_client.transport() {
             self.peers.export(&mut page, &*transport);
         }
         export_disk(&mut page, &self.disk);
@@ -93,7 +93,7 @@ impl Exporter {
             let help = "Whether the last load of the issuer's keys has failed";
             page.gauge("triune_oidc_reload_failed", help, u64::from(issuer.is_stale()));
         }
-        limits::export(&mut page, &limits::usage(bridge, member.map(|(_, status)| &**status)));
+        limits::export(&mut page, &limits::usage(member_client, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
         page.counter("triune_log_lines_dropped", "Log lines that standard error did not take", stderr::dropped_lines());
         process::export(&mut page);
@@ -108,7 +108,7 @@ impl FromRef<Exporter> for Logins {
 }
 
 async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
-    let member = exporter.logins.bridge().status().await;
+    let member = exporter.logins.member_client().status().await;
     let page = exporter.collectors.collect(member.as_ref().map(|(header, status)| (header, &**status))).await;
     // Rendering reads `/proc`, and the member shares this runtime.
     match tokio::task::spawn_blocking(move || exporter.render(page, member.as_ref())).await {

@@ -13,7 +13,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use triune_listener::metrics::Page;
 use triune_member::api::Output;
 use triune_member::system::MemberRecord;
-use triune_member::{Bridge, Observer};
+use triune_member::{MemberClient, Observer};
 use triune_transport::{ExchangeError, NodeId, Transport};
 
 /// The members by their current disk id.
@@ -40,10 +40,10 @@ impl PeerMetrics {
     }
 
     /// Measures the round trip to each connected peer periodically, until it is dropped.
-    pub(crate) async fn probe(self: Arc<Self>, bridge: Arc<Bridge>) {
+    pub(crate) async fn probe(self: Arc<Self>, member_client: Arc<MemberClient>) {
         loop {
             tokio::time::sleep(PROBE_EVERY).await;
-            let Some(transport) = bridge.transport() else { return };
+            let Some(transport) = member_client.transport() else { return };
             for status in transport.peers() {
                 let Some(peer) = self.peer(status.peer).filter(|_| status.connected) else { continue };
                 match transport.round_trip(&status, PROBE_WITHIN).await {

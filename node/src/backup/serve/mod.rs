@@ -126,7 +126,7 @@ impl Backup {
     ) -> Result<(), Status> {
         let format = self.format;
         let began = Instant::now();
-        let origin = Origin { cluster, taken_ms: self.logins.bridge().clock.now().day_ms() };
+        let origin = Origin { cluster, taken_ms: self.logins.member_client().clock.now().day_ms() };
         let lengths = parts.measure().await?;
         let (sender, chunks) = mpsc::channel(2);
         let (fetched, pieces) = mpsc::channel(2);
@@ -151,10 +151,10 @@ impl Backup {
 
     /// Returns the cluster, and a log index at or after every acknowledged write.
     async fn catch_up(&self) -> Result<(ClusterId, u64), Status> {
-        let bridge = self.logins.bridge();
+        let member_client = self.logins.member_client();
         // Only the wait matters: once the health check has passed, this member has applied every acknowledged write.
         let needs_leader = false;
-        match bridge.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), needs_leader).await {
+        match member_client.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), needs_leader).await {
             Ok(_) => {}
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
             Err(error) => return Err(status_of(&error.refusal)),
@@ -162,7 +162,7 @@ impl Backup {
 
         let within = None;
         let (header, reply) =
-            bridge.call(Call::Status, within, needs_leader).await.map_err(|error| status_of(&error.refusal))?;
+            member_client.call(Call::Status, within, needs_leader).await.map_err(|error| status_of(&error.refusal))?;
         let Reply::Status(status) = reply else { return Err(mismatch()) };
         if status.applied == 0 {
             return Err(failed("this member has no data yet"));
@@ -176,17 +176,17 @@ impl Backup {
 
     /// Returns views of the groups that the format needs. Group 0's view has reached `index`.
     async fn view_from(&self, index: u64) -> Result<(View, Parts), Status> {
-        let bridge = self.logins.bridge();
+        let member_client = self.logins.member_client();
         let is_etcd = matches!(self.format, Format::Etcd);
-        let global = views::global_groups(bridge).await?;
+        let global = views::global_groups(member_client).await?;
         // One group is consistent by itself, and needs no pause. etcd's snapshot has only group 0, which has the
         // key-value store.
         if is_etcd || global.len() == 1 {
-            let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[(FIRST_GROUP, index)].into())).await;
+            let view = timeout(FLUSH_TIMEOUT, views::flushed(member_client, &[(FIRST_GROUP, index)].into())).await;
             let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
             // A cluster with data groups needs the pause. Their number never falls, so 0 after the view proves that
             // there was none when the view was taken.
-            if is_etcd || views::data_groups(bridge).await? == 0 {
+            if is_etcd || views::data_groups(member_client).await? == 0 {
                 return Ok((view, Parts::default()));
             }
         }
@@ -197,7 +197,7 @@ impl Backup {
         // A user without the right to a backup must not pause the queue.
         self.check_rights()?;
         // `consistent` repeats its attempt while cache slots move between groups, so only this timeout ends it.
-        let views = timeout(FLUSH_TIMEOUT, pause::consistent(bridge, &self.shared.relay, &global)).await;
+        let views = timeout(FLUSH_TIMEOUT, pause::consistent(member_client, &self.shared.relay, &global)).await;
         views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
     }
 

@@ -21,7 +21,7 @@ use tonic::Status;
 use triune_member::host::Relay;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MemberRecord;
-use triune_member::{Bridge, Topology};
+use triune_member::{MemberClient, Topology};
 use triune_transport::{GroupId, NodeId};
 
 use super::source::{BackupSource, READ_BYTES, Request, Response, Step};
@@ -49,24 +49,29 @@ enum Source {
 
 impl Parts {
     /// Chooses a voter for each of the first `count` data groups. It waits for elections, and freezes nothing yet.
-    pub(super) async fn choose(bridge: &Arc<Bridge>, relay: &Arc<Relay>, id: u64, count: u32) -> Result<Self, Status> {
+    pub(super) async fn choose(
+        member_client: &Arc<MemberClient>,
+        relay: &Arc<Relay>,
+        id: u64,
+        count: u32,
+    ) -> Result<Self, Status> {
         let groups = || (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + count).map(GroupId);
-        let mut watched = bridge.topology();
-        let is_led = |topology: &Topology| groups().all(|group| best_voter(bridge, topology, group).is_some());
+        let mut watched = member_client.topology();
+        let is_led = |topology: &Topology| groups().all(|group| best_voter(member_client, topology, group).is_some());
         // A group that still has no leader after this wait is reported by the loop below.
         let _reported_below = timeout(ELECTION_TIMEOUT, watched.wait_for(is_led)).await.is_ok();
 
         let topology = watched.borrow().clone();
         let mut parts = BTreeMap::new();
         for group in groups() {
-            let member = best_voter(bridge, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
+            let member = best_voter(member_client, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
             parts.entry((member.node(), &member.name)).or_insert_with(Vec::new).push(group.0);
         }
         let part = |((disk, name), groups): ((NodeId, &String), Vec<u32>)| {
             // A voter is identified by the ID of its disk, and `topology.node` is this member's.
             let is_here = disk == topology.node;
             let source = if is_here {
-                Source::Here(BackupSource::new(bridge, &groups).into())
+                Source::Here(BackupSource::new(member_client, &groups).into())
             } else {
                 Source::Peer(Arc::clone(relay), disk)
             };
@@ -165,7 +170,7 @@ impl Part {
 ///
 /// The best voter stays in the cluster, and keeps the group after any move that is under way (the *target* in the
 /// group's row of the placement table). Among those it is this member, which needs no network, and then the leader.
-fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
+fn best_voter<'a>(member_client: &MemberClient, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
     let row = topology.placement.rows.get(&group)?;
     let leader = topology.leader_of(group)?;
     let is_able = |disk| {
@@ -175,7 +180,7 @@ fn best_voter<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Op
         let has_replica = disk == leader || row.voters().any(|voter| voter == disk);
         // A member that is stuck has a full disk, and drops behind.
         let keeps_up = !topology.stuck.contains(&disk);
-        has_replica && keeps_up && bridge.transport().is_some_and(|transport| transport.is_connected(disk))
+        has_replica && keeps_up && member_client.transport().is_some_and(|transport| transport.is_connected(disk))
     };
     topology.members.iter().filter(|member| is_able(member.node())).max_by_key(|member| {
         let disk = member.node();

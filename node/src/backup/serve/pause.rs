@@ -27,7 +27,7 @@ use triune_kv::api::mismatch;
 use triune_listener::login::random;
 use triune_member::api::{Call, FIRST_GROUP};
 use triune_member::host::Relay;
-use triune_member::{Bridge, View};
+use triune_member::{MemberClient, View};
 use triune_transport::GroupId;
 use triune_txn::global::DecisionOp;
 
@@ -38,17 +38,17 @@ use super::views::{FREEZE_MS, Freeze, call, current, data_groups};
 
 /// Returns views of the `global` groups and of all data groups, with every write that was acknowledged before the call.
 pub(super) async fn consistent(
-    bridge: &Arc<Bridge>,
+    member_client: &Arc<MemberClient>,
     relay: &Arc<Relay>,
     global: &[GroupId],
 ) -> Result<(View, Parts), Status> {
     // `data_groups` and `slot_layout` are read before and after the views. A difference voids the attempt.
     let mut failures = 0;
     loop {
-        let freeze = Freeze { bridge, id: u64::from_le_bytes(random()) };
-        let slots = slot_layout(bridge).await?;
-        let count = data_groups(bridge).await?;
-        let parts = Parts::choose(bridge, relay, freeze.id, count).await?;
+        let freeze = Freeze { member_client, id: u64::from_le_bytes(random()) };
+        let slots = slot_layout(member_client).await?;
+        let count = data_groups(member_client).await?;
+        let parts = Parts::choose(member_client, relay, freeze.id, count).await?;
 
         // Group 0 is frozen first and released last. A second backup fails to freeze it and tries again, so they take
         // turns.
@@ -59,8 +59,9 @@ pub(super) async fn consistent(
             let first_lasted = freeze.end(&[FIRST_GROUP]).await;
             match view {
                 Ok(Some(view)) => {
-                    let is_consistent =
-                        first_lasted? && slot_layout(bridge).await? == slots && data_groups(bridge).await? == count;
+                    let is_consistent = first_lasted?
+                        && slot_layout(member_client).await? == slots
+                        && data_groups(member_client).await? == count;
                     if is_consistent {
                         return Ok((view, parts));
                     }
@@ -85,11 +86,11 @@ async fn while_frozen(
 ) -> Result<Option<View>, Status> {
     let others = global.get(1..).unwrap_or_default();
     let take_views = async {
-        let (view, _) = tokio::try_join!(current(freeze.bridge, global), parts.step(Step::View))?;
+        let (view, _) = tokio::try_join!(current(freeze.member_client, global), parts.step(Step::View))?;
         Ok::<_, Status>(view)
     };
     let view = match both(tokio::join!(freeze.begin(others), parts.step(Step::Freeze))) {
-        Ok(true) if has_decisions => without_decisions(freeze.bridge, freeze.id, take_views).await,
+        Ok(true) if has_decisions => without_decisions(freeze.member_client, freeze.id, take_views).await,
         Ok(true) => take_views.await.map(Some),
         Ok(false) => Ok(None),
         Err(status) => Err(status),
@@ -111,12 +112,12 @@ fn both((global, data): (Result<bool, Status>, Result<bool, Status>)) -> Result<
 /// Pauses group 0's decisions on transactions across groups while it awaits `views`. Returns `None` unless the pause has
 /// begun and lasted.
 async fn without_decisions(
-    bridge: &Bridge,
+    member_client: &MemberClient,
     id: u64,
     views: impl Future<Output = Result<View, Status>>,
 ) -> Result<Option<View>, Status> {
     let pause = async |ms| {
-        let reply = call(bridge, FIRST_GROUP, Call::write(DecisionOp::Pause { id, ms })).await?;
+        let reply = call(member_client, FIRST_GROUP, Call::write(DecisionOp::Pause { id, ms })).await?;
         reply.answer::<bool>().ok_or_else(mismatch)
     };
     if !pause(FREEZE_MS).await? {
@@ -129,10 +130,10 @@ async fn without_decisions(
 }
 
 /// Reads linearizably which group has each cache slot, and whether slots are moving.
-async fn slot_layout(bridge: &Bridge) -> Result<Layout, Status> {
+async fn slot_layout(member_client: &MemberClient) -> Result<Layout, Status> {
     let linearizable = true;
     let read = Call::read::<cache::CacheStore>(cache::Query::Ownership, linearizable);
-    match call(bridge, FIRST_GROUP, read).await?.answer() {
+    match call(member_client, FIRST_GROUP, read).await?.answer() {
         Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),
         _ => Err(mismatch()),
     }

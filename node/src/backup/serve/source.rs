@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use triune_member::format::snapshot::{self, Stream};
 use triune_member::host::{Host, Relay};
-use triune_member::{Bridge, View};
+use triune_member::{MemberClient, View};
 use triune_storage::Disk;
 use triune_transport::{Channel, GroupId, ServiceId};
 
@@ -82,7 +82,7 @@ pub(super) struct Response {
 
 /// Some data groups of this member, made available to one attempt of one backup.
 pub(super) struct BackupSource {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     groups: Vec<GroupId>,
     answers: FirstAnswers,
     /// Exists from the view to the close. It is shared because reads run on other threads.
@@ -108,14 +108,19 @@ struct Reader {
 }
 
 impl BackupSource {
-    pub(super) fn new(bridge: &Arc<Bridge>, groups: &[u32]) -> Self {
+    pub(super) fn new(member_client: &Arc<MemberClient>, groups: &[u32]) -> Self {
         let groups = groups.iter().copied().map(GroupId).collect();
-        Self { bridge: Arc::clone(bridge), groups, answers: FirstAnswers::default(), reader: Arc::default() }
+        Self {
+            member_client: Arc::clone(member_client),
+            groups,
+            answers: FirstAnswers::default(),
+            reader: Arc::default(),
+        }
     }
 
     pub(super) async fn serve(&self, request: Request) -> Response {
         let answers = &self.answers;
-        let freeze = Freeze { bridge: &self.bridge, id: request.id };
+        let freeze = Freeze { member_client: &self.member_client, id: request.id };
         let report = |result: Result<bool, Status>| response(result.map(Response::of_freeze));
         match request.step() {
             Step::KeepAlive => Response::default(),
@@ -144,7 +149,7 @@ impl BackupSource {
     }
 
     async fn view(&self) -> Result<Response, Status> {
-        let view = timeout(STALL_TIMEOUT, current(&self.bridge, &self.groups)).await;
+        let view = timeout(STALL_TIMEOUT, current(&self.member_client, &self.groups)).await;
         let view = view.map_err(|_| failed("the disk is too slow"))??;
         *self.reader.lock() = Some(Reader { view, stream: new_stream(), stream_position: 0 });
         Ok(Response::default())
@@ -196,7 +201,7 @@ impl Reader {
 
 /// The sources that this member keeps for the backups of other members.
 struct OpenSources {
-    bridge: Arc<Bridge>,
+    member_client: Arc<MemberClient>,
     disk: Arc<dyn Disk>,
     by_id: Mutex<BTreeMap<u64, OpenSource>>,
 }
@@ -212,7 +217,7 @@ struct OpenSource {
 pub(super) fn add(host: &mut Host) -> Arc<Relay> {
     let relay = Relay::add(host, SERVICE);
     let sources = Arc::new(OpenSources {
-        bridge: Arc::clone(host.bridge()),
+        member_client: Arc::clone(host.member_client()),
         disk: Arc::clone(host.disk()),
         by_id: Mutex::default(),
     });
@@ -239,7 +244,7 @@ impl OpenSources {
         // freeze, so that the late request freezes nothing.
         if matches!(request.step(), Step::Freeze | Step::Release) {
             by_id.entry(request.id).or_insert_with(|| OpenSource {
-                source: Arc::new(BackupSource::new(&self.bridge, &request.groups)),
+                source: Arc::new(BackupSource::new(&self.member_client, &request.groups)),
                 used_at: now,
                 free_bytes_min: free_bytes(&*self.disk).unwrap_or(0) / 2,
             });

@@ -3,7 +3,7 @@
 //! A *group* is one replicated log, and a *view* is an unchanging read of its rows in the state file. That file lags
 //! behind the log, so a view first waits for a *flush*, which writes the applied changes and a *mark* with their last
 //! index. Every member has the *global* groups. A *data group* has only queue partitions, is stored on some members,
-//! and can *move* to others. `mod.rs`, `pause.rs` and `source.rs` call this file, and the `Bridge` leads to the member.
+//! and can *move* to others. `mod.rs`, `pause.rs` and `source.rs` call this file, and the `MemberClient` leads to the member.
 //!
 //! The views of several groups are taken at different moments. So one view could have a committed consumer offset, and
 //! an earlier view of another group lack the records below it. A *freeze* prevents that: the group's queue holds back
@@ -18,31 +18,35 @@ use tonic::Status;
 use triune_kv::api::{mismatch, status_of};
 use triune_member::api::{Call, FIRST_GROUP, Refusal, Reply};
 use triune_member::format::applied_state::applied_mark;
-use triune_member::{Bridge, View};
+use triune_member::{MemberClient, View};
 use triune_mq::store as mq;
 use triune_transport::GroupId;
 
 use super::{POLL_INTERVAL, failed};
 
 /// Returns the global groups, in the order of their numbers. Data groups are numbered from `GLOBAL_GROUPS_MAX` on.
-pub(super) async fn global_groups(bridge: &Bridge) -> Result<Vec<GroupId>, Status> {
-    Ok(applied_indexes(bridge).await?.into_keys().filter(|group| group.0 < triune_mq::GLOBAL_GROUPS_MAX).collect())
+pub(super) async fn global_groups(member_client: &MemberClient) -> Result<Vec<GroupId>, Status> {
+    Ok(applied_indexes(member_client)
+        .await?
+        .into_keys()
+        .filter(|group| group.0 < triune_mq::GLOBAL_GROUPS_MAX)
+        .collect())
 }
 
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
-pub(super) async fn data_groups(bridge: &Bridge) -> Result<u32, Status> {
+pub(super) async fn data_groups(member_client: &MemberClient) -> Result<u32, Status> {
     // `false`: the read is local, not linearizable.
-    match call(bridge, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Layout, false)).await?.answer() {
+    match call(member_client, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Layout, false)).await?.answer() {
         Some(mq::QueueReply::Layout(layout)) => Ok(layout.map_or(0, |layout| layout.data_count)),
         _ => Err(mismatch()),
     }
 }
 
 /// Returns views of these groups, once their flushes have reached these indexes.
-pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -> Result<View, Status> {
+pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<GroupId, u64>) -> Result<View, Status> {
     loop {
         // The outer error means that the member has stopped, and the inner one that it could not open the views.
-        let view = bridge
+        let view = member_client
             .view(indexes.keys().copied().collect())
             .await
             .map_err(|_| status_of(&Refusal::Stopped))?
@@ -62,28 +66,29 @@ pub(super) async fn flushed(bridge: &Bridge, indexes: &BTreeMap<GroupId, u64>) -
 /// Returns views with all that these groups have committed.
 ///
 /// The views are sorted by group number. Pass `groups` in that order, so that the positions in both lists match.
-pub(super) async fn current(bridge: &Bridge, groups: &[GroupId]) -> Result<View, Status> {
+pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) -> Result<View, Status> {
     // `true`: the reads are linearizable.
-    let reads = groups.iter().map(|group| call(bridge, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
+    let reads =
+        groups.iter().map(|group| call(member_client, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
     // The answers do not matter. After a linearizable read, this member has applied all that was committed before.
     for reply in join_all(reads).await {
         reply?;
     }
-    let applied = applied_indexes(bridge).await?;
+    let applied = applied_indexes(member_client).await?;
     // `None` if this member no longer has one of the groups.
     let indexes: Option<_> = groups.iter().map(|group| Some((*group, *applied.get(group)?))).collect();
-    flushed(bridge, &indexes.ok_or_else(|| failed("a data group has moved away"))?).await
+    flushed(member_client, &indexes.ok_or_else(|| failed("a data group has moved away"))?).await
 }
 
-async fn applied_indexes(bridge: &Bridge) -> Result<BTreeMap<GroupId, u64>, Status> {
-    let Reply::Groups(groups) = call(bridge, FIRST_GROUP, Call::Groups).await? else { return Err(mismatch()) };
+async fn applied_indexes(member_client: &MemberClient) -> Result<BTreeMap<GroupId, u64>, Status> {
+    let Reply::Groups(groups) = call(member_client, FIRST_GROUP, Call::Groups).await? else { return Err(mismatch()) };
     Ok(groups.iter().map(|group| (GroupId(group.group), group.applied)).collect())
 }
 
 /// The freeze of one attempt of a backup. A group that is not released thaws by itself after [`FREEZE_MS`].
 #[derive(Clone, Copy)]
 pub(super) struct Freeze<'a> {
-    pub(super) bridge: &'a Bridge,
+    pub(super) member_client: &'a MemberClient,
     /// A random number that tells this attempt from all others.
     pub(super) id: u64,
 }
@@ -110,15 +115,15 @@ impl Freeze<'_> {
     }
 
     async fn set(self, group: GroupId, ms: u64) -> Result<bool, Status> {
-        match call(self.bridge, group, Call::write(mq::Op::Freeze { id: self.id, ms })).await?.answer() {
+        match call(self.member_client, group, Call::write(mq::Op::Freeze { id: self.id, ms })).await?.answer() {
             Some(mq::QueueReply::Frozen(is_frozen)) => Ok(is_frozen),
             _ => Err(mismatch()),
         }
     }
 }
 
-pub(super) async fn call(bridge: &Bridge, group: GroupId, call: Call) -> Result<Reply, Status> {
-    bridge.ask(call.in_group(group)).await.map_err(|refusal| status_of(&refusal))
+pub(super) async fn call(member_client: &MemberClient, group: GroupId, call: Call) -> Result<Reply, Status> {
+    member_client.ask(call.in_group(group)).await.map_err(|refusal| status_of(&refusal))
 }
 
 /// How long a freeze lasts at most. The Kafka port repeats a refused call for longer, so its clients see no error.

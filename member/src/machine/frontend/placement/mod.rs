@@ -1,4 +1,4 @@
-//! The edge's part in [placement](crate::placement).
+//! The frontend's part in [placement](crate::placement).
 //!
 //! In every cluster, the leader of group 0 chooses that group's voters whenever it has measured its followers.
 //!
@@ -6,7 +6,7 @@
 //! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
 //! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
 //!
-//! The *edge* is the part of a member that submits commands. A *data group* has replicas on only some members. *Gossip*
+//! The *frontend* is the part of a member that submits commands. A *data group* has replicas on only some members. *Gossip*
 //! is what members tell each other outside the logs. The placement table in group 0 has a *row* with the voters of each
 //! other group, and a *move* changes them. The *planner* is the pure function that chooses the moves.
 
@@ -21,7 +21,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 pub(super) use self::gossip::GossipTable;
 use self::gossip::{GOSSIP_LIFE, LedGroup, REPEAT_EVERY};
 use self::overview::Overview;
-use super::Edge;
+use super::Frontend;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
@@ -33,7 +33,7 @@ use crate::placement::{FIRST_DATA_GROUP, GroupPlacement, PlacementStatus, Row, i
 use crate::store::Ops;
 use crate::system::{MemberRecord, Op};
 
-impl Edge {
+impl Frontend {
     /// Runs at the end of each turn, and does nothing in a cluster without data groups.
     pub(crate) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;

@@ -1,4 +1,4 @@
-//! The cluster as the planner sees it. The edge builds an [`Overview`] whenever it needs one, and keeps none.
+//! The cluster as the planner sees it. The frontend builds an [`Overview`] whenever it needs one, and keeps none.
 //!
 //! Group 0's leader derives the next moves from it. Any member uses it to check an operator's request, and to explain
 //! why a group waits. A *host* is a member that may vote, and a *target* is the list of disks that are to vote.

@@ -10,13 +10,13 @@
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::super::lane::Lane;
-use super::Edge;
+use super::Frontend;
 use crate::error::Refusal;
 use crate::placement::is_data_group;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
-impl Edge {
+impl Frontend {
     /// Returns the change that leaves `group` to its survivor. `from` is the operator's choice of that disk. With
     /// `allow_empty`, the group may continue without its records if no voter runs.
     pub(crate) fn plan_recovery(

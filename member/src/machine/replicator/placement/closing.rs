@@ -17,13 +17,13 @@ use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, Sna
 use triune_storage::{Epoch, IoSeq, StreamBatch};
 use triune_transport::{GroupId, NodeId};
 
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::error::Fatal;
 use crate::machine::data_log::Owner;
 use crate::machine::queues::{ToState, Turn};
 use crate::system::op::ConfigContext;
 
-impl Order {
+impl Replicator {
     /// Stops the replica and empties its log. `on_closed_write` answers when that is durable.
     pub(crate) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.stop_replica(turn, group);

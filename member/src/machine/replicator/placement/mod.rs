@@ -34,7 +34,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 pub(super) use self::aliases::Aliases;
 pub(super) use self::pacing::Pacing;
 use super::health::Fitness;
-use super::{Order, ReplicaSlot};
+use super::{ReplicaSlot, Replicator};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
@@ -129,7 +129,7 @@ impl Reconciler {
     }
 }
 
-impl Order {
+impl Replicator {
     /// Starts a replica that votes under the ID `node`.
     pub(crate) fn open_group(
         &mut self,

@@ -19,7 +19,7 @@
 //! inputs. A *data group* has replicas on only some members, and its leader informs the others by *gossip*, outside the
 //! log.
 //!
-//! The *edge* is the machine that keeps the clients' calls. It has a *lane* for each group, which sends commands to
+//! The *frontend* is the machine that keeps the clients' calls. It has a *lane* for each group, which sends commands to
 //! that group's leader. A *read* is answered from this replica, and a *question* only by the leader. The mark also has
 //! the *chain*, a running hash of the results that no store's digest covers.
 
@@ -44,7 +44,7 @@ use crate::format::applied_state::Mark;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
-use crate::machine::queues::{GossipUpdate, Read, RoleState, ToEdge, ToGroup, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToLane, Turn};
 use crate::rng::mix;
 use crate::store::{Effect, Notice, Setup};
 use crate::version::ClusterVersion;
@@ -231,7 +231,7 @@ impl Group {
         self.stores.notice(&mut self.outbox, notice);
     }
 
-    /// Ends all streams and refuses all reads. The edge answers the commands.
+    /// Ends all streams and refuses all reads. The frontend answers the commands.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>, refusal: &Refusal) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
         for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
@@ -302,7 +302,7 @@ impl Group {
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
                 // Only a data group has a replica ID in `moving`.
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
-                    turn.queues.edge.push_back(ToEdge::Report(self.id, GossipUpdate::Published(gossip)));
+                    turn.queues.frontend.push_back(ToFrontend::Report(self.id, GossipUpdate::Published(gossip)));
                 }
                 // Only the leader of a data group gossips.
                 Effect::Publish(_) => {}

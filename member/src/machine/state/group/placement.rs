@@ -18,7 +18,7 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{ConfigSettled, ControlOp, Probe};
 use crate::ids::is_data_group;
-use crate::machine::queues::{GossipUpdate, ToEdge, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, ToFrontend, ToLane, Turn};
 use crate::placement::Row;
 
 /// What a group remembers of its placement.
@@ -26,8 +26,8 @@ use crate::placement::Row;
 pub(crate) struct Moving {
     /// The ID of the replica, in a data group.
     pub(crate) replica: Option<NodeId>,
-    /// Whether the replica is a voter of its data group, as last reported to the *edge*, which takes the clients'
-    /// calls. The edge serves the group only while this is true.
+    /// Whether the replica is a voter of its data group, as last reported to the *frontend*, which takes the clients'
+    /// calls. The frontend serves the group only while this is true.
     is_serving: bool,
     /// The version and the voters of the move in progress.
     goal: Option<(u64, BTreeSet<NodeId>)>,
@@ -80,14 +80,16 @@ impl Group {
             MoveStep::Settle(Index(config_index)) => {
                 self.propose_control(turn, ControlOp::ConfigSettled(ConfigSettled { config_index }));
             }
-            MoveStep::Report(version) => turn.queues.edge.push_back(ToEdge::Placed(self.id, version)),
+            MoveStep::Report(version) => turn.queues.frontend.push_back(ToFrontend::Placed(self.id, version)),
         }
     }
 
     /// Passes a data group's size on to the other members, which need it to find room for a move.
     pub(in super::super) fn report_size(&self, turn: &mut Turn<'_>) {
         if is_data_group(self.id) {
-            turn.queues.edge.push_back(ToEdge::Report(self.id, GossipUpdate::StoredBytes(self.stores.stored_bytes())));
+            turn.queues
+                .frontend
+                .push_back(ToFrontend::Report(self.id, GossipUpdate::StoredBytes(self.stores.stored_bytes())));
         }
     }
 

@@ -121,7 +121,7 @@ impl Group {
         }
     }
 
-    /// Drops the deferred answers of commands, which the edge has given up.
+    /// Drops the deferred answers of commands, which the frontend has given up.
     pub(super) fn cancel_commands(&mut self) {
         let commands = self.deferred.keys().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect();
         self.cancel(&commands);

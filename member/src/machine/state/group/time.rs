@@ -5,7 +5,7 @@
 
 use super::Group;
 use crate::format::command::Envelope;
-use crate::machine::queues::{ToClock, ToOrder, Turn};
+use crate::machine::queues::{ToClock, ToReplicator, Turn};
 use crate::store::Notice;
 
 impl Group {
@@ -32,7 +32,7 @@ impl Group {
         if self.time_reported != current {
             self.time_reported = current;
             let logged = ToClock::Logged { group: self.id, time, is_end: self.established };
-            turn.queues.order.push_back(ToOrder::Clock(logged));
+            turn.queues.replicator.push_back(ToReplicator::Clock(logged));
         }
     }
 }

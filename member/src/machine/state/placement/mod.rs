@@ -23,7 +23,7 @@ use super::State;
 use super::group::Group;
 use crate::api::{Output, Refusal};
 use crate::list::StoredState;
-use crate::machine::queues::{GossipUpdate, ToEdge, ToLane, ToOrder, ToReplica, Turn};
+use crate::machine::queues::{GossipUpdate, ToFrontend, ToLane, ToReplica, ToReplicator, Turn};
 use crate::store::Setup;
 
 impl State {
@@ -34,12 +34,12 @@ impl State {
         {
             match action {
                 Action::Open => turn.output(Output::OpenGroup(id)),
-                Action::Close => self.close(turn, id, ToOrder::Close(id)),
+                Action::Close => self.close(turn, id, ToReplicator::Close(id)),
                 Action::Erase => {
                     if self.groups.contains_key(&id) {
                         tracing::info!(group = %id, "erasing a replica that has moved to another member");
                     }
-                    self.close(turn, id, ToOrder::Erase(id));
+                    self.close(turn, id, ToReplicator::Erase(id));
                 }
             }
         }
@@ -59,16 +59,16 @@ impl State {
             // In a forced recovery, the rows were read only to learn how far they are applied. The order machine now
             // makes this replica the only voter in the log, and the group is then opened again.
             Opening::Force(replica) => {
-                return turn.queues.order.push_back(ToOrder::Force { group: id, replica, applied });
+                return turn.queues.replicator.push_back(ToReplicator::Force { group: id, replica, applied });
             }
         };
 
-        turn.queues.edge.push_back(ToEdge::Report(id, GossipUpdate::Replica(replica)));
+        turn.queues.frontend.push_back(ToFrontend::Report(id, GossipUpdate::Replica(replica)));
         // No log entry records a group's first configuration, so a blank replica takes it from the placement table.
         if applied.is_none() {
             stored.mark.config = Arc::new(row.founding_configuration());
         }
-        turn.queues.order.push_back(ToOrder::Open { group: id, replica, applied });
+        turn.queues.replicator.push_back(ToReplicator::Open { group: id, replica, applied });
         // As a leader, the replica may change its voters only once group 0 is applied up to this index.
         turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
 
@@ -81,7 +81,7 @@ impl State {
     }
 
     /// Drops the group's state if it is open, and sends `next` to the order machine, which has its log.
-    fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToOrder) {
+    fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToReplicator) {
         if let Some(mut group) = self.groups.remove(&id) {
             group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
             self.touched.remove(&id);
@@ -89,6 +89,6 @@ impl State {
             turn.push_lane(id, ToLane::Hosted(false));
             turn.push_lane(id, ToLane::Session(None));
         }
-        turn.queues.order.push_back(next);
+        turn.queues.replicator.push_back(next);
     }
 }

@@ -18,7 +18,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 use triune_sim::Rng;
 use triune_transport::NodeId;
-use triune_txn::commit::{Base, Frame, Mark, Outcome, Presumption, Protocol, TxnId, Vote, Wire};
+use triune_txn::commit::{Base, Frame, LowWaterMark, Outcome, Presumption, Protocol, TxnId, Vote, Wire};
 use triune_txn::driver::KvWork;
 use triune_txn::e3pc::{self, E3pc};
 use triune_txn::paxos_commit::PaxosCommit;
@@ -124,7 +124,7 @@ fn the_densest_lists_are_read_within_the_cap() {
 fn one_changed_byte_is_refused_or_another_message() {
     let txn = TxnId::new(NodeId(9), 2, 7);
     let mode = Mode { presumption: Presumption::Commit, read_only: true, cooperative: false, decides: true };
-    let mark = Mark { incarnation: 2, seq: 3 };
+    let mark = LowWaterMark { incarnation: 2, seq: 3 };
     let msgs = [
         Msg::Prepare { txn, mark, mode, peers: vec![NodeId(1), NodeId(2)], body: vec![7; 100].into() },
         Msg::Vote { txn, vote: Vote::Yes },

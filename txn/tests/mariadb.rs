@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use server::Mariadb;
 use triune_txn::mariadb::{MIGRATION, MariadbOutbox};
-use triune_txn::source::{Backlog, Call, Error, FailedCall, Mark, Outbox, Page, Settlement, TxnId};
+use triune_txn::source::{Backlog, Call, Error, FailedCall, Outbox, OutboxPosition, Page, Settlement, TxnId};
 
 fn migrated(options: &[&str]) -> Mariadb {
     let server = Mariadb::start(options);
@@ -37,8 +37,8 @@ fn call(key: &str) -> String {
     format!("CALL triune.apply(JSON_ARRAY(JSON_ARRAY('KV.DEL', '{key}')));")
 }
 
-fn mark(batch: u64) -> Mark {
-    Mark { cluster: Some("ours".into()), batch }
+fn position(batch: u64) -> OutboxPosition {
+    OutboxPosition { cluster: Some("ours".into()), batch }
 }
 
 async fn read(outbox: &mut MariadbOutbox) -> Page {
@@ -54,7 +54,7 @@ async fn drain(outbox: &mut MariadbOutbox) -> Vec<String> {
     let page = read(outbox).await;
     let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
     let settlement = Settlement { applied, ..Settlement::default() };
-    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &settlement).await.unwrap());
+    assert!(outbox.settle(&page.position, &position(page.position.batch + 1), &settlement).await.unwrap());
     page.transactions.iter().map(|waiting| Vec::from_iter(waiting.calls.iter().map(words)).join(", ")).collect()
 }
 
@@ -148,16 +148,19 @@ async fn pages_have_limits_and_settling_needs_the_current_mark() {
         rejected: vec![(page.transactions[1].id, "no \"ü\"".to_owned())],
         ..Settlement::default()
     };
-    for stale in [mark(0), Mark { cluster: None, batch: 1 }] {
-        assert!(!outbox.settle(&stale, &mark(2), &settlement).await.unwrap());
+    for stale in [position(0), OutboxPosition { cluster: None, batch: 1 }] {
+        assert!(!outbox.settle(&stale, &position(2), &settlement).await.unwrap());
     }
     assert_eq!(read(&mut outbox).await, page);
-    assert!(outbox.settle(&Mark::default(), &mark(2), &settlement).await.unwrap());
+    assert!(outbox.settle(&OutboxPosition::default(), &position(2), &settlement).await.unwrap());
     assert_eq!(server.sql("SELECT commands, reason FROM triune.rejected"), "[[\"KV.DEL\", \"b\"]]\tno \"ü\"");
     server.sql("UPDATE triune.calls SET called_at = called_at - INTERVAL 1 HOUR");
     let backlog = outbox.backlog().await.unwrap();
     assert_eq!((backlog.transactions, backlog.oldest_ms / 600_000, backlog.rejected), (1, 6, 1));
-    assert_eq!(read(&mut outbox).await, Page { mark: mark(2), transactions: page.transactions[2..].into(), ..page });
+    assert_eq!(
+        read(&mut outbox).await,
+        Page { position: position(2), transactions: page.transactions[2..].into(), ..page }
+    );
     server.sql("UPDATE triune.calls SET commands = 'edited by hand'");
     assert_eq!(drain(&mut outbox).await, ["0 (invalid JSON)"]);
     assert_eq!(
@@ -189,7 +192,7 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
         failed: vec![FailedCall { id: ids[1], number: 1, reason: "WRONGTYPE".into() }],
         ..Settlement::default()
     };
-    assert!(outbox.settle(&Mark::default(), &mark(1), &settlement).await.unwrap());
+    assert!(outbox.settle(&OutboxPosition::default(), &position(1), &settlement).await.unwrap());
     let reasons = server.sql("SELECT reason, failed FROM triune.rejected ORDER BY seq");
     assert_eq!(reasons, "no right\tNULL\ncommand 1: WRONGTYPE\t[1]");
 
@@ -199,24 +202,26 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
     assert!(page.transactions.iter().all(|waiting| !ids.contains(&waiting.id)));
     // A second refusal must not forget that INCR has run.
     let rejected = page.transactions.iter().map(|waiting| (waiting.id, "no right".to_owned())).collect();
-    assert!(outbox.settle(&mark(1), &mark(2), &Settlement { rejected, ..Settlement::default() }).await.unwrap());
+    assert!(
+        outbox.settle(&position(1), &position(2), &Settlement { rejected, ..Settlement::default() }).await.unwrap()
+    );
     assert_eq!(outbox.retry().await.unwrap(), 2);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL refused", r#"0 LPUSH n {"a":1}"#]);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL later"]);
 }
 
 #[tokio::test]
-async fn a_settlement_clears_the_knock_and_a_rewind_leaves_a_notice() {
+async fn a_settlement_clears_the_probe_and_a_rewind_leaves_a_notice() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    outbox.knock().await.unwrap();
-    assert_eq!(read(&mut outbox).await, Page { is_knocked: true, ..Page::default() });
-    assert!(outbox.settle(&Mark::default(), &mark(9), &Settlement::default()).await.unwrap());
-    assert!(!read(&mut outbox).await.is_knocked);
+    outbox.probe().await.unwrap();
+    assert_eq!(read(&mut outbox).await, Page { is_probed: true, ..Page::default() });
+    assert!(outbox.settle(&OutboxPosition::default(), &position(9), &Settlement::default()).await.unwrap());
+    assert!(!read(&mut outbox).await.is_probed);
 
     for (batch, notices) in [(9, 0), (4, 1)] {
-        let settlement = Settlement { rewind: Some(mark(batch)), ..Settlement::default() };
-        assert!(outbox.settle(&mark(9), &mark(9), &settlement).await.unwrap());
+        let settlement = Settlement { rewind: Some(position(batch)), ..Settlement::default() };
+        assert!(outbox.settle(&position(9), &position(9), &settlement).await.unwrap());
         assert_eq!(outbox.retry().await.unwrap(), 0);
         assert_eq!(outbox.backlog().await.unwrap().rejected, notices);
     }
@@ -224,15 +229,15 @@ async fn a_settlement_clears_the_knock_and_a_rewind_leaves_a_notice() {
 }
 
 #[tokio::test]
-async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_mark() {
+async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_position() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    assert!(outbox.settle(&Mark::default(), &mark(3), &Settlement::default()).await.unwrap());
-    let heir = Mark { cluster: Some("heir".into()), batch: 1 << 32 };
-    let settlement = Settlement { rewind: Some(mark(1)), takes_over: true, ..Settlement::default() };
+    assert!(outbox.settle(&OutboxPosition::default(), &position(3), &Settlement::default()).await.unwrap());
+    let heir = OutboxPosition { cluster: Some("heir".into()), batch: 1 << 32 };
+    let settlement = Settlement { rewind: Some(position(1)), takes_over: true, ..Settlement::default() };
     assert!(!outbox.settle(&heir, &heir, &settlement).await.unwrap(), "the cluster must still be the expected one");
-    assert!(outbox.settle(&mark(2), &heir, &settlement).await.unwrap());
-    assert_eq!(read(&mut outbox).await.mark, heir);
+    assert!(outbox.settle(&position(2), &heir, &settlement).await.unwrap());
+    assert_eq!(read(&mut outbox).await.position, heir);
     assert!(server.sql("SELECT reason FROM triune.rejected").contains("batches 2 to 3"));
 }
 
@@ -265,7 +270,7 @@ async fn the_migration_upgrades_version_1_and_refuses_a_later_one() {
     let mut outbox = outbox(&server.url());
     assert!(matches!(outbox.read(1, 1).await, Err(Error::NotInstalled(_))));
     server.sql(MIGRATION);
-    assert_eq!(read(&mut outbox).await.mark, mark(7));
+    assert_eq!(read(&mut outbox).await.position, position(7));
     assert_eq!(outbox.retry().await.unwrap(), 1);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL rejected"]);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL waiting"]);

@@ -96,8 +96,8 @@ impl TxnId {
     }
 
     /// Returns the transaction's position among those of its coordinator, for comparison with a low-water mark.
-    pub const fn position(self) -> Mark {
-        Mark { incarnation: self.incarnation, seq: self.seq }
+    pub const fn position(self) -> LowWaterMark {
+        LowWaterMark { incarnation: self.incarnation, seq: self.seq }
     }
 }
 
@@ -106,7 +106,7 @@ impl TxnId {
 /// The mark never decreases within a boot. After a crash the coordinator may announce a lower one, which has no effect:
 /// transactions below any announced mark are durably finished.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Mark {
+pub struct LowWaterMark {
     /// The coordinator's boot number.
     pub incarnation: u64,
     /// The sequence number within that boot, from 1.
@@ -132,7 +132,7 @@ impl fmt::Display for TxnId {
     }
 }
 
-impl fmt::Debug for Mark {
+impl fmt::Debug for LowWaterMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "<{}.{}", self.incarnation, self.seq)
     }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use triune_transport::NodeId;
 
 use super::codec::Fields;
-use super::{Mark, Outcome, TxnId, WireError};
+use super::{LowWaterMark, Outcome, TxnId, WireError};
 
 /// The most outcomes in one `Collect`.
 pub(crate) const COLLECT_MAX: usize = 256;
@@ -35,7 +35,7 @@ pub enum Base {
     Prepare {
         txn: TxnId,
         /// The coordinator's low-water mark.
-        mark: Mark,
+        mark: LowWaterMark,
         /// All participants, by node id.
         participants: Vec<NodeId>,
         /// The work for the resource.
@@ -47,13 +47,13 @@ pub enum Base {
     Decide {
         txn: TxnId,
         /// The low-water mark of its coordinator as the sender knows it.
-        mark: Mark,
+        mark: LowWaterMark,
         outcome: Outcome,
     },
     /// The outcomes that this participant has not acknowledged.
     Collect {
         /// The coordinator's low-water mark.
-        mark: Mark,
+        mark: LowWaterMark,
         /// The transactions and their outcomes.
         outcomes: Vec<(TxnId, Outcome)>,
     },

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use triune_transport::NodeId;
 
-use super::{Mark, Outcome, TxnId};
+use super::{LowWaterMark, Outcome, TxnId};
 
 /// A message as bytes.
 pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
@@ -154,7 +154,7 @@ impl Fields {
         Self { txn: Some(txn), ..Self::new(kind) }
     }
 
-    pub(crate) fn with_mark(self, mark: Mark) -> Self {
+    pub(crate) fn with_mark(self, mark: LowWaterMark) -> Self {
         Self { mark: Some(IdFields { node: 0, boot: mark.incarnation, number: mark.seq }), ..self }
     }
 
@@ -193,9 +193,9 @@ impl Fields {
         Ok(TxnId::new(node_id(id.node)?, id.boot, id.number))
     }
 
-    pub(crate) fn mark(&self) -> Result<Mark, WireError> {
+    pub(crate) fn mark(&self) -> Result<LowWaterMark, WireError> {
         let id = self.mark.ok_or(WireError::Malformed { field: "mark" })?;
-        Ok(Mark { incarnation: id.boot, seq: id.number })
+        Ok(LowWaterMark { incarnation: id.boot, seq: id.number })
     }
 
     pub(crate) fn node(&self) -> Result<NodeId, WireError> {

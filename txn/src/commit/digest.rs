@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use triune_transport::NodeId;
 
-use super::{Address, Mark, Outcome, TxnId};
+use super::{Address, LowWaterMark, Outcome, TxnId};
 
 /// An incremental hasher.
 #[derive(Clone, Debug)]
@@ -73,7 +73,7 @@ impl<'a> Digest<'a> {
     }
 
     /// Adds a mark.
-    pub(crate) const fn mark(&mut self, mark: Mark) {
+    pub(crate) const fn mark(&mut self, mark: LowWaterMark) {
         self.u64(mark.incarnation);
         self.u64(mark.seq);
     }

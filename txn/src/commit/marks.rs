@@ -1,6 +1,6 @@
 //! What a site knows of each coordinator's low-water mark. Transactions below it are finished and can be forgotten.
 //!
-//! A `Mark` is a position in one coordinator's sequence of transaction ids. Coordinators send their mark with their
+//! A `LowWaterMark` is a position in one coordinator's sequence of transaction ids. Coordinators send their mark with their
 //! messages, which can arrive out of order, so participants, acceptors and leaders keep only the highest.
 //!
 //! The participant of two-phase commit uses the same type for another bound: the end of the ids that it has reserved
@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 
 use triune_transport::NodeId;
 
-use super::{Digest, Mark, TxnId};
+use super::{Digest, LowWaterMark, TxnId};
 
 /// The highest mark heard from each coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Marks(BTreeMap<NodeId, Mark>);
+pub(crate) struct LowWaterMarks(BTreeMap<NodeId, LowWaterMark>);
 
-impl Marks {
+impl LowWaterMarks {
     /// Notes a mark; returns whether it is higher than what was known.
-    pub(crate) fn raise(&mut self, coordinator: NodeId, mark: Mark) -> bool {
+    pub(crate) fn raise(&mut self, coordinator: NodeId, mark: LowWaterMark) -> bool {
         let is_higher = mark > self.of(coordinator);
         if is_higher {
             self.0.insert(coordinator, mark);
@@ -27,7 +27,7 @@ impl Marks {
     }
 
     /// The highest mark heard from `coordinator`. If there is none, the result is below every id.
-    pub(crate) fn of(&self, coordinator: NodeId) -> Mark {
+    pub(crate) fn of(&self, coordinator: NodeId) -> LowWaterMark {
         self.0.get(&coordinator).copied().unwrap_or_default()
     }
 
@@ -37,7 +37,7 @@ impl Marks {
     }
 
     /// Iterates over the marks by coordinator.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, Mark)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, LowWaterMark)> + '_ {
         self.0.iter().map(|(node, mark)| (*node, *mark))
     }
 

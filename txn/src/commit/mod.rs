@@ -50,7 +50,7 @@ mod types;
 #[cfg(feature = "mutants")]
 mod mutants;
 
-pub use address::{Address, Mark, Role, TxnId};
+pub use address::{Address, LowWaterMark, Role, TxnId};
 pub use base::Base;
 pub(crate) use base::OWN_KINDS;
 pub use codec::{Wire, WireError};
@@ -61,7 +61,7 @@ pub use frame::Frame;
 pub use gate::Gate;
 pub use journal::Recovered;
 pub(crate) use journal::{Journal, Urgency};
-pub(crate) use marks::Marks;
+pub(crate) use marks::LowWaterMarks;
 #[cfg(feature = "mutants")]
 pub use mutants::Mutant;
 pub use protocol::Protocol;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use triune_storage::IoSeq;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Address, CommitError, Mark, Outcome, Redo, Request, Role, SettleError, TxnId, Vote};
+use super::{Address, CommitError, LowWaterMark, Outcome, Redo, Request, Role, SettleError, TxnId, Vote};
 
 /// An event that the embedder passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -285,7 +285,7 @@ pub struct View {
     /// The machine's transactions, by id.
     pub txns: Vec<TxnView>,
     /// The low-water mark. Coordinators only.
-    pub mark: Option<Mark>,
+    pub mark: Option<LowWaterMark>,
     /// Whether the machine stopped after a failed write.
     pub is_stopped: bool,
 }

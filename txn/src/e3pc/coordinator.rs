@@ -44,7 +44,7 @@ use super::site::{FIRST, SiteState};
 use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
-    Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
+    Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, LowWaterMark, Outcome, Phase, RecoverError,
     Recovered, Request, Role, TxnId, Urgency, View, WireError,
 };
 
@@ -337,7 +337,7 @@ impl Machine for Coordinator {
         self.ledger.participants(txn).iter().map(|node| Address::participant(*node)).collect()
     }
 
-    fn mark(&self, _: TxnId) -> Mark {
+    fn mark(&self, _: TxnId) -> LowWaterMark {
         self.ledger.mark()
     }
 

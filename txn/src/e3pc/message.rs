@@ -8,7 +8,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::commit::codec::{Fields, variant};
-use crate::commit::{Base, Mark, OWN_KINDS, TxnId, Wire, WireError};
+use crate::commit::{Base, LowWaterMark, OWN_KINDS, TxnId, Wire, WireError};
 
 /// The number of an attempt to decide. The coordinator starts with 1, and a recovering site picks a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -44,7 +44,7 @@ pub enum Msg {
     Elect {
         txn: TxnId,
         /// The low-water mark of the coordinator as the sender knows it.
-        mark: Mark,
+        mark: LowWaterMark,
         attempt: Attempt,
     },
     /// Site → recovering site: grants the election and reports its state.

@@ -42,7 +42,7 @@ use super::site::SiteState;
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
-    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
+    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, LowWaterMark, Outcome, Phase, RecoverError,
     Recovered, Role, TxnId, Urgency, View, WireError,
 };
 
@@ -278,7 +278,7 @@ impl Machine for Participant {
         participants.unwrap_or_default().iter().map(|node| Address::participant(*node)).collect()
     }
 
-    fn mark(&self, txn: TxnId) -> Mark {
+    fn mark(&self, txn: TxnId) -> LowWaterMark {
         self.cohort.marks.of(txn.coordinator)
     }
 

@@ -25,7 +25,7 @@ use triune_transport::Nanos;
 
 use super::message::{Attempt, Msg, State};
 use super::site::{Lead, Next, SiteState, Stage, quorum_of};
-use crate::commit::{Address, Config, Effects, IoSeq, Mark, Outcome, TxnId};
+use crate::commit::{Address, Config, Effects, IoSeq, LowWaterMark, Outcome, TxnId};
 
 /// The interface between the recovery procedure and its machine.
 pub(super) trait Machine {
@@ -35,7 +35,7 @@ pub(super) trait Machine {
     fn site(&mut self, txn: TxnId) -> Option<&mut SiteState>;
     fn participants(&mut self, txn: TxnId) -> Vec<Address>;
     /// Returns the low-water mark of the coordinator of `txn`, as far as it is known here.
-    fn mark(&self, txn: TxnId) -> Mark;
+    fn mark(&self, txn: TxnId) -> LowWaterMark;
     /// Force-writes this site's state and returns the write's number.
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq;
     /// Records and announces the outcome of an attempt that this site has led.

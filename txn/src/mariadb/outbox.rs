@@ -16,7 +16,9 @@ use serde_json::json;
 
 use super::commands;
 use super::connector::{Connector, in_time};
-use crate::source::{Backlog, Error, FailedCall, Invalidations, Keep, Mark, Outbox, Page, Settlement, TxnId, Waiting};
+use crate::source::{
+    Backlog, Error, FailedCall, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId, Waiting,
+};
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
 /// an earlier version in place.
@@ -71,8 +73,7 @@ impl Outbox for MariadbOutbox {
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error> {
         let limits = (transactions_max.min(i32::MAX as usize), bytes_max);
         let (state, rows) = self.call("CALL triune.read_page(?, ?)", limits.into()).await?;
-        let (version, cluster, batch, is_knocked, mut more_until): (u32, Option<String>, u64, bool, Option<u64>) =
-            state;
+        let (version, cluster, batch, is_probed, mut more_until): (u32, Option<String>, u64, bool, Option<u64>) = state;
         if version != VERSION {
             return Err(Error::NotInstalled(format!("it has version {version}, and this Triune needs {VERSION}")));
         }
@@ -90,21 +91,26 @@ impl Outbox for MariadbOutbox {
             count += 1;
         }
         transactions.truncate(count);
-        Ok(Page { mark: Mark { cluster, batch }, transactions, more_until, is_knocked })
+        Ok(Page { position: OutboxPosition { cluster, batch }, transactions, more_until, is_probed })
     }
 
-    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error> {
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, Error> {
         let Settlement { applied, rejected, failed, rewind, takes_over } = settlement;
         let ids = json!(Vec::from_iter(rejected.iter().map(|(id, _)| id).chain(applied).map(hex))).to_string();
         let refusals = rejected.iter().map(|(id, reason)| json!([hex(id), reason]));
         let reasons = json!(Vec::from_iter(refusals.chain(failures(failed)))).to_string();
-        let rewind_batch = rewind.as_ref().map(|mark| mark.batch);
+        let rewind_batch = rewind.as_ref().map(|position| position.batch);
         let from_batch = (!takes_over).then_some(from.batch);
         let values = (&from.cluster, from_batch, &to.cluster, to.batch, ids, reasons, rewind_batch);
         Ok(self.call("CALL triune.settle(?, ?, ?, ?, ?, ?, ?)", values.into()).await?.0)
     }
 
-    async fn knock(&mut self) -> Result<(), Error> {
+    async fn probe(&mut self) -> Result<(), Error> {
         self.call::<bool>("CALL triune.knock()", Params::Empty).await?;
         Ok(())
     }

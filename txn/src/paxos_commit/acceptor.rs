@@ -38,8 +38,8 @@ use super::message::{Ballot, Msg, accepted, digest_accepted, with_accepted};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{digest_journal, digest_write};
 use crate::commit::{
-    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Limits, Mark, Marks, Outcome, Phase,
-    RecoverError, Recovered, Role, TxnId, TxnView, View, WireError,
+    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Limits, LowWaterMark, LowWaterMarks, Outcome,
+    Phase, RecoverError, Recovered, Role, TxnId, TxnView, View, WireError,
 };
 
 /// The acceptor's machine.
@@ -48,7 +48,7 @@ pub struct Acceptor {
     config: Arc<Config>,
     journal: Journal,
     /// The low-water mark of each coordinator.
-    marks: Marks,
+    marks: LowWaterMarks,
     entries: BTreeMap<TxnId, Entry>,
     /// The number of entries per coordinator. A coordinator without entries is absent.
     counts: BTreeMap<NodeId, usize>,
@@ -77,7 +77,7 @@ impl Acceptor {
     pub(super) fn recover(config: Arc<Config>, now: Nanos, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let journal = Journal::recovered(from, config.checkpoint_records);
-        let marks = Marks::default();
+        let marks = LowWaterMarks::default();
         let entries = BTreeMap::new();
         let counts = BTreeMap::new();
         let mut acceptor = Self { config, journal, marks, entries, counts, is_stopped: false };
@@ -328,7 +328,7 @@ impl Acceptor {
     }
 
     /// Notes a coordinator's mark, and drops its entries below it.
-    fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
+    fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         if self.marks.raise(coordinator, mark) {
             let first = TxnId::new(coordinator, 0, 0);
             let end = TxnId::new(coordinator, mark.incarnation, mark.seq);
@@ -404,7 +404,7 @@ impl Entry {
     }
 
     /// Encodes the entry for the log. The record includes the mark, so that recovery does not restore dropped entries.
-    fn record(&self, txn: TxnId, mark: Mark) -> Bytes {
+    fn record(&self, txn: TxnId, mark: LowWaterMark) -> Bytes {
         let fields = Fields { promised: self.promised.encode(), ..Fields::about(0, txn).with_mark(mark) };
         with_accepted(fields.with_participants(&self.participants).with_subset(&self.prepared), self.accepted)
             .to_bytes()
@@ -421,6 +421,6 @@ fn is_leader_ballot_of(ballot: Ballot, from: Address) -> bool {
     ballot.round > 0 && from == Address::leader(ballot.leader)
 }
 
-fn mark_record(node: NodeId, mark: Mark) -> Bytes {
+fn mark_record(node: NodeId, mark: LowWaterMark) -> Bytes {
     Fields { node: node.0, ..Fields::new(1).with_mark(mark) }.to_bytes()
 }

@@ -38,8 +38,8 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::{Ballot, Msg, digest_accepted};
 use crate::commit::{
-    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Mark, Marks, Outcome, Phase, RecoverError, Recovered,
-    Role, Timers, TxnId, TxnView, View,
+    Address, Base, Config, Digest, Effects, Event, Input, IoSeq, LowWaterMark, LowWaterMarks, Outcome, Phase,
+    RecoverError, Recovered, Role, Timers, TxnId, TxnView, View,
 };
 
 /// The leader's machine. It writes no log.
@@ -48,7 +48,7 @@ pub struct Leader {
     config: Arc<Config>,
     boot: u64,
     timers: Timers,
-    marks: Marks,
+    marks: LowWaterMarks,
     runs: BTreeMap<TxnId, Run>,
     /// The number of decided runs.
     decided: usize,
@@ -97,7 +97,7 @@ impl Leader {
     pub(super) fn recover(config: Arc<Config>, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let timers = Timers::default();
-        let marks = Marks::default();
+        let marks = LowWaterMarks::default();
         let runs = BTreeMap::new();
         Ok(Self { config, boot: from.boot, timers, marks, runs, decided: 0, rounds_used: 0, is_stopped: false })
     }
@@ -375,7 +375,7 @@ impl Leader {
         self.config.paxos.acceptors.len() / 2 + 1
     }
 
-    fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
+    fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         if self.marks.raise(coordinator, mark) {
             let first = TxnId::new(coordinator, 0, 0);
             let end = TxnId::new(coordinator, mark.incarnation, mark.seq);

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
 
 use crate::commit::codec::{Fields, IdFields};
-use crate::commit::{Base, Digest, Mark, OWN_KINDS, Outcome, TxnId, Wire, WireError};
+use crate::commit::{Base, Digest, LowWaterMark, OWN_KINDS, Outcome, TxnId, Wire, WireError};
 
 /// The number of a ballot. Ballot 0 is the participants' own; the others belong to one boot of one leader.
 ///
@@ -68,7 +68,7 @@ pub enum Msg {
     Prepared {
         txn: TxnId,
         /// The coordinator's low-water mark as the participant knows it.
-        mark: Mark,
+        mark: LowWaterMark,
         participants: Vec<NodeId>,
     },
     /// Acceptor → coordinator, phase 2b of ballot 0: it has accepted *prepared* in every instance. With the setting
@@ -78,7 +78,7 @@ pub enum Msg {
     Resolve {
         txn: TxnId,
         /// The coordinator's low-water mark as the sender knows it.
-        mark: Mark,
+        mark: LowWaterMark,
         /// All participants; empty if the sender does not know them.
         participants: Vec<NodeId>,
     },
@@ -93,7 +93,7 @@ pub enum Msg {
     Phase1a {
         txn: TxnId,
         /// The coordinator's low-water mark as the leader knows it.
-        mark: Mark,
+        mark: LowWaterMark,
         ballot: Ballot,
         /// All participants; empty if the leader does not know them.
         participants: Vec<NodeId>,

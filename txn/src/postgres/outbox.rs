@@ -14,7 +14,7 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 use super::change::{Change, Origin};
 use super::connector::{self, Connector, Session};
 use super::parts::{self, Prefix};
-use crate::source::{Backlog, Call, Error, Invalidations, Keep, Mark, Outbox, Page, Settlement};
+use crate::source::{Backlog, Call, Error, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement};
 
 /// The SQL script that creates the schema `triune`. It needs no extension or superuser, and can be run again.
 pub const MIGRATION: &str = concat!(
@@ -95,12 +95,17 @@ impl Outbox for PostgresOutbox {
         let limit = |max: usize| i64::from(i32::try_from(max).unwrap_or(i32::MAX));
         let (state, prefix) = self.read_in_order(limit(transactions_max), limit(bytes_max)).await?;
         let (transactions, more_until) = prefix.into_page(transactions_max, bytes_max);
-        let mark = Mark { cluster: get(&state, "cluster")?, batch: count(&state, "batch")? };
+        let position = OutboxPosition { cluster: get(&state, "cluster")?, batch: count(&state, "batch")? };
         self.hint = get(&state, "hint")?;
-        Ok(Page { mark, transactions, more_until, is_knocked: get(&state, "is_knocked")? })
+        Ok(Page { position, transactions, more_until, is_probed: get(&state, "is_knocked")? })
     }
 
-    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error> {
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, Error> {
         let Settlement { applied, rejected, failed, rewind, takes_over } = settlement;
         // The rejected ids come first, so that they line up with `reasons`.
         let (txns, lasts): (Vec<i64>, Vec<i64>) =
@@ -111,8 +116,8 @@ impl Outbox for PostgresOutbox {
         let failed_reasons: Vec<_> = failed.iter().map(|call| printable(&call.reason)).collect();
         let from_batch = (!takes_over).then_some(from.batch.cast_signed());
         let to_batch = to.batch.cast_signed();
-        let rewind_cluster = rewind.as_ref().and_then(|mark| mark.cluster.as_deref());
-        let rewind_batch = rewind.as_ref().map(|mark| mark.batch.cast_signed());
+        let rewind_cluster = rewind.as_ref().and_then(|position| position.cluster.as_deref());
+        let rewind_batch = rewind.as_ref().map(|position| position.batch.cast_signed());
         let values = [
             (&from.cluster as _, Type::TEXT),
             (&from_batch as _, Type::INT8),
@@ -131,7 +136,7 @@ impl Outbox for PostgresOutbox {
         get(&self.query(statement, &values).await?.0, "settle")
     }
 
-    async fn knock(&mut self) -> Result<(), Error> {
+    async fn probe(&mut self) -> Result<(), Error> {
         self.query("SELECT triune.knock()", &[]).await?;
         Ok(())
     }

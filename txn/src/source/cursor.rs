@@ -14,7 +14,7 @@
 //! A *call* is a row that describes an operation on one of Triune's stores. The reader *claims* a database by writing
 //! the cursor's `owner` into its mark.
 
-use super::outbox::Mark;
+use super::outbox::OutboxPosition;
 
 /// The replicated position of one source.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -32,7 +32,7 @@ pub struct Cursor {
     /// A mark that an operator has accepted, although it proves nothing. The outbox rows of all kept ids are deleted
     /// from any database that shows it. It is cleared when `floor` next rises, because ids are then forgotten.
     #[prost(message, optional, tag = "4")]
-    pub adopted: Option<Mark>,
+    pub adopted: Option<OutboxPosition>,
     /// Why the source has stopped.
     #[prost(string, optional, tag = "5")]
     pub stopped: Option<String>,
@@ -48,7 +48,7 @@ pub struct Cursor {
     /// This cursor's mark before it took over `adopted`. A database that shows `adopted` repeats its history from here
     /// on. It is cleared together with `adopted`.
     #[prost(message, optional, tag = "9")]
-    pub rewind: Option<Mark>,
+    pub rewind: Option<OutboxPosition>,
     /// Whether a reader has ever started the source. A source that stops at its first round has a cursor without it.
     #[prost(bool, tag = "10")]
     pub was_started: bool,
@@ -67,8 +67,8 @@ pub struct Cursor {
 
 impl Cursor {
     /// Returns the mark that the reader writes when it deletes the rows of all applied batches.
-    pub(super) fn mark(&self) -> Mark {
-        Mark { cluster: Some(self.owner.clone()), batch: self.batch }
+    pub(super) fn position(&self) -> OutboxPosition {
+        OutboxPosition { cluster: Some(self.owner.clone()), batch: self.batch }
     }
 
     pub(super) const fn is_running(&self) -> bool {
@@ -76,32 +76,33 @@ impl Cursor {
     }
 
     /// Whether the cursor has accepted this mark without proof.
-    pub(super) fn has_adopted(&self, mark: &Mark) -> bool {
-        self.adopted.as_ref() == Some(mark) || self.takes_over(mark)
+    pub(super) fn has_adopted(&self, position: &OutboxPosition) -> bool {
+        self.adopted.as_ref() == Some(position) || self.takes_over(position)
     }
 
     /// Whether the mark is the old cluster's, after a promotion. That may still run, and move the mark at any time.
-    pub(super) fn takes_over(&self, mark: &Mark) -> bool {
-        let follows =
-            |adopted: &Mark| adopted.cluster == mark.cluster && (adopted.batch..self.batch).contains(&mark.batch);
+    pub(super) fn takes_over(&self, position: &OutboxPosition) -> bool {
+        let follows = |adopted: &OutboxPosition| {
+            adopted.cluster == position.cluster && (adopted.batch..self.batch).contains(&position.batch)
+        };
         self.is_promoted && self.adopted.as_ref().is_some_and(follows)
     }
 
     /// Whether a promoted cluster may adopt this mark by itself: the old cluster has written it, and it loses nothing.
-    pub(super) fn may_inherit(&self, mark: &Mark) -> bool {
-        self.is_promoted && matches!(self.settled_until(mark), Ok(_) | Err(Conflict::Ahead { .. }))
+    pub(super) fn may_inherit(&self, position: &OutboxPosition) -> bool {
+        self.is_promoted && matches!(self.settled_until(position), Ok(_) | Err(Conflict::Ahead { .. }))
     }
 
     /// Returns the batch after which a database with this mark may still have rows.
-    pub(super) fn settled_until(&self, mark: &Mark) -> Result<u64, Conflict> {
-        match &mark.cluster {
+    pub(super) fn settled_until(&self, position: &OutboxPosition) -> Result<u64, Conflict> {
+        match &position.cluster {
             // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete the rows of all
             // kept ids.
-            _ if self.has_adopted(mark) => Ok(0),
+            _ if self.has_adopted(position) => Ok(0),
             Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
-            _ if mark.batch > self.batch => Err(Conflict::Ahead { mark: mark.batch, cursor: self.batch }),
-            _ if mark.batch < self.floor => Err(Conflict::Behind { mark: mark.batch, floor: self.floor }),
-            _ => Ok(mark.batch),
+            _ if position.batch > self.batch => Err(Conflict::Ahead { position: position.batch, cursor: self.batch }),
+            _ if position.batch < self.floor => Err(Conflict::Behind { position: position.batch, floor: self.floor }),
+            _ => Ok(position.batch),
         }
     }
 }
@@ -126,29 +127,29 @@ pub(super) enum Conflict {
     )]
     Forgotten,
     #[error(
-        "the database is at batch {mark}, but this cluster only at batch {cursor}; this cluster may run on a copy \
+        "the database is at batch {position}, but this cluster only at batch {cursor}; this cluster may run on a copy \
          of another's disks, or its disks were rolled back. Resuming takes the outbox over, and applies the missing \
          calls again, as far as the database has kept them"
     )]
-    Ahead { mark: u64, cursor: u64 },
+    Ahead { position: u64, cursor: u64 },
     #[error(
-        "the database is at batch {mark}, but this cluster remembers only the transactions after batch {floor}; it is \
+        "the database is at batch {position}, but this cluster remembers only the transactions after batch {floor}; it is \
          an old backup or another database, and what waits in it may have been applied before"
     )]
-    Behind { mark: u64, floor: u64 },
+    Behind { position: u64, floor: u64 },
 }
 
 impl Conflict {
     /// Compares a database's mark with the cursor, for the reader that calls itself `owner`.
-    pub(super) fn find(owner: &str, cursor: Option<&Cursor>, mark: &Mark) -> Option<Self> {
-        match (cursor, &mark.cluster) {
-            (None, None) if mark.batch == 0 => None,
+    pub(super) fn find(owner: &str, cursor: Option<&Cursor>, position: &OutboxPosition) -> Option<Self> {
+        match (cursor, &position.cluster) {
+            (None, None) if position.batch == 0 => None,
             (None, Some(other)) if other != owner => Some(Self::Foreign { other: other.clone() }),
             // A cursor is created before its database is claimed, so this one was lost.
             (None, _) => Some(Self::Forgotten),
             // Even if the numbers agree: a copy for testing would otherwise take transactions away from the original.
             (Some(cursor), _) if cursor.owner != owner => Some(Self::Restored { other: cursor.owner.clone() }),
-            (Some(cursor), _) => cursor.settled_until(mark).err(),
+            (Some(cursor), _) => cursor.settled_until(position).err(),
         }
     }
 }

@@ -39,7 +39,7 @@ mod waits;
 
 pub use cursor::Cursor;
 pub use outbox::{
-    Backlog, Call, Error, FailedCall, Invalidations, Keep, Mark, Outbox, Page, Settlement, TxnId, Waiting,
+    Backlog, Call, Error, FailedCall, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId, Waiting,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};

@@ -26,10 +26,15 @@ pub trait Outbox: Send {
     /// knock, and sets the mark to `to`. Returns whether it did.
     ///
     /// Ids that are not in the outbox are skipped. A settlement can have 100,000 ids.
-    async fn settle(&mut self, from: &Mark, to: &Mark, settlement: &Settlement) -> Result<bool, Error>;
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, Error>;
 
-    /// Asks whether another reader serves the outbox: pages have [`Page::is_knocked`] until the next settlement.
-    async fn knock(&mut self) -> Result<(), Error>;
+    /// Asks whether another reader serves the outbox: pages have [`Page::is_probed`] until the next settlement.
+    async fn probe(&mut self) -> Result<(), Error>;
 
     /// Counts what waits and what was rejected. It writes nothing.
     async fn backlog(&mut self) -> Result<Backlog, Error>;
@@ -79,7 +84,7 @@ pub struct Call {
 
 /// How far the database has been cleaned, and for whom: the row of `triune.state`. The default is a new database's.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Mark {
+pub struct OutboxPosition {
     /// The reader that owns the outbox, as text that only Triune interprets. `None` until one has claimed it.
     #[prost(string, optional, tag = "1")]
     pub cluster: Option<String>,
@@ -105,13 +110,13 @@ pub struct Waiting {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The mark in that snapshot.
-    pub mark: Mark,
+    pub position: OutboxPosition,
     /// The waiting transactions, in the order of `seq`.
     pub transactions: Vec<Waiting>,
     /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
     pub more_until: Option<u64>,
     /// Whether a reader has knocked since the last settlement.
-    pub is_knocked: bool,
+    pub is_probed: bool,
 }
 
 /// What became of the transactions of some batches.
@@ -124,7 +129,7 @@ pub struct Settlement {
     /// The calls of `applied` that failed while they ran. They are copied to the table of rejections.
     pub failed: Vec<FailedCall>,
     /// The mark that the cursor had before it adopted the outbox. Later pages repeat the history after that mark.
-    pub rewind: Option<Mark>,
+    pub rewind: Option<OutboxPosition>,
     /// Whether any mark of the expected cluster will do, whatever its batch. A busy reader could otherwise keep the
     /// outbox from the cluster that replaces its own.
     pub takes_over: bool,

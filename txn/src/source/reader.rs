@@ -28,12 +28,12 @@
 //! `task.rs` performs the actions.
 //!
 //! A cluster on a copy of another's disks has the same id and the same cursor, and would take transactions away from
-//! it. So a reader changes no row until it is *established* (see [`Standing`]). It *knocks* at the database and pauses.
+//! it. So a reader changes no row until it is *established* (see [`CloneCheck`]). It *knocks* at the database and pauses.
 //! An established reader answers with an empty batch, which puts the mark ahead of the copy's cursor and so stops the
 //! copy. An original that does not answer within the pause is not protected.
 
 use super::cursor::{Conflict, Cursor};
-use super::outbox::{Call, FailedCall, Mark, Page, Settlement, TxnId, Waiting};
+use super::outbox::{Call, FailedCall, OutboxPosition, Page, Settlement, TxnId, Waiting};
 use super::store::{Advance, Batch, Change, Op, Query, Start, Stop, View};
 use super::waits::Waits;
 
@@ -52,11 +52,11 @@ pub(super) struct Reader {
     /// The cursor that the previous look found. It tells a real conflict from a race with another reader.
     previous: Option<View>,
     /// The last mark that was known to equal the cursor.
-    settled: Option<Mark>,
+    settled: Option<OutboxPosition>,
     waits: Waits,
-    standing: Standing,
+    clone_check: CloneCheck,
     /// The mark at which this round has knocked, once the pause is over.
-    knocked: Option<Mark>,
+    knocked: Option<OutboxPosition>,
     /// Whether this round has found the reader established, the source running, and the mark equal to the cursor.
     is_serving: bool,
     /// The number of the last batch whose replies this reader has seen.
@@ -67,7 +67,7 @@ pub(super) struct Reader {
 
 /// Whether a process knows that no other cluster with the same id reads the database. It outlives a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CloneCheck {
     /// The cursor was at this batch when the process started. A higher one is the work of an established reader of
     /// this cluster.
     Unproven { first_batch: u64 },
@@ -75,7 +75,7 @@ pub(super) enum Standing {
     Established,
 }
 
-impl Standing {
+impl CloneCheck {
     /// Returns the standing of a process that has found this cursor with its first linearizable read.
     pub(super) fn at_start(cursor: Option<&Cursor>) -> Self {
         cursor.map_or(Self::Established, |cursor| Self::Unproven { first_batch: cursor.batch })
@@ -115,7 +115,7 @@ pub(super) enum Action {
     /// Answer with [`Input::Flushed`] when the effects of all earlier commits are readable.
     Flush,
     /// Settle in the outbox, and answer with [`Input::Settled`].
-    Settle { from: Mark, to: Mark, settlement: Settlement },
+    Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
     /// Knock at the outbox, and answer with [`Input::Knocked`].
     Knock,
     /// Answer with [`Input::Paused`] when a running reader of another cluster has had the time to answer a knock.
@@ -193,8 +193,8 @@ enum Phase {
     Looking(Page),
     Starting,
     Stopping,
-    Knocking(Mark),
-    Pausing(Mark),
+    Knocking(OutboxPosition),
+    Pausing(OutboxPosition),
     /// The page is cut down to nothing.
     Answering(Page),
     /// The page is cut down to the batch.
@@ -206,20 +206,20 @@ enum Phase {
         skips_invalidations: bool,
     },
     Flushing {
-        from: Mark,
-        to: Mark,
+        from: OutboxPosition,
+        to: OutboxPosition,
         settlement: Settlement,
         note: Option<Note>,
     },
     Settling {
-        to: Mark,
+        to: OutboxPosition,
         has_more: bool,
         note: Option<Note>,
     },
 }
 
 impl Reader {
-    pub(super) fn new(cluster_id: u64, name: &str, limits: Limits, standing: Standing) -> Self {
+    pub(super) fn new(cluster_id: u64, name: &str, limits: Limits, clone_check: CloneCheck) -> Self {
         Self {
             notes: Vec::new(),
             name: name.to_owned(),
@@ -230,7 +230,7 @@ impl Reader {
             previous: None,
             settled: None,
             waits: Waits::default(),
-            standing,
+            clone_check,
             knocked: None,
             is_serving: false,
             replied_batch: None,
@@ -260,19 +260,19 @@ impl Reader {
                 self.on_reject(page, op, skips_invalidations, outcome)
             }
             (Phase::Starting, Input::Outcome(outcome @ Outcome::Applied { .. })) => {
-                self.standing = Standing::Established;
+                self.clone_check = CloneCheck::Passed;
                 end(outcome)
             }
             (Phase::Answering(page), Input::Outcome(Outcome::Applied { .. })) => {
                 self.settle(&page, Settlement::default())
             }
             (Phase::Starting | Phase::Stopping | Phase::Answering(_), Input::Outcome(outcome)) => end(outcome),
-            (Phase::Knocking(mark), Input::Knocked) => {
-                self.phase = Phase::Pausing(mark);
+            (Phase::Knocking(position), Input::Knocked) => {
+                self.phase = Phase::Pausing(position);
                 Action::Pause
             }
-            (Phase::Pausing(mark), Input::Paused) => {
-                self.knocked = Some(mark);
+            (Phase::Pausing(position), Input::Paused) => {
+                self.knocked = Some(position);
                 self.read()
             }
             (Phase::Flushing { from, to, settlement, note }, Input::Flushed) => {
@@ -299,8 +299,8 @@ impl Reader {
         self.waits.answered
     }
 
-    pub(super) const fn standing(&self) -> Standing {
-        self.standing
+    pub(super) const fn clone_check(&self) -> CloneCheck {
+        self.clone_check
     }
 
     /// Whether the last round has shown that the outbox is this reader's to maintain.
@@ -315,13 +315,13 @@ impl Reader {
 
     fn on_page(&mut self, page: Page) -> Action {
         // An idle source costs one query, and nothing in the cluster.
-        if page.transactions.is_empty() && !page.is_knocked && self.settled.as_ref() == Some(&page.mark) {
+        if page.transactions.is_empty() && !page.is_probed && self.settled.as_ref() == Some(&page.position) {
             self.is_serving = true;
             self.waits.observe(&page);
             return Action::End(End::Idle);
         }
         let ids = page.transactions.iter().map(|waiting| waiting.id).collect();
-        let query = Query::View { name: self.name.clone(), mark: page.mark.clone(), ids };
+        let query = Query::View { name: self.name.clone(), position: page.position.clone(), ids };
         self.phase = Phase::Looking(page);
         Action::Look(query)
     }
@@ -329,7 +329,7 @@ impl Reader {
     fn on_view(&mut self, page: Page, View { cursor, unsettled }: View) -> Action {
         let previous = self.previous.replace(View { cursor: cursor.clone(), ..View::default() });
         let is_unchanged = previous.is_some_and(|previous| previous.cursor == cursor);
-        let conflict = Conflict::find(&self.owner, cursor.as_ref(), &page.mark);
+        let conflict = Conflict::find(&self.owner, cursor.as_ref(), &page.position);
         let batch = cursor.as_ref().map_or(0, |cursor| cursor.batch);
         let owner = self.owner.clone();
 
@@ -343,10 +343,10 @@ impl Reader {
             // An operator has resumed the source. If the conflict remains, the cursor adopts the database's mark. If
             // its cause was corrected, such as a wrong URL, nothing is adopted and all guarantees hold.
             (Some(Cursor { is_resumed: true, .. }), conflict) => {
-                Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
+                Change::Start(Start { owner, adopts: conflict.map(|_| page.position) })
             }
-            (Some(cursor), Some(Conflict::Restored { .. })) if cursor.may_inherit(&page.mark) => {
-                Change::Start(Start { owner, adopts: Some(page.mark) })
+            (Some(cursor), Some(Conflict::Restored { .. })) if cursor.may_inherit(&page.position) => {
+                Change::Start(Start { owner, adopts: Some(page.position) })
             }
             (None, None) => Change::Start(Start { owner, adopts: None }),
             (Some(cursor), None) => return self.knock_or_serve(page, &cursor, unsettled),
@@ -361,41 +361,42 @@ impl Reader {
     }
 
     fn knock_or_serve(&mut self, page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
-        if let Standing::Unproven { first_batch } = self.standing {
+        if let CloneCheck::Unproven { first_batch } = self.clone_check {
             // A mark that has changed without a conflict may be the original's cleanup of the copy's last batch. That
             // has cleared the knock, so another is needed.
-            let is_unanswered = self.knocked.take().is_some_and(|mark| mark == page.mark);
+            let is_unanswered = self.knocked.take().is_some_and(|position| position == page.position);
             if cursor.batch <= first_batch && !is_unanswered {
-                self.phase = Phase::Knocking(page.mark);
+                self.phase = Phase::Knocking(page.position);
                 return Action::Knock;
             }
-            self.standing = Standing::Established;
+            self.clone_check = CloneCheck::Passed;
         }
         self.settle_or_commit(page, cursor, settlement)
     }
 
     /// Settles what earlier batches left in the database, or else commits the next batch of the page.
     fn settle_or_commit(&mut self, mut page: Page, cursor: &Cursor, mut settlement: Settlement) -> Action {
-        let to = cursor.mark();
-        if page.mark != to || settlement.len() > 0 {
+        let to = cursor.position();
+        if page.position != to || settlement.len() > 0 {
             // Find the mark that the database is known to have had. The cursor's own batch may not be settled yet, but
             // the one before it was: a batch is committed only after its predecessor is settled.
-            let known_batch = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
+            let known_batch =
+                self.settled.take().map_or(0, |position| position.batch).max(cursor.batch.saturating_sub(1));
             // An operator has already accepted an adopted mark, so a low one needs no warning.
-            let is_adopted = cursor.has_adopted(&page.mark);
-            let went_back = page.mark.batch < known_batch && !is_adopted;
-            let is_unseen = page.mark.batch < cursor.batch
+            let is_adopted = cursor.has_adopted(&page.position);
+            let went_back = page.position.batch < known_batch && !is_adopted;
+            let is_unseen = page.position.batch < cursor.batch
                 && self.replied_batch != Some(cursor.batch)
                 && !settlement.applied.is_empty()
                 && !is_adopted;
             let note = if went_back {
-                Some(Note::WentBack { from: known_batch, to: page.mark.batch })
+                Some(Note::WentBack { from: known_batch, to: page.position.batch })
             } else {
                 is_unseen.then_some(Note::RepliesUnseen { batch: cursor.batch })
             };
             settlement.failed.extend(self.failed.iter().filter(|call| settlement.applied.contains(&call.id)).cloned());
             // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
-            self.phase = Phase::Flushing { from: page.mark, to, settlement, note };
+            self.phase = Phase::Flushing { from: page.position, to, settlement, note };
             return Action::Flush;
         }
 
@@ -403,7 +404,7 @@ impl Reader {
         self.is_serving = true;
         self.waits.observe(&page);
         // The answer has no calls, so that a full store cannot hinder it.
-        if page.is_knocked {
+        if page.is_probed {
             cut(&mut page, 0);
             let rejection = None;
             let action = Action::Write(self.advance(&page, rejection));
@@ -440,7 +441,7 @@ impl Reader {
             Outcome::Applied { errors } => {
                 self.window = (self.window * 2).min(self.limits.transactions_max);
                 self.waits.pass(&page);
-                self.replied_batch = Some(page.mark.batch.saturating_add(1));
+                self.replied_batch = Some(page.position.batch.saturating_add(1));
                 self.failed = failed_calls(&page, errors);
                 self.notes.extend(self.failed.iter().cloned().map(Note::CallFailed));
                 let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
@@ -488,16 +489,16 @@ impl Reader {
 
     /// Cleans up after this reader's own batch.
     fn settle(&mut self, page: &Page, settlement: Settlement) -> Action {
-        let to = Mark { batch: page.mark.batch.saturating_add(1), ..page.mark.clone() };
+        let to = OutboxPosition { batch: page.position.batch.saturating_add(1), ..page.position.clone() };
         self.phase = Phase::Settling { to: to.clone(), has_more: page.more_until.is_some(), note: None };
-        Action::Settle { from: page.mark.clone(), to, settlement }
+        Action::Settle { from: page.position.clone(), to, settlement }
     }
 
     /// Returns the operation that moves the cursor past the page's transactions. With `rejection`, they count as
     /// rejected.
     fn advance(&self, page: &Page, rejection: Option<String>) -> Op {
         let batch = Batch::new(page.transactions.iter().map(|waiting| waiting.id), rejection);
-        self.op(page.mark.batch, Change::Advance(Advance { batch, kept_max: self.limits.kept_max }))
+        self.op(page.position.batch, Change::Advance(Advance { batch, kept_max: self.limits.kept_max }))
     }
 
     fn op(&self, batch: u64, change: Change) -> Op {

@@ -22,7 +22,7 @@ use triune_transport::{Channel, ServiceId};
 
 use super::cursor::Cursor;
 use super::outbox::{Backlog, Error, Keep, Outbox};
-use super::reader::Standing;
+use super::reader::CloneCheck;
 use super::store::{Answer, Query, SourceStore};
 use super::task::{Signals, Sink, Task, leads};
 
@@ -183,9 +183,9 @@ impl Sources {
     async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Keep) {
         let mut topology = self.0.member_client.topology();
         // A follower reads the cursor too. If that has moved by the time it leads, it does not have to knock.
-        let mut standing = loop {
+        let mut clone_check = loop {
             if let Ok(Answer::Cursors(cursors)) = self.0.store.read(Query::Cursors).await {
-                break Standing::at_start(cursors.get(&name));
+                break CloneCheck::at_start(cursors.get(&name));
             }
             if topology.has_changed().is_err() {
                 return;
@@ -195,7 +195,7 @@ impl Sources {
         while topology.wait_for(leads).await.is_ok() {
             let task = Task::new(&name, &database.signals, (database.connect)(), self.0.store.clone(), &*sink);
             tokio::select! {
-                () = task.run(&self.0.member_client, &mut standing, keep) => {}
+                () = task.run(&self.0.member_client, &mut clone_check, keep) => {}
                 _ = topology.wait_for(|topology| !leads(topology)) => {}
             }
         }

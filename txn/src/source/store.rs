@@ -37,7 +37,7 @@ use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use super::cursor::Cursor;
-use super::outbox::{Mark, Settlement, TxnId};
+use super::outbox::{OutboxPosition, Settlement, TxnId};
 use crate::global::{Branch, Participant};
 
 /// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
@@ -89,7 +89,7 @@ pub(super) struct Start {
     pub(super) owner: String,
     /// The database's mark, if an operator has resumed the source although that mark conflicts with the cursor.
     #[prost(message, optional, tag = "2")]
-    pub(super) adopts: Option<Mark>,
+    pub(super) adopts: Option<OutboxPosition>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -130,7 +130,7 @@ pub enum Query {
         /// The name of the source.
         name: String,
         /// The mark of the page.
-        mark: Mark,
+        position: OutboxPosition,
         /// The ids of the page's transactions.
         ids: Vec<TxnId>,
     },
@@ -227,7 +227,7 @@ impl Settlement {
 impl Source {
     fn start(&mut self, Start { owner, adopts }: Start) {
         let cursor = &mut self.cursor;
-        if let Some(mark) = adopts {
+        if let Some(position) = adopts {
             // Without a batch since the last adoption, the cluster still lacks what it lacked then.
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
             // A skip has given up only the calls that were lost before it.
@@ -236,14 +236,14 @@ impl Source {
                 cursor.rewind = None;
             } else if !is_adopted_again || was_rewound_since_skip {
                 // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
-                cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.mark());
+                cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.position());
             }
             // Go on from a number that neither the cursor nor the database has used. If the database is later restored
             // to a state from before the adoption, its mark cannot be mistaken for the current one.
             let distance = if cursor.is_promoted { TAKEOVER_BATCHES } else { 1 };
-            cursor.batch = cursor.batch.max(mark.batch).saturating_add(distance);
+            cursor.batch = cursor.batch.max(position.batch).saturating_add(distance);
             cursor.floor = cursor.batch;
-            cursor.adopted = Some(mark);
+            cursor.adopted = Some(position);
         }
         cursor.owner = owner;
         cursor.is_resumed = false;
@@ -297,14 +297,14 @@ impl Source {
 
     /// Finds the transactions that are done but may still be in a database with this mark: all of the batches after the
     /// mark, and those among the page's `ids` that belong to an earlier batch.
-    fn view(&self, mark: &Mark, ids: &[TxnId]) -> View {
+    fn view(&self, position: &OutboxPosition, ids: &[TxnId]) -> View {
         let mut unsettled = Settlement::default();
         if self.cursor.is_running()
-            && let Ok(settled) = self.cursor.settled_until(mark)
+            && let Ok(settled) = self.cursor.settled_until(position)
         {
-            if self.cursor.has_adopted(mark) {
+            if self.cursor.has_adopted(position) {
                 unsettled.rewind.clone_from(&self.cursor.rewind);
-                unsettled.takes_over = self.cursor.takes_over(mark);
+                unsettled.takes_over = self.cursor.takes_over(position);
             }
             for (_, batch) in self.batches.range(settled.saturating_add(1)..) {
                 unsettled.add(batch, batch.ids());
@@ -447,8 +447,8 @@ impl Engine for SourceStore {
             Query::Cursors => {
                 Answer::Cursors(self.sources.iter().map(|(name, it)| (name.clone(), it.cursor.clone())).collect())
             }
-            Query::View { name, mark, ids } => {
-                Answer::View(Box::new(self.sources.get(&name).map(|it| it.view(&mark, &ids)).unwrap_or_default()))
+            Query::View { name, position, ids } => {
+                Answer::View(Box::new(self.sources.get(&name).map(|it| it.view(&position, &ids)).unwrap_or_default()))
             }
         }))
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_member::{Handle, MemberClient, Topology};
 
 use super::outbox::{Call, Error, FailedCall, Keep, Outbox};
-use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader, Standing};
+use super::reader::{Action, CloneCheck, End, Input, Limits, Note, Outcome, Reader};
 use super::store::{Answer, Op, Part, SourceStore};
 use crate::global::Transaction;
 
@@ -106,9 +106,9 @@ impl<'a> Task<'a> {
     }
 
     /// Runs until it is dropped. It keeps `standing` up to date, for the next term.
-    pub(super) async fn run(mut self, member_client: &Arc<MemberClient>, standing: &mut Standing, keep: Keep) {
+    pub(super) async fn run(mut self, member_client: &Arc<MemberClient>, clone_check: &mut CloneCheck, keep: Keep) {
         let cluster_id = member_client.topology().borrow().cluster_id;
-        let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *standing);
+        let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
         let mut waits = self.signals.asked.subscribe();
         let mut maintenance = Chore::new("maintenance");
         let mut backfill = Chore::new("backfill");
@@ -118,7 +118,7 @@ impl<'a> Task<'a> {
             let began = Instant::now();
             let asked = *waits.borrow_and_update();
             let end = self.round(&mut reader, asked).await.unwrap_or_else(End::Failed);
-            *standing = reader.standing();
+            *clone_check = reader.clone_check();
             self.publish(&last, &end, asked);
 
             if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
@@ -185,13 +185,13 @@ impl<'a> Task<'a> {
                 Action::Settle { from, to, settlement } => {
                     Input::Settled(self.outbox.settle(&from, &to, &settlement).await.map_err(|it| it.to_string())?)
                 }
-                Action::Knock => self.outbox.knock().await.map(|()| Input::Knocked).map_err(|it| it.to_string())?,
+                Action::Knock => self.outbox.probe().await.map(|()| Input::Knocked).map_err(|it| it.to_string())?,
                 Action::Pause => {
                     tracing::info!(
                         source = self.name,
                         "checking that no other cluster with this id reads the database"
                     );
-                    sleep(KNOCK_PAUSE).await;
+                    sleep(PROBE_TIMEOUT).await;
                     Input::Paused
                 }
                 Action::End(End::Idle) => return self.sink.check(self.name).await.map(|()| End::Idle),
@@ -368,7 +368,7 @@ fn log(source: &str, note: &Note) {
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a knock waits for its answer. A running reader looks at least once in [`PAUSE_MAX`].
-const KNOCK_PAUSE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the sink may take before invalidations are applied early, and how often they are then looked for.
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
 /// The most early invalidations in one commit.

@@ -49,8 +49,8 @@ use super::wire::{Mode, Msg, TxnStatus};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
-    Address, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Marks, Outcome, Phase, Presumption,
-    RecoverError, Recovered, ResourceAnswer, Role, TxnId, TxnView, Urgency, View, Vote, WireError,
+    Address, Config, Digest, Effects, Event, Input, IoSeq, Journal, LowWaterMark, LowWaterMarks, Outcome, Phase,
+    Presumption, RecoverError, Recovered, ResourceAnswer, Role, TxnId, TxnView, Urgency, View, Vote, WireError,
 };
 
 /// The participant's machine.
@@ -62,7 +62,7 @@ pub struct Participant {
     /// The last write that reserved ids for such votes.
     reserved_after: IoSeq,
     /// Ids reserved by earlier boots: nothing is known of their read-only votes.
-    reserved_by_earlier_boots: Marks,
+    reserved_by_earlier_boots: LowWaterMarks,
 }
 
 /// The protocol state of one branch.
@@ -188,7 +188,7 @@ impl Participant {
         }
     }
 
-    fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
+    fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         self.cohort.raise_mark(coordinator, mark);
         let below = TxnId::new(coordinator, 0, 0)..TxnId::new(coordinator, mark.incarnation, mark.seq);
         self.dropped_out.extract_if(below, |_| true).for_each(drop);
@@ -198,7 +198,7 @@ impl Participant {
         &mut self,
         now: Nanos,
         txn: TxnId,
-        (mark, body): (Mark, Bytes),
+        (mark, body): (LowWaterMark, Bytes),
         branch: TwoPhaseBranch,
         out: &mut Effects<Msg>,
     ) {

@@ -20,7 +20,7 @@ use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
 
 use crate::commit::codec::{Fields, variant};
-use crate::commit::{Mark, Outcome, Presumption, TxnId, Vote, Wire, WireError};
+use crate::commit::{LowWaterMark, Outcome, Presumption, TxnId, Vote, Wire, WireError};
 
 /// The options that the coordinator chose for a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +55,7 @@ pub enum Msg {
     Prepare {
         txn: TxnId,
         /// The coordinator's low-water mark.
-        mark: Mark,
+        mark: LowWaterMark,
         mode: Mode,
         /// Every participant, the receiver included, by node id.
         peers: Vec<NodeId>,
@@ -72,7 +72,7 @@ pub enum Msg {
     Decision {
         txn: TxnId,
         /// The coordinator's low-water mark.
-        mark: Mark,
+        mark: LowWaterMark,
         outcome: Outcome,
         /// Whether the coordinator waits for the acknowledgement.
         ack: bool,
@@ -171,7 +171,7 @@ mod tests {
     fn messages_come_back_as_they_went_and_no_prefix_of_one_is_one() {
         let txn = TxnId::new(NodeId(9), 2, 7);
         let mode = Mode { presumption: Presumption::Commit, read_only: true, cooperative: false, decides: true };
-        let mark = Mark { incarnation: 2, seq: 3 };
+        let mark = LowWaterMark { incarnation: 2, seq: 3 };
         let msgs = [
             Msg::Prepare { txn, mark, mode, peers: vec![NodeId(1), NodeId(2)], body: "work".into() },
             Msg::Vote { txn, vote: Vote::ReadOnly },

@@ -7,7 +7,8 @@ use crate::hand;
 
 use hand::{COORDINATOR, Choices, Faults, Letter, World, c, chaos, node, p, request, txn};
 use triune_txn::commit::{
-    Address, Base, CommitError, Config, Input, Mark, Outcome, Phase, Protocol, ResourceAnswer, TxnId, Vote, Wire,
+    Address, Base, CommitError, Config, Input, LowWaterMark, Outcome, Phase, Protocol, ResourceAnswer, TxnId, Vote,
+    Wire,
 };
 use triune_txn::e3pc::{Attempt, E3pc, Msg, State};
 
@@ -188,7 +189,7 @@ fn an_outdated_coordinator_cannot_move_sites() {
 fn an_outdated_attempt_is_rejected() {
     let mut world = world();
     voted(&mut world);
-    let elect = |attempt| Msg::Elect { txn: txn(1), mark: Mark::default(), attempt: Attempt(attempt) };
+    let elect = |attempt| Msg::Elect { txn: txn(1), mark: LowWaterMark::default(), attempt: Attempt(attempt) };
     world.arrive(Letter { from: p(2), to: p(1), msg: elect(5) });
     world.arrive(Letter { from: p(3), to: p(1), msg: elect(4) });
     world.arrive(Letter { from: p(3), to: p(1), msg: elect(5) });
@@ -216,7 +217,7 @@ fn nothing_is_sent_before_it_is_durable() {
     world.sync(p(1));
     assert!(world.wire.iter().any(|letter| letter.msg == Msg::Voted { txn: txn(1) }));
     world.wire.clear();
-    let msg = Msg::Elect { txn: txn(1), mark: Mark::default(), attempt: Attempt(2) };
+    let msg = Msg::Elect { txn: txn(1), mark: LowWaterMark::default(), attempt: Attempt(2) };
     world.arrive(Letter { from: p(2), to: p(1), msg });
     assert!(world.wire.is_empty());
     world.sync(p(1));
@@ -441,7 +442,7 @@ fn senseless_messages_change_nothing() {
         Msg::Outdated { txn: unheard, attempt: Attempt(1), last_elected: Attempt(9) },
         Msg::Base(Base::Forgotten { txn: id }),
         Msg::Base(Base::Done { txns: vec![unheard] }),
-        Msg::Base(Base::Decide { txn: unheard, mark: Mark::default(), outcome: Outcome::Commit }),
+        Msg::Base(Base::Decide { txn: unheard, mark: LowWaterMark::default(), outcome: Outcome::Commit }),
     ];
     for at in world.addresses() {
         for from in world.addresses() {
@@ -458,7 +459,7 @@ fn senseless_messages_change_nothing() {
 fn a_node_outside_the_transaction_cannot_decide_it() {
     let mut world = world();
     voted(&mut world);
-    let msg = Msg::Base(Base::Decide { txn: txn(1), mark: Mark::default(), outcome: Outcome::Abort });
+    let msg = Msg::Base(Base::Decide { txn: txn(1), mark: LowWaterMark::default(), outcome: Outcome::Abort });
     world.arrive(Letter { from: p(4), to: p(1), msg });
     assert_eq!(world.outcome(p(1), txn(1)), None);
 }

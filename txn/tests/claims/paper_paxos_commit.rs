@@ -8,7 +8,7 @@ use crate::hand;
 use hand::{COORDINATOR, Choices, Faults, World, a, c, chaos, l, node, p, request, run_but, txn};
 use triune_transport::NodeId;
 use triune_txn::commit::{
-    Address, Base, CommitError, Config, Input, Mark, Outcome, Phase, Protocol, Role, TxnId, Vote,
+    Address, Base, CommitError, Config, Input, LowWaterMark, Outcome, Phase, Protocol, Role, TxnId, Vote,
 };
 use triune_txn::paxos_commit::{Ballot, Msg, PaxosCommit};
 
@@ -355,7 +355,7 @@ fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     world.start(c());
     world.run();
     let mark = |world: &Paxos| world.machine(c()).view().mark.unwrap();
-    assert_eq!(mark(&world), Mark { incarnation: 2, seq: 1 });
+    assert_eq!(mark(&world), LowWaterMark { incarnation: 2, seq: 1 });
     // New work carries the mark; then the votes of ballot 0 arrive.
     let new = TxnId::new(COORDINATOR, 2, 1);
     world.commit(request(new, 3));
@@ -379,7 +379,7 @@ fn a_block_is_reserved_once_while_the_mark_is_in_an_earlier_boot() {
     world.start(c());
     // Only the ids of the first block are resolved.
     run_but(&mut world, None, |msg| matches!(msg, Msg::Resolve { txn, .. } if txn.seq > 8));
-    assert_eq!(world.machine(c()).view().mark, Some(Mark { incarnation: 1, seq: 97 }));
+    assert_eq!(world.machine(c()).view().mark, Some(LowWaterMark { incarnation: 1, seq: 97 }));
     world.forget_counts();
     for seq in [9, 10] {
         world.commit(request(TxnId::new(COORDINATOR, 2, seq), 3));
@@ -406,7 +406,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
         while world.deliver_one(|letter| letter.to != c()) {}
     }
     let known = |world: &Paxos| world.machine(c()).view().mark.unwrap();
-    let all = Mark { incarnation: 7, seq: 1 };
+    let all = LowWaterMark { incarnation: 7, seq: 1 };
     for _ in 0..200 {
         world.run();
         if known(&world) == all {
@@ -438,7 +438,7 @@ fn a_leader_evicts_idle_runs() {
     };
     let mut world = Paxos::new([c(), p(1), p(2), a(1), a(2), a(3), l(1)], small);
     let ask = |world: &mut Paxos, seq| {
-        let msg = Msg::Resolve { txn: txn(seq), mark: Mark::default(), participants: vec![node(1), node(2)] };
+        let msg = Msg::Resolve { txn: txn(seq), mark: LowWaterMark::default(), participants: vec![node(1), node(2)] };
         world.arrive(hand::Letter { from: p(1), to: l(1), msg });
     };
     (1..=2).for_each(|seq| ask(&mut world, seq));
@@ -512,7 +512,7 @@ fn senseless_messages_change_nothing() {
     world.commit(request(txn(1), 3));
     world.run();
     let before: Vec<u128> = world.addresses().iter().map(|at| world.machine(*at).fingerprint()).collect();
-    let (id, unheard, mark) = (txn(1), txn(77), Mark::default());
+    let (id, unheard, mark) = (txn(1), txn(77), LowWaterMark::default());
     let too_many: Vec<NodeId> = (1..=65).map(node).collect();
     let ballot = Ballot { round: 1, leader: l(1).node, boot: 1 };
     let msgs = [
@@ -609,7 +609,7 @@ fn a_full_acceptor_admits_the_transaction_that_holds_the_mark_back() {
     };
     let mut world = Paxos::new([c(), p(1), a(1), a(2), a(3), l(1), l(2)], small);
     for seq in [2, 3, 4, 5, 1] {
-        let (txn, mark) = (TxnId::new(COORDINATOR, 1, seq), Mark { incarnation: 1, seq: 1 });
+        let (txn, mark) = (TxnId::new(COORDINATOR, 1, seq), LowWaterMark { incarnation: 1, seq: 1 });
         let msg = Msg::Prepared { txn, mark, participants: vec![p(1).node] };
         world.input(a(1), Input::Message { from: p(1), msg });
     }

@@ -8,7 +8,7 @@ use crate::hand;
 
 use hand::{COORDINATOR, Choices, Letter, World, c, node, p, request, txn};
 use triune_txn::commit::{
-    Address, Base, CommitError, Config, Event, Mark, Outcome, Phase, Protocol, TxnId, Vote, Wire,
+    Address, Base, CommitError, Config, Event, LowWaterMark, Outcome, Phase, Protocol, TxnId, Vote, Wire,
 };
 use triune_txn::three_phase::{Msg, Rank, State, ThreePhase};
 
@@ -500,7 +500,7 @@ fn senseless_messages_change_nothing() {
         Msg::Report { txn: id, rank: Rank(1), state: State::Wait, has_crashed: false },
         Msg::Base(Base::Forgotten { txn: id }),
         Msg::Base(Base::Done { txns: vec![unheard] }),
-        Msg::Base(Base::Decide { txn: unheard, mark: Mark::default(), outcome: Outcome::Commit }),
+        Msg::Base(Base::Decide { txn: unheard, mark: LowWaterMark::default(), outcome: Outcome::Commit }),
     ];
     for at in world.addresses() {
         for from in world.addresses() {
@@ -517,7 +517,7 @@ fn senseless_messages_change_nothing() {
 fn a_node_outside_the_transaction_cannot_decide_it() {
     let mut world = world();
     voted(&mut world);
-    let msg = Msg::Base(Base::Decide { txn: txn(1), mark: Mark::default(), outcome: Outcome::Abort });
+    let msg = Msg::Base(Base::Decide { txn: txn(1), mark: LowWaterMark::default(), outcome: Outcome::Abort });
     world.arrive(Letter { from: p(4), to: p(1), msg });
     assert_eq!(world.outcome(p(1), txn(1)), None);
 }

@@ -134,9 +134,9 @@ async fn a_serializable_default_changes_nothing_and_a_failed_commit_is_an_error(
         CREATE CONSTRAINT TRIGGER a AFTER UPDATE ON triune.state INITIALLY DEFERRED
             FOR EACH ROW EXECUTE FUNCTION fail()",
     );
-    let error = outbox.settle(&mark(1), &mark(2), &Settlement::default()).await.unwrap_err();
+    let error = outbox.settle(&position(1), &position(2), &Settlement::default()).await.unwrap_err();
     assert!(error.to_string().contains("at the commit"), "{error}");
-    assert_eq!(read(&mut outbox).await.mark, mark(1));
+    assert_eq!(read(&mut outbox).await.position, position(1));
 }
 
 struct Pooler(Child);

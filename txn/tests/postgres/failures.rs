@@ -24,7 +24,7 @@ async fn a_commit_with_calls_survives_a_crash_although_synchronous_commit_is_off
     settle(&mut outbox, &page).await;
     server.crash();
     server.restart();
-    assert_eq!(read(&mut super::outbox(&server.url())).await, Page { mark: mark(1), ..Page::default() });
+    assert_eq!(read(&mut super::outbox(&server.url())).await, Page { position: position(1), ..Page::default() });
 }
 
 #[tokio::test]
@@ -54,7 +54,8 @@ async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
     for batch in 1..=2 {
         let page = read(&mut outbox).await;
         let mut settler = super::outbox(&server.url());
-        let settling = tokio::spawn(async move { settler.settle(&page.mark, &mark(batch), &applied(&page)).await });
+        let settling =
+            tokio::spawn(async move { settler.settle(&page.position, &position(batch), &applied(&page)).await });
         server.wait_until(WAITS_FOR_STANDBY);
         server.sql(END_THE_WAIT);
         assert!(matches!(settling.await.unwrap(), Err(Error::Unavailable(_))));
@@ -139,7 +140,7 @@ async fn a_restore_under_a_connected_reader_is_seen_whole() {
     server.sql(&call("a"));
     let (page, dump) =
         (read(&mut outbox).await, run(server.program("pg_dump").args(["--clean", &server.url()])).unwrap());
-    assert!(outbox.settle(&page.mark, &page.mark, &applied(&page)).await.unwrap());
+    assert!(outbox.settle(&page.position, &page.position, &applied(&page)).await.unwrap());
     assert_eq!(read(&mut outbox).await.transactions, []);
     server.sql(&dump);
     assert_eq!(read(&mut outbox).await, page);

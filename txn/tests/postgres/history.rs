@@ -6,9 +6,9 @@ use super::*;
 
 /// Settles an empty batch, as a cluster does that was restored to `batch`.
 async fn rewind(outbox: &mut PostgresOutbox, batch: u64) {
-    let from = read(outbox).await.mark;
-    let settlement = Settlement { rewind: Some(mark(batch)), ..Settlement::default() };
-    assert!(outbox.settle(&from, &mark(from.batch + 1), &settlement).await.unwrap());
+    let from = read(outbox).await.position;
+    let settlement = Settlement { rewind: Some(position(batch)), ..Settlement::default() };
+    assert!(outbox.settle(&from, &position(from.batch + 1), &settlement).await.unwrap());
 }
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn a_retry_repeats_failed_calls_first_and_drops_superseded_changes() {
         failed: vec![FailedCall { id: calls.id, number: calls.calls[1].number, reason: "WRONGTYPE".into() }],
         ..Settlement::default()
     };
-    assert!(outbox.settle(&page.mark, &mark(1), &settlement).await.unwrap());
+    assert!(outbox.settle(&page.position, &position(1), &settlement).await.unwrap());
     server.sql("UPDATE t SET n = 1 WHERE id = 1");
     drain(&mut outbox).await;
     let kept = server.sql("SELECT reason, is_superseded FROM triune.rejected ORDER BY n");
@@ -83,17 +83,17 @@ async fn each_rewind_replays_what_the_cluster_lacks_once_and_before_what_waits()
 }
 
 #[tokio::test]
-async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_mark() {
+async fn a_takeover_succeeds_although_the_old_cluster_has_moved_the_position() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
     for key in ["a", "b", "c"] {
         server.sql(&call(key));
         drain(&mut outbox).await;
     }
-    let heir = Mark { cluster: Some("heir".into()), batch: 1 << 32 };
-    let settlement = Settlement { rewind: Some(mark(1)), takes_over: true, ..Settlement::default() };
+    let heir = OutboxPosition { cluster: Some("heir".into()), batch: 1 << 32 };
+    let settlement = Settlement { rewind: Some(position(1)), takes_over: true, ..Settlement::default() };
     assert!(!outbox.settle(&heir, &heir, &settlement).await.unwrap(), "the cluster must still be the expected one");
-    assert!(outbox.settle(&mark(2), &heir, &settlement).await.unwrap());
+    assert!(outbox.settle(&position(2), &heir, &settlement).await.unwrap());
     assert_eq!(shown(&read(&mut outbox).await.transactions), ["KV.DEL b", "KV.DEL c"]);
 }
 
@@ -131,7 +131,7 @@ async fn an_older_change_in_the_same_batch_does_not_supersede_a_rejected_one() {
     let applied = vec![page.transactions[0].id];
     let rejected = vec![(page.transactions[1].id, "no".to_owned())];
     let settlement = Settlement { applied, rejected, ..Settlement::default() };
-    assert!(outbox.settle(&page.mark, &mark(1), &settlement).await.unwrap());
+    assert!(outbox.settle(&page.position, &position(1), &settlement).await.unwrap());
     assert_eq!(outbox.retry().await.unwrap(), 1);
     assert!(shown(&drain(&mut outbox).await).concat().contains(r#"{"id":1,"n":2}"#));
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
-use triune_txn::source::{Call, Keep, Mark, Outbox, Page, Settlement, Waiting};
+use triune_txn::source::{Call, Keep, Outbox, OutboxPosition, Page, Settlement, Waiting};
 
 /// Starts a server and runs the migration.
 fn migrated(settings: &[&str]) -> Postgres {
@@ -61,7 +61,7 @@ fn applied(page: &Page) -> Settlement {
 
 /// Settles a page's transactions as the next batch.
 async fn settle(outbox: &mut PostgresOutbox, page: &Page) {
-    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &applied(page)).await.unwrap());
+    assert!(outbox.settle(&page.position, &position(page.position.batch + 1), &applied(page)).await.unwrap());
 }
 
 /// Reads and settles all that waits.
@@ -83,7 +83,7 @@ async fn drained(outbox: &mut PostgresOutbox) -> Vec<String> {
 
 /// Runs each statement that [`drain`] does not.
 async fn call_the_rest(outbox: &mut PostgresOutbox) {
-    outbox.knock().await.unwrap();
+    outbox.probe().await.unwrap();
     outbox.backlog().await.unwrap();
     outbox.retry().await.unwrap();
     outbox.invalidations(None).await.unwrap();
@@ -91,8 +91,8 @@ async fn call_the_rest(outbox: &mut PostgresOutbox) {
     outbox.backfill(true).await.unwrap();
 }
 
-fn mark(batch: u64) -> Mark {
-    Mark { cluster: Some("ours".into()), batch }
+fn position(batch: u64) -> OutboxPosition {
+    OutboxPosition { cluster: Some("ours".into()), batch }
 }
 
 /// One line for each transaction, with commas between its calls.

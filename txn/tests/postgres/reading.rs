@@ -19,13 +19,13 @@ async fn a_page_has_whole_transactions_within_its_limits_but_at_least_one() {
 }
 
 #[tokio::test]
-async fn a_knock_shows_until_the_next_batch() {
+async fn a_probe_shows_until_the_next_batch() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    outbox.knock().await.unwrap();
+    outbox.probe().await.unwrap();
     let page = read(&mut outbox).await;
     settle(&mut outbox, &page).await;
-    assert_eq!((page.is_knocked, read(&mut outbox).await.is_knocked), (true, false));
+    assert_eq!((page.is_probed, read(&mut outbox).await.is_probed), (true, false));
 }
 
 #[tokio::test]
@@ -53,14 +53,17 @@ async fn settling_needs_the_current_mark_and_keeps_what_was_rejected() {
         rejected: vec![(page.transactions[1].id, "no\0 ü".to_owned())],
         ..Settlement::default()
     };
-    assert_eq!(page.mark, Mark::default());
-    for stale in [mark(0), Mark { cluster: None, batch: 1 }] {
-        assert!(!outbox.settle(&stale, &mark(2), &settlement).await.unwrap());
+    assert_eq!(page.position, OutboxPosition::default());
+    for stale in [position(0), OutboxPosition { cluster: None, batch: 1 }] {
+        assert!(!outbox.settle(&stale, &position(2), &settlement).await.unwrap());
     }
     assert_eq!(read(&mut outbox).await, page);
 
-    assert!(outbox.settle(&page.mark, &mark(2), &settlement).await.unwrap());
-    assert_eq!(read(&mut outbox).await, Page { mark: mark(2), transactions: page.transactions[2..].into(), ..page });
+    assert!(outbox.settle(&page.position, &position(2), &settlement).await.unwrap());
+    assert_eq!(
+        read(&mut outbox).await,
+        Page { position: position(2), transactions: page.transactions[2..].into(), ..page }
+    );
     let kept = server.sql("SELECT encode(args[2], 'escape'), reason FROM triune.rejected ORDER BY n");
     assert_eq!(kept, ["b", "c"].map(|key| format!(r"{key}|no\u{{0}} \u{{fc}}")).join("\n"));
     let backlog = outbox.backlog().await.unwrap();

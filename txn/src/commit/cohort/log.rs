@@ -17,8 +17,8 @@ use triune_transport::{Nanos, NodeId};
 use super::{Branch, BranchState, Cohort, Completion, Finished, Stage};
 use crate::commit::codec::Fields;
 use crate::commit::{
-    Config, Effects, IoSeq, Journal, Mark, Marks, Outcome, RecoverError, Recovered, Redo, ResourceOp, Timers, TxnId,
-    WireError,
+    Config, Effects, IoSeq, Journal, LowWaterMark, LowWaterMarks, Outcome, RecoverError, Recovered, Redo, ResourceOp,
+    Timers, TxnId, WireError,
 };
 
 impl<S: BranchState> Cohort<S> {
@@ -35,8 +35,8 @@ impl<S: BranchState> Cohort<S> {
             config,
             journal,
             timers: Timers::default(),
-            marks: Marks::default(),
-            read_only_bounds: Marks::default(),
+            marks: LowWaterMarks::default(),
+            read_only_bounds: LowWaterMarks::default(),
             branches: BTreeMap::new(),
             unflushed: BTreeMap::new(),
             completion_count: 0,
@@ -62,7 +62,7 @@ impl<S: BranchState> Cohort<S> {
     /// Builds a checkpoint. Applied outcomes come first, in the order in which they must be replayed.
     pub(super) fn records(&self) -> Vec<Bytes> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
-        records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
+        records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::LowWaterMark { node, mark }.to_bytes()));
         records
             .extend(self.read_only_bounds.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
 
@@ -183,7 +183,7 @@ impl<S: BranchState> Cohort<S> {
                     finished.is_by_hand = false;
                 }
             }
-            Record::Mark { node, mark } => {
+            Record::LowWaterMark { node, mark } => {
                 self.marks.raise(node, mark);
             }
             Record::Reserved { node, mark } => {
@@ -255,10 +255,10 @@ pub(super) enum Record<S> {
     /// The operator has cleared the heuristic outcome.
     Forgotten { txn: TxnId },
     /// A coordinator's low-water mark. In checkpoints only.
-    Mark { node: NodeId, mark: Mark },
+    LowWaterMark { node: NodeId, mark: LowWaterMark },
     /// The transactions of coordinator `node` below `mark` may have unlogged read-only votes. This is not a low-water
     /// mark.
-    Reserved { node: NodeId, mark: Mark },
+    Reserved { node: NodeId, mark: LowWaterMark },
 }
 
 impl<S: BranchState> Record<S> {
@@ -274,7 +274,7 @@ impl<S: BranchState> Record<S> {
                 Fields { body: by.clone(), flag: *is_flushed, ..Fields::about(4, *txn).with_outcome(*outcome) }
             }
             Self::Forgotten { txn } => Fields::about(5, *txn),
-            Self::Mark { node, mark } => Fields { node: node.0, ..Fields::new(6).with_mark(*mark) },
+            Self::LowWaterMark { node, mark } => Fields { node: node.0, ..Fields::new(6).with_mark(*mark) },
             Self::Reserved { node, mark } => Fields { node: node.0, ..Fields::new(7).with_mark(*mark) },
         };
         fields.to_bytes()
@@ -289,7 +289,7 @@ impl<S: BranchState> Record<S> {
             3 => Self::Finished { txn: f.txn()?, outcome: f.outcome()? },
             4 => Self::Settled { txn: f.txn()?, outcome: f.outcome()?, by: f.body, is_flushed: f.flag },
             5 => Self::Forgotten { txn: f.txn()? },
-            6 => Self::Mark { node: f.node()?, mark: f.mark()? },
+            6 => Self::LowWaterMark { node: f.node()?, mark: f.mark()? },
             7 => Self::Reserved { node: f.node()?, mark: f.mark()? },
             kind => return Err(WireError::UnknownKind { kind }),
         })

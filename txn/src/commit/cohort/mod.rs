@@ -38,8 +38,8 @@ use self::log::Record;
 use super::base::Base;
 use super::codec::Fields;
 use super::{
-    Address, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Marks, Outcome, Phase, Redo, ResourceOp, Timers,
-    TxnId, TxnView, Urgency, WireError,
+    Address, Config, Digest, Effects, Event, IoSeq, Journal, LowWaterMark, LowWaterMarks, Outcome, Phase, Redo,
+    ResourceOp, Timers, TxnId, TxnView, Urgency, WireError,
 };
 
 /// Protocol-specific state of a working or prepared branch.
@@ -71,10 +71,10 @@ pub(crate) struct Cohort<S> {
     pub(crate) journal: Journal,
     pub(crate) timers: Timers,
     /// The low-water mark of each coordinator.
-    pub(crate) marks: Marks,
+    pub(crate) marks: LowWaterMarks,
     /// For each coordinator, the ids below this bound may have read-only votes, which are not logged (see `drop_out`).
     /// Only two-phase commit uses it.
-    pub(crate) read_only_bounds: Marks,
+    pub(crate) read_only_bounds: LowWaterMarks,
     branches: BTreeMap<TxnId, Branch<S>>,
     /// Outcomes of forgotten branches that the resource may not have made durable yet.
     unflushed: BTreeMap<TxnId, Completion>,
@@ -243,7 +243,7 @@ impl<S: BranchState> Cohort<S> {
         &mut self,
         now: Nanos,
         from: Address,
-        (txn, mark, participants, body): (TxnId, Mark, &[NodeId], Bytes),
+        (txn, mark, participants, body): (TxnId, LowWaterMark, &[NodeId], Bytes),
         branch_state: S,
         out: &mut Effects<S::Msg>,
     ) -> PrepareResult {
@@ -333,7 +333,7 @@ impl<S: BranchState> Cohort<S> {
         if self.read_only_bounds.covers(txn) {
             return None;
         }
-        let mark = Mark { incarnation: txn.incarnation, seq: txn.seq.saturating_add(READ_ONLY_RESERVE) };
+        let mark = LowWaterMark { incarnation: txn.incarnation, seq: txn.seq.saturating_add(READ_ONLY_RESERVE) };
         self.read_only_bounds.raise(txn.coordinator, mark);
         Some(self.journal.force(Record::<S>::Reserved { node: txn.coordinator, mark }.to_bytes(), out))
     }
@@ -367,7 +367,7 @@ impl<S: BranchState> Cohort<S> {
         &mut self,
         now: Nanos,
         from: Address,
-        mark: Mark,
+        mark: LowWaterMark,
         outcomes: &[(TxnId, Outcome)],
         out: &mut Effects<M>,
     ) {
@@ -398,7 +398,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Notes a mark; finished branches below it are forgotten.
-    pub(crate) fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
+    pub(crate) fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         if self.marks.raise(coordinator, mark) {
             self.forget_below_mark(coordinator);
         }
@@ -563,7 +563,7 @@ impl<S: BranchState> Cohort<S> {
     /// Forgets the finished branches below the mark, except those with an unapplied or a heuristic outcome. Redo that
     /// is not flushed yet moves to `unflushed`.
     fn forget_below_mark(&mut self, coordinator: NodeId) {
-        let Mark { incarnation, seq } = self.marks.of(coordinator);
+        let LowWaterMark { incarnation, seq } = self.marks.of(coordinator);
         let first = TxnId::new(coordinator, 0, 0);
         let end = TxnId::new(coordinator, incarnation, seq);
         let is_over = |branch: &Branch<S>| match &branch.stage {

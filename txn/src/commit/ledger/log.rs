@@ -17,7 +17,7 @@ use super::{CoordinatorState, Entry, Ledger, Report, Reservation, Stage};
 use crate::commit::codec::Fields;
 use crate::commit::config::RESERVE_BOUND;
 use crate::commit::{
-    Config, Effects, IoSeq, Journal, Mark, Outcome, RecoverError, Recovered, Timers, TxnId, Urgency, WireError,
+    Config, Effects, IoSeq, Journal, LowWaterMark, Outcome, RecoverError, Recovered, Timers, TxnId, Urgency, WireError,
 };
 
 impl<C: CoordinatorState> Ledger<C> {
@@ -39,7 +39,7 @@ impl<C: CoordinatorState> Ledger<C> {
             unsynced_outcomes: BTreeMap::new(),
             unacked_by_node: BTreeMap::new(),
             reserved: Vec::new(),
-            floor: Mark::default(),
+            floor: LowWaterMark::default(),
             oldest_unresolved: None,
             lost_count: 0,
             reports: BTreeMap::new(),
@@ -91,7 +91,7 @@ impl<C: CoordinatorState> Ledger<C> {
         // A block below the floor has no id that recovery would have to resolve.
         let floor = self.floor;
         self.reserved.retain(|block| {
-            let end = Mark { incarnation: block.boot, seq: block.first.saturating_add(block.count) };
+            let end = LowWaterMark { incarnation: block.boot, seq: block.first.saturating_add(block.count) };
             end > floor
         });
         let mut records = vec![Record::<C>::Floor { mark: floor }.to_bytes()];
@@ -139,7 +139,7 @@ pub(super) enum Record<C> {
     /// A transaction's state. `request` is the hash of the client's request.
     Entry { txn: TxnId, request: u64, participants: Vec<NodeId>, stage: Stage<C> },
     /// The outcomes below `mark` were evicted.
-    Floor { mark: Mark },
+    Floor { mark: LowWaterMark },
     /// A block of ids that may be used without a record of their own.
     Reserved(Reservation),
     /// All ids reserved by the boots before `boot` are resolved and below the mark, so recovery skips those blocks.
@@ -162,9 +162,9 @@ impl<C: CoordinatorState> Record<C> {
             }
             Self::Floor { mark } => Fields::new(1).with_mark(*mark),
             Self::Reserved(Reservation { boot, first, count }) => {
-                Fields { count: *count, ..Fields::new(2).with_mark(Mark { incarnation: *boot, seq: *first }) }
+                Fields { count: *count, ..Fields::new(2).with_mark(LowWaterMark { incarnation: *boot, seq: *first }) }
             }
-            Self::Released { boot } => Fields::new(3).with_mark(Mark { incarnation: *boot, seq: 0 }),
+            Self::Released { boot } => Fields::new(3).with_mark(LowWaterMark { incarnation: *boot, seq: 0 }),
             Self::Reported { txn, report: Report { node, taken, decided, by } } => {
                 let fields = Fields::about(4, *txn).with_outcome(*decided);
                 Fields { node: node.0, flag: *taken == Outcome::Commit, body: by.clone(), ..fields }

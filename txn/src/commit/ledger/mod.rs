@@ -35,8 +35,8 @@ use super::base::{Base, COLLECT_MAX, is_set};
 use super::codec::Fields;
 use super::cohort::{digest_journal, digest_write};
 use super::{
-    Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Outcome, Phase, Request, Timers, TxnId,
-    TxnView, Urgency, WireError,
+    Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, LowWaterMark, Outcome, Phase, Request,
+    Timers, TxnId, TxnView, Urgency, WireError,
 };
 
 /// Protocol-specific state of an undecided transaction.
@@ -68,7 +68,7 @@ pub(crate) struct Ledger<C> {
     /// Ids that may have been given out. Only for protocols that begin without a forced write.
     reserved: Vec<Reservation>,
     /// Every evicted outcome is below this mark, which never decreases.
-    floor: Mark,
+    floor: LowWaterMark,
     /// The oldest lost id that is not resolved yet. It never decreases, and the mark does not pass it.
     oldest_unresolved: Option<TxnId>,
     /// The number of unresolved lost ids. They count towards the limit, because an acceptor may have an entry for each.
@@ -162,10 +162,10 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// Returns the low-water mark. Every transaction below it is finished everywhere.
-    pub(crate) fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> LowWaterMark {
         // A client may take id 5 of this boot and submit it after id 6 has ended. So within this boot, the mark rises
         // only with the floor, below which requests are rejected. It never passes an unfinished transaction.
-        let ceiling = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
+        let ceiling = LowWaterMark { incarnation: self.boot, seq: 1 }.max(self.floor);
         self.oldest().map_or(ceiling, |txn| ceiling.min(txn.position()))
     }
 
@@ -506,8 +506,8 @@ impl<C: CoordinatorState> Ledger<C> {
             if self.unsynced_outcomes.contains_key(txn) || self.oldest_unresolved.is_some_and(|lost| lost < *txn) {
                 return;
             }
-            let Mark { incarnation, seq } = txn.position();
-            self.floor = self.floor.max(Mark { incarnation, seq: seq + 1 });
+            let LowWaterMark { incarnation, seq } = txn.position();
+            self.floor = self.floor.max(LowWaterMark { incarnation, seq: seq + 1 });
             self.entries.pop_first();
         }
     }

@@ -15,7 +15,7 @@ use triune_transport::{Nanos, NodeId};
 use super::log::Record;
 use super::{CoordinatorState, Entry, Ledger, Reservation, Stage};
 use crate::commit::base::is_set;
-use crate::commit::{Effects, IoSeq, Mark, TxnId, Urgency};
+use crate::commit::{Effects, IoSeq, LowWaterMark, TxnId, Urgency};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// The key of the timer that repeats the questions about lost ids. Timers are keyed by transaction id, and no
@@ -48,8 +48,8 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
     /// finished everywhere.
     pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        let Mark { incarnation, seq } = txn.position();
-        let floor = Mark { incarnation, seq: seq.saturating_add(1) };
+        let LowWaterMark { incarnation, seq } = txn.position();
+        let floor = LowWaterMark { incarnation, seq: seq.saturating_add(1) };
         if floor > self.floor {
             self.floor = floor;
             self.journal.lazy(Record::<C>::Floor { mark: floor }.to_bytes(), out);

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::source::{FailedCall, Mark, Page, Settlement, TxnId, Waiting};
+use crate::source::{FailedCall, OutboxPosition, Page, Settlement, TxnId, Waiting};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Database {
-    pub(super) mark: Mark,
-    pub(super) is_knocked: bool,
+    pub(super) position: OutboxPosition,
+    pub(super) is_probed: bool,
     /// The outbox, by `seq`.
     pub(super) waiting: BTreeSet<(u64, TxnId)>,
     /// The outbox's calls from the history. They come first, and share the `seq` 0.
@@ -56,11 +56,11 @@ impl Database {
         let mut rows = self.replays.iter().map(|id| (0, *id)).chain(waiting);
         let transactions = rows.by_ref().take(max).map(|(seq, id)| load(id, seq)).collect();
         let more_until = rows.next_back().map(|(seq, _)| seq);
-        Page { mark: self.mark.clone(), transactions, more_until, is_knocked: self.is_knocked }
+        Page { position: self.position.clone(), transactions, more_until, is_probed: self.is_probed }
     }
 
-    pub(super) fn settle(&mut self, from: &Mark, to: Mark, settlement: &Settlement) -> bool {
-        if self.mark.cluster != from.cluster || (self.mark.batch != from.batch && !settlement.takes_over) {
+    pub(super) fn settle(&mut self, from: &OutboxPosition, to: OutboxPosition, settlement: &Settlement) -> bool {
+        if self.position.cluster != from.cluster || (self.position.batch != from.batch && !settlement.takes_over) {
             return false;
         }
         if let Some(applied) = &mut self.applied {
@@ -71,8 +71,8 @@ impl Database {
             let is_waiting = |id: &&TxnId| self.waiting.iter().any(|(_, waiting)| waiting == *id);
             applied.extend(settlement.applied.iter().filter(is_waiting).map(|id| (to.batch, *id)));
         }
-        self.mark = to;
-        self.is_knocked = false;
+        self.position = to;
+        self.is_probed = false;
         self.failed.extend_from_slice(&settlement.failed);
         self.replays.retain(|id| !settlement.applied.contains(id));
         self.waiting.retain(|(_, id)| {

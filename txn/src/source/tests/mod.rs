@@ -12,7 +12,7 @@ use self::world::{Mistake, NAME, World};
 use super::reader::{End, Limits, Note};
 use super::store::SOURCES_MAX;
 use super::store::{Advance, Batch, Change, Start, Stop};
-use super::{Mark, Op, Query, SourceStore, TxnId};
+use super::{Op, OutboxPosition, Query, SourceStore, TxnId};
 
 const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
 
@@ -81,11 +81,11 @@ fn the_checker_finds_planted_mistakes() {
         (Mistake::NoKeptIds, &["repeated"]),
         (Mistake::SeqAtCall, &["out of order"]),
         (Mistake::NoFlush, &["a wait ended before"]),
-        (Mistake::NoKnock, &["the copy takes part"]),
+        (Mistake::NoProbe, &["the copy takes part"]),
         (Mistake::NoRewind, &["lost", "out of order", "a wait ended before"]),
     ] {
         let run = match mistake {
-            Mistake::NoKnock => World::run_with_copy,
+            Mistake::NoProbe => World::run_with_copy,
             Mistake::NoRewind => World::run_with_restore,
             _ => World::run,
         };
@@ -113,12 +113,12 @@ fn add_batches(world: &mut World, count: usize) {
 fn stops_until_resumed(mut world: World, reason: &str) -> World {
     world.may_stop = true;
     let id = world.commit(false);
-    let mark = world.database.mark.clone();
+    let position = world.database.position.clone();
     (0..2).for_each(|at| world.restart(at));
     let end = world.drain(0);
     assert!(matches!(&end, End::Stopped(text) if text.contains(reason)), "{end:?}");
     assert_eq!(world.drain(1), end);
-    assert!(!world.is_done(id) && world.database.mark == mark);
+    assert!(!world.is_done(id) && world.database.position == position);
     world.finish();
     world
 }
@@ -170,19 +170,19 @@ fn a_wait_outlasts_a_batch_that_ends_within_a_seq() {
 }
 
 #[test]
-fn only_the_first_of_the_restarted_processes_knocks() {
+fn only_the_first_of_the_restarted_processes_probes() {
     let mut world = after_batches(2);
     (0..2).for_each(|at| world.restart(at));
     let writes = world.writes;
     assert_eq!([world.drain(0), world.drain(1)], [End::Idle, End::Idle]);
     // The knock, the empty batch that clears it, and its settlement.
-    assert_eq!((world.writes - writes, world.database.mark.batch, world.database.is_knocked), (3, 3, false));
+    assert_eq!((world.writes - writes, world.database.position.batch, world.database.is_probed), (3, 3, false));
 }
 
 #[test]
-fn a_rewind_is_the_last_mark_whose_effects_the_cluster_has() {
+fn a_rewind_is_the_last_position_whose_effects_the_cluster_has() {
     let mut world = after_batches(0);
-    let mark = |batch| Mark { cluster: Some("owner".into()), batch };
+    let position = |batch| OutboxPosition { cluster: Some("owner".into()), batch };
     let change = |world: &mut World, change| {
         let batch = world.cursor().map_or(0, |cursor| cursor.batch);
         assert!(world.apply(Op { name: NAME.into(), batch, change: Some(change) }));
@@ -190,12 +190,12 @@ fn a_rewind_is_the_last_mark_whose_effects_the_cluster_has() {
     let adopt = |world: &mut World, batch| {
         change(world, Change::Stop(Stop { owner: "owner".into(), reason: "why".into() }));
         world.resume();
-        change(world, Change::Start(Start { owner: "owner".into(), adopts: Some(mark(batch)) }));
+        change(world, Change::Start(Start { owner: "owner".into(), adopts: Some(position(batch)) }));
         world.cursor().unwrap().rewind
     };
     assert_eq!([adopt(&mut world, 10), adopt(&mut world, 20)], [None, None], "the source has never run");
     change(&mut world, Change::Advance(Advance { batch: Batch::default(), kept_max: 8 }));
-    assert_eq!([adopt(&mut world, 30), adopt(&mut world, 40)], [Some(mark(22)), Some(mark(22))]);
+    assert_eq!([adopt(&mut world, 30), adopt(&mut world, 40)], [Some(position(22)), Some(position(22))]);
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_database_older_than_the_kept_ids_stops_the_source() {
 #[test]
 fn a_database_ahead_of_the_cluster_stops_the_source() {
     let mut world = after_batches(2);
-    world.database.mark.batch = 7;
+    world.database.position.batch = 7;
     let mut world = stops_until_resumed(world, "at batch 7, but this cluster only at batch 2");
     assert_eq!(world.cursor().unwrap().batch, 9);
 }
@@ -263,15 +263,15 @@ fn a_restored_cluster_stops_and_then_repeats_nothing_that_it_remembers() {
 }
 
 #[test]
-fn a_promoted_cluster_outruns_an_old_one_that_keeps_moving_the_mark() {
+fn a_promoted_cluster_outruns_an_old_one_that_keeps_moving_the_position() {
     let mut world = after_batches(2);
-    let (old, id) = (world.database.mark.cluster.clone(), world.commit(false));
+    let (old, id) = (world.database.position.cluster.clone(), world.commit(false));
     world.rewind(true);
     for _ in 0..100 {
-        world.database.mark.batch += u64::from(world.database.mark.cluster == old);
+        world.database.position.batch += u64::from(world.database.position.cluster == old);
         world.step(0, false);
     }
-    assert!(world.is_done(id) && world.database.mark.cluster != old);
+    assert!(world.is_done(id) && world.database.position.cluster != old);
     assert!(!world.cursor().unwrap().is_promoted, "the next conflict needs an operator again");
 }
 
@@ -279,12 +279,12 @@ fn a_promoted_cluster_outruns_an_old_one_that_keeps_moving_the_mark() {
 fn the_operator_may_skip_what_came_after_the_backup() {
     for (op, replayed) in [(Op::resume(NAME.into()), Some(2)), (Op::skip(NAME.into()), None)] {
         let mut world = after_batches(2);
-        world.database.mark.batch = 7;
+        world.database.position.batch = 7;
         world.rewind(false);
         assert!(matches!(world.drain(0), End::Stopped(_)));
         assert!(world.apply(op));
         world.drain(0);
-        assert_eq!(world.cursor().unwrap().rewind.map(|mark| mark.batch), replayed);
+        assert_eq!(world.cursor().unwrap().rewind.map(|position| position.batch), replayed);
     }
 }
 
@@ -299,10 +299,11 @@ fn a_forgotten_source_leaves_nothing_and_stops_if_it_returns() {
 #[test]
 fn resuming_with_the_right_database_gives_up_nothing() {
     let mut world = after_batches(2);
-    let right = std::mem::replace(&mut world.database.mark, Mark { cluster: Some("other".into()), batch: 50 });
+    let right =
+        std::mem::replace(&mut world.database.position, OutboxPosition { cluster: Some("other".into()), batch: 50 });
     world.may_stop = true;
     assert!(matches!(world.drain(0), End::Stopped(_)));
-    world.database.mark = right;
+    world.database.position = right;
     world.finish();
     assert_eq!(world.cursor().map(|cursor| (cursor.batch, cursor.floor, cursor.adopted)), Some((2, 0, None)));
 }
@@ -326,7 +327,7 @@ fn the_store_conforms() {
             0 => Change::Forget(()),
             1..3 => Change::Stop(Stop { owner: owner(), reason: "why".into() }),
             3..6 => Change::Resume(below(2) == 0),
-            6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(Mark::default) }),
+            6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(OutboxPosition::default) }),
             _ => {
                 let first = below(20);
                 let rejection = (below(4) == 0).then(|| "no".to_owned());
@@ -337,9 +338,9 @@ fn the_store_conforms() {
         Op { name: NAMES[below(2) as usize].into(), batch: below(6), change: Some(change) }
     };
     let view = |name: &str, batch| {
-        let mark = Mark { cluster: Some(owner()), batch };
+        let position = OutboxPosition { cluster: Some(owner()), batch };
         let ids = (0..21).map(TxnId).collect();
-        Query::View { name: name.into(), mark, ids }
+        Query::View { name: name.into(), position, ids }
     };
     let views = NAMES.into_iter().flat_map(|name| [0, 2, 4].map(|batch| view(name, batch)));
     conformance::run::<SourceStore>(draw, &Vec::from_iter(views.chain([Query::Cursors])));

@@ -12,9 +12,9 @@ use triune_storage::Index;
 use triune_transport::Nanos;
 
 use super::database::{Committing, Database, original};
-use crate::source::reader::{Action, End, Input, Limits, Note, Outcome, Reader, Standing};
+use crate::source::reader::{Action, CloneCheck, End, Input, Limits, Note, Outcome, Reader};
 use crate::source::store::{Advance, Change, Start};
-use crate::source::{Answer, Call, Cursor, Mark, Op, Query, Settlement, SourceStore, TxnId, Waiting};
+use crate::source::{Answer, Call, Cursor, Op, OutboxPosition, Query, Settlement, SourceStore, TxnId, Waiting};
 
 pub(super) const NAME: &str = "shop";
 
@@ -32,7 +32,7 @@ pub(super) enum Mistake {
     /// A batch is settled while its effects are still on their way.
     NoFlush,
     /// A cluster that has just started reads at once.
-    NoKnock,
+    NoProbe,
     /// A restored cluster does not ask for the history.
     NoRewind,
 }
@@ -141,9 +141,9 @@ impl World {
         self.take_steps(steps / 2, false);
         let mut store = store_after(&self.entries);
         let Answer::Cursors(cursors) = read(&mut store, Query::Cursors) else { unreachable!() };
-        let knocks = self.mistake != Some(Mistake::NoKnock);
-        let standing = if knocks { Standing::at_start(cursors.get(NAME)) } else { Standing::Established };
-        let mut reader = Reader::new(self.cluster_id, NAME, self.limits, standing);
+        let knocks = self.mistake != Some(Mistake::NoProbe);
+        let clone_check = if knocks { CloneCheck::at_start(cursors.get(NAME)) } else { CloneCheck::Passed };
+        let mut reader = Reader::new(self.cluster_id, NAME, self.limits, clone_check);
         let mut action = reader.begin(0);
         for _ in 0..100 {
             let between = *self.rng.pick(&[0, 0, 0, 5, 30]).unwrap();
@@ -426,8 +426,8 @@ impl World {
     }
 
     fn process(&mut self) -> Process {
-        let standing = Standing::at_start(self.cursor().as_ref());
-        let reader = Reader::new(self.cluster_id, NAME, self.limits, standing);
+        let clone_check = CloneCheck::at_start(self.cursor().as_ref());
+        let reader = Reader::new(self.cluster_id, NAME, self.limits, clone_check);
         Process { reader, next: Next::Begin, waits: Vec::new(), answered: 0, end: None }
     }
 
@@ -448,7 +448,7 @@ impl World {
     }
 
     fn note_conflict(&mut self) {
-        self.may_stop |= self.cursor().is_some_and(|cursor| self.database.mark.batch < cursor.floor);
+        self.may_stop |= self.cursor().is_some_and(|cursor| self.database.position.batch < cursor.floor);
     }
 
     /// A request or its reply is lost, and the round ends with an error.
@@ -473,9 +473,9 @@ impl World {
                 Input::Page(self.database.read(seq_min, transactions_max, load))
             }
             Action::Look(mut query) => {
-                if let (Some(Mistake::NoKeptIds), Query::View { mark, ids, .. }) = (self.mistake, &mut query) {
+                if let (Some(Mistake::NoKeptIds), Query::View { position, ids, .. }) = (self.mistake, &mut query) {
                     let cursor = self.cursor().unwrap_or_default();
-                    mark.batch = mark.batch.max(cursor.batch.saturating_sub(1));
+                    position.batch = position.batch.max(cursor.batch.saturating_sub(1));
                     ids.clear();
                 }
                 let Answer::View(view) = self.read(query) else { unreachable!() };
@@ -500,7 +500,7 @@ impl World {
             Action::Knock => {
                 self.writes += 1;
                 self.counters.hit("knocked");
-                self.database.is_knocked = true;
+                self.database.is_probed = true;
                 self.history.push(self.database.clone());
                 Input::Knocked
             }
@@ -509,7 +509,7 @@ impl World {
         }
     }
 
-    fn settle(&mut self, from: &Mark, to: Mark, settlement: &Settlement) -> bool {
+    fn settle(&mut self, from: &OutboxPosition, to: OutboxPosition, settlement: &Settlement) -> bool {
         self.writes += 1;
         let is_settled = self.database.settle(from, to, settlement);
         self.history.extend(is_settled.then(|| self.database.clone()));

@@ -86,7 +86,7 @@ pub use parts::{Hashed, StateHash};
 pub use protocol::Protocol;
 pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSystem, Quorums, Zone};
 pub use seat::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
-pub use triune_storage::{Entry, Epoch, Index, IoSeq, Position, Run, StreamBatch};
+pub use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, StreamBatch};
 pub use types::{
     AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LeaseNeed, Proposal, ProposalId,
     ProposeError, ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotEvent,

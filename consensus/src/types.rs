@@ -14,7 +14,7 @@
 //! arrive in order and without loss. A replica *sleeps* while its group is idle, and then has no timer.
 
 use bytes::Bytes;
-use triune_storage::{Entry, Epoch, Index, IoSeq, Position, RecoveredStream, Run, StreamBatch};
+use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, RecoveredStream, StreamBatch};
 use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
 use crate::{ConfigChange, ConfigError, Configuration, QuorumError};
@@ -54,7 +54,7 @@ pub struct Recovered {
     /// The log starts after this position.
     pub base: Position,
     /// The log's epochs, ascending, without gap from `base`.
-    pub runs: Vec<Run>,
+    pub runs: Vec<EpochRange>,
     /// The ranges of damaged entries, as first and last index.
     pub holes: Vec<(Index, Index)>,
     /// The position that the state machine has durably applied, and the configuration there.

@@ -10,9 +10,9 @@ use std::fmt::Debug;
 use bytes::{Bytes, BytesMut};
 use triune_consensus::paxos::{Accept, PaxosMsg};
 use triune_consensus::raft::{AppendOutcome, RaftMsg};
-use triune_consensus::zab::{Claim, LeaderPhase, SyncId, ZabMsg};
+use triune_consensus::zab::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
 use triune_consensus::{
-    Configuration, Entry, Epoch, Index, Position, PullKind, RoundId, Run, SnapshotMark, SnapshotMeta, Wire,
+    Configuration, Entry, Epoch, EpochRange, Index, Position, PullKind, RoundId, SnapshotMark, SnapshotMeta, Wire,
 };
 use triune_transport::{Nanos, NodeId};
 
@@ -125,18 +125,18 @@ fn paxos_sends_the_released_bytes() {
 #[test]
 fn zab_sends_the_released_bytes() {
     let (epoch, sync, round) = (EPOCH, SYNC, ROUND);
-    let claim = Box::new(Claim {
+    let summary = Box::new(HistorySummary {
         current: LAST.epoch,
         last: LAST,
         committed: PREV,
-        runs: vec![Run { epoch: LAST.epoch, first: LAST.index, last: LAST.index }],
+        runs: vec![EpochRange { epoch: LAST.epoch, first: LAST.index, last: LAST.index }],
         configs: vec![(COMMIT, config())],
     });
     let messages = [
         ZabMsg::Look { round, transfer: true },
         ZabMsg::Cepoch { round, accepted: epoch, in_force: Box::new((COMMIT, config())) },
         ZabMsg::NewEpoch { epoch, lifted: true },
-        ZabMsg::AckEpoch { epoch, sync, promised: true, repairing: MATCHED, claim },
+        ZabMsg::AckEpoch { epoch, sync, promised: true, repairing: MATCHED, summary },
         ZabMsg::Outdated { accepted: epoch },
         ZabMsg::Pull { epoch, after: PREV, kind: PullKind::Probe },
         ZabMsg::History { epoch, prev: PREV, entries: entries() },

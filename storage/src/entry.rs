@@ -48,10 +48,10 @@ pub struct StreamBatch {
     pub state: Option<Bytes>,
 }
 
-/// A run of consecutive entries of one epoch: `first ..= last`.
+/// A range of consecutive entries of one epoch: `first ..= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
-    /// The epoch of every entry in the run.
+pub struct EpochRange {
+    /// The epoch of every entry in the range.
     pub epoch: Epoch,
     /// Inclusive lower bound.
     pub first: Index,

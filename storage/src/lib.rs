@@ -83,7 +83,7 @@ mod testdir;
 mod wal;
 
 pub use disk::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, PAGE_BYTES};
-pub use entry::{Entry, Run, StreamBatch};
+pub use entry::{Entry, EpochRange, StreamBatch};
 #[cfg(feature = "file")]
 pub use file::{FileDisk, LockError};
 pub use identity::{Forcing, Identity, IdentityError, ListedMember};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use triune_storage::{Entry, Index, IoSeq, Position, Run, StreamBatch, StreamId};
+use triune_storage::{Entry, EpochRange, Index, IoSeq, Position, StreamBatch, StreamId};
 
 use super::log::{DriverLog, LogError, LogRead, LogWrite, Space};
 use crate::Recovered;
@@ -45,12 +45,12 @@ impl MemLog {
     pub fn recover(&self, stream: StreamId) -> Recovered {
         let streams = self.lock();
         let Some(stream) = streams.get(&stream) else { return Recovered::default() };
-        let mut runs = Vec::<Run>::new();
+        let mut runs = Vec::<EpochRange>::new();
         for entry in &stream.entries {
             let Position { epoch, index } = entry.position;
             match runs.last_mut() {
                 Some(run) if run.epoch == epoch => run.last = index,
-                _ => runs.push(Run { epoch, first: index, last: index }),
+                _ => runs.push(EpochRange { epoch, first: index, last: index }),
             }
         }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use triune_storage::{Entry, Index, IoSeq, Position, Run, StreamBatch};
+use triune_storage::{Entry, EpochRange, Index, IoSeq, Position, StreamBatch};
 
 use crate::{Configuration, Recovered, SnapshotMark};
 
@@ -126,7 +126,7 @@ impl Image {
 
     /// The state that recovery would find.
     pub fn recovered(&self, applied: Option<SnapshotMark>, formed: Option<Configuration>) -> Recovered {
-        let mut runs: Vec<Run> = Vec::new();
+        let mut runs: Vec<EpochRange> = Vec::new();
         let mut holes: Vec<(Index, Index)> = Vec::new();
         for entry in &self.entries {
             let Position { epoch, index } = entry.position;
@@ -139,7 +139,7 @@ impl Image {
             }
             match runs.last_mut() {
                 Some(run) if run.epoch == epoch && run.last.next() == index => run.last = index,
-                _ => runs.push(Run { epoch, first: index, last: index }),
+                _ => runs.push(EpochRange { epoch, first: index, last: index }),
             }
         }
         Recovered { state: self.state.clone(), base: self.base, runs, holes, applied, last_seq: self.seq, formed }

@@ -79,7 +79,7 @@ impl Subject for Zab {
     fn claim(msg: &ZabMsg) -> Claim {
         let stored = match msg {
             ZabMsg::AckLeader { last: index, .. } | ZabMsg::Ack { index, .. } => Some(*index),
-            ZabMsg::AckEpoch { claim, .. } => Some(claim.last.index),
+            ZabMsg::AckEpoch { summary, .. } => Some(summary.last.index),
             _ => None,
         };
         Claim { epoch: msg.epoch(), stored }

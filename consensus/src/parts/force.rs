@@ -110,14 +110,14 @@ pub(crate) fn force(
 /// Returns the contents of the disk after `batch` is written, for the tests of each protocol.
 #[cfg(test)]
 pub(crate) fn written(group: GroupId, before: &Recovered, batch: &StreamBatch) -> Recovered {
-    use triune_storage::{RecoveredStream, Run};
+    use triune_storage::{EpochRange, RecoveredStream};
     assert_eq!(batch.stream, StreamId(group.0));
     assert_eq!(batch.seq, before.last_seq.next());
     let base = batch.reset.unwrap_or(before.base);
     let mut runs = if batch.reset.is_some() { Vec::new() } else { before.runs.clone() };
     runs.extend(batch.entries.iter().map(|entry| {
         let Position { epoch, index } = entry.position;
-        Run { epoch, first: index, last: index }
+        EpochRange { epoch, first: index, last: index }
     }));
     let stream = RecoveredStream { state: batch.state.clone(), base, runs, last_seq: batch.seq, ..Default::default() };
     Recovered { applied: before.applied.clone(), ..Recovered::from_log(&stream) }

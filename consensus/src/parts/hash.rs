@@ -189,7 +189,7 @@ impl<'a> StateHash<'a> {
         }
     }
 
-    /// Adds the configurations of a hard state or of a Zab claim.
+    /// Adds the configurations of a hard state or of a Zab history summary.
     pub(crate) fn configs(&mut self, configs: &[(Index, Configuration)]) {
         self.each(configs.iter(), |hash, (index, config)| {
             hash.index(*index);

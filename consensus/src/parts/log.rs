@@ -20,7 +20,7 @@
 
 use std::collections::VecDeque;
 
-use triune_storage::{Entry, Epoch, Index, Position, Run};
+use triune_storage::{Entry, Epoch, EpochRange, Index, Position};
 
 #[cfg(feature = "check")]
 use super::StateHash;
@@ -33,7 +33,7 @@ pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 96;
 pub(crate) struct Log {
     base: Position,
     last: Position,
-    runs: VecDeque<Run>,
+    runs: VecDeque<EpochRange>,
     cache: VecDeque<Entry>,
     /// Invariant: the sum of the [`cost`] of the cached entries.
     cache_bytes: usize,
@@ -45,9 +45,9 @@ pub(crate) struct Log {
 
 impl Log {
     /// Rebuilds the log from the runs that were found on disk. The cache starts empty.
-    pub(crate) fn recover(base: Position, runs: Vec<Run>) -> Result<Self, RecoverError> {
+    pub(crate) fn recover(base: Position, runs: Vec<EpochRange>) -> Result<Self, RecoverError> {
         let mut last = base;
-        let mut merged: VecDeque<Run> = VecDeque::with_capacity(runs.len());
+        let mut merged: VecDeque<EpochRange> = VecDeque::with_capacity(runs.len());
         for run in runs {
             if run.first != last.index.next() || run.last < run.first {
                 return Err(RecoverError::Inconsistent("the log has a gap"));
@@ -136,10 +136,10 @@ impl Log {
 
     /// The epochs of the entries above `index`, limited to the newest `count_max` runs.
     #[cfg(feature = "zab")]
-    pub(crate) fn runs_above(&self, index: Index, count_max: usize) -> Vec<Run> {
+    pub(crate) fn runs_above(&self, index: Index, count_max: usize) -> Vec<EpochRange> {
         let first = self.runs.partition_point(|run| run.last <= index);
         let first = first.max(self.runs.len().saturating_sub(count_max));
-        let clipped = |run: &Run| Run { first: run.first.max(index.next()), ..*run };
+        let clipped = |run: &EpochRange| EpochRange { first: run.first.max(index.next()), ..*run };
         self.runs.range(first..).map(clipped).collect()
     }
 
@@ -149,7 +149,7 @@ impl Log {
         assert!(position.epoch >= self.last.epoch, "an append goes back in epochs");
         match self.runs.back_mut() {
             Some(run) if run.epoch == position.epoch => run.last = position.index,
-            _ => self.runs.push_back(Run { epoch: position.epoch, first: position.index, last: position.index }),
+            _ => self.runs.push_back(EpochRange { epoch: position.epoch, first: position.index, last: position.index }),
         }
         let bytes = cost(&entry);
         self.cache_bytes += bytes;
@@ -313,7 +313,7 @@ impl Log {
         let Self { base, last, runs, cache, cache_bytes: _, appended: _, marks: _ } = self;
         hash.position(*base);
         hash.position(*last);
-        hash.each(runs.iter(), |hash, Run { epoch, first, last }| {
+        hash.each(runs.iter(), |hash, EpochRange { epoch, first, last }| {
             hash.epoch(*epoch);
             hash.index(*first);
             hash.index(*last);
@@ -454,13 +454,14 @@ mod tests {
         log.release(Index(6));
         assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "what is released weighs nothing more");
         log.check_invariants();
-        let recovered = Log::recover(Position::ZERO, vec![Run { epoch: Epoch(1), first: Index(1), last: Index(9) }]);
+        let recovered =
+            Log::recover(Position::ZERO, vec![EpochRange { epoch: Epoch(1), first: Index(1), last: Index(9) }]);
         assert_eq!(recovered.expect("whole").index_bytes_back(0), Index::ZERO, "earlier entries are not counted");
     }
 
     #[test]
     fn recovery_refuses_gaps_and_epochs_that_fall() {
-        let run = |epoch, first, last| Run { epoch: Epoch(epoch), first: Index(first), last: Index(last) };
+        let run = |epoch, first, last| EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) };
         assert!(Log::recover(Position::new(1, 4), vec![run(1, 5, 6), run(2, 7, 7)]).is_ok());
         assert!(Log::recover(Position::new(1, 4), vec![run(1, 6, 6)]).is_err());
         assert!(Log::recover(Position::new(1, 4), vec![run(3, 5, 6), run(2, 7, 7)]).is_err());

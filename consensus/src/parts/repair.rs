@@ -26,7 +26,7 @@
 //! Entries are *released* when compaction discards them, and the *base* is the position before the first one left. A
 //! *boot* is the random number that identifies one start of a replica.
 
-use triune_storage::{Index, Position, Run};
+use triune_storage::{EpochRange, Index, Position};
 use triune_transport::Nanos;
 
 use super::Batch;
@@ -40,7 +40,7 @@ pub(crate) struct Intact {
     /// The log starts after this.
     pub(crate) base: Position,
     /// The epochs of the usable entries, without gaps.
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<EpochRange>,
     /// The first damaged index and the former end of the log, if entries must be fetched again.
     pub(crate) lost: Option<(Index, Index)>,
 }
@@ -72,9 +72,9 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
     // The usable entries lie between the base and the first hole above it.
     let hole = from.holes.iter().find(|(_, last)| *last > base.index);
     let first_damaged = hole.map(|(first, _)| (*first).max(base.index.next()));
-    let clip = |run: &Run| {
+    let clip = |run: &EpochRange| {
         let last = first_damaged.map_or(run.last, |first| run.last.min(first.prev()));
-        let run = Run { first: run.first.max(base.index.next()), last, ..*run };
+        let run = EpochRange { first: run.first.max(base.index.next()), last, ..*run };
         (run.first <= run.last).then_some(run)
     };
     let runs = from.runs.iter().filter_map(clip).collect();
@@ -175,11 +175,16 @@ mod tests {
     use super::*;
     use crate::{Configuration, SnapshotMark};
 
-    fn run(epoch: u64, first: u64, last: u64) -> Run {
-        Run { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
+    fn run(epoch: u64, first: u64, last: u64) -> EpochRange {
+        EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
     }
 
-    fn check(runs: &[Run], holes: &[(u64, u64)], applied: (u64, u64), expected: (u64, &[Run], Option<(u64, u64)>)) {
+    fn check(
+        runs: &[EpochRange],
+        holes: &[(u64, u64)],
+        applied: (u64, u64),
+        expected: (u64, &[EpochRange], Option<(u64, u64)>),
+    ) {
         let mark = SnapshotMark {
             position: Position::new(applied.0, applied.1),
             config: Configuration::default(),

@@ -48,7 +48,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
 
 #[cfg(test)]
 mod tests {
-    use triune_storage::{Epoch, Index, IoSeq, Position, Run};
+    use triune_storage::{Epoch, EpochRange, Index, IoSeq, Position};
     use triune_transport::Nanos;
 
     use super::*;
@@ -64,8 +64,8 @@ mod tests {
         Epoch(ballot::ground(config).0 | n << 8 | rank)
     }
 
-    fn run(epoch: Epoch, first: u64, last: u64) -> Run {
-        Run { epoch, first: Index(first), last: Index(last) }
+    fn run(epoch: Epoch, first: u64, last: u64) -> EpochRange {
+        EpochRange { epoch, first: Index(first), last: Index(last) }
     }
 
     fn before_and_after() -> [Configuration; 2] {

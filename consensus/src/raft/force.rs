@@ -43,13 +43,13 @@ mod tests {
     use crate::parts::written;
     use crate::raft::Raft;
     use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotMark};
-    use triune_storage::{Epoch, Index, IoSeq, Position, Run};
+    use triune_storage::{Epoch, EpochRange, Index, IoSeq, Position};
 
     const GROUP: GroupId = GroupId(3);
     const NEW: NodeId = NodeId(77);
 
-    fn run(epoch: u64, first: u64, last: u64) -> Run {
-        Run { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
+    fn run(epoch: u64, first: u64, last: u64) -> EpochRange {
+        EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
     }
 
     /// A survivor of three: term 4, entries 1 to 9, known committed up to 6, a change to a joint configuration at 8.

@@ -309,7 +309,7 @@ impl Zab {
         }
         lead.rounds.sent(count, now);
         let nodes: Vec<NodeId> = match lead.phase {
-            Phase::Discovery => lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, _)| *node).collect(),
+            Phase::Discovery => lead.epoch_acks.iter().filter(|(_, ack)| ack.promised).map(|(node, _)| *node).collect(),
             _ => {
                 lead.peers.iter().filter(|(_, peer)| audience.includes(&peer.progress)).map(|(node, _)| *node).collect()
             }

@@ -38,7 +38,7 @@
 //!    acknowledged by a quorum of the previous configuration, so it is in the best history (reconfiguration paper,
 //!    section 4).
 //!
-//! Deviations: ACK-E carries a summary of the history (a [`Claim`]); the follower remembers whom it promised.
+//! Deviations: ACK-E carries a [`HistorySummary`]; the follower remembers whom it promised.
 //!
 //! The *possible* configurations are the last committed one and all later ones. The *repair target* is the last index
 //! that a damaged log had before the damage. It is 0 for an intact one. The *vote delay* is the time after a leader's
@@ -53,8 +53,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::wire::{CLAIM_RUNS_MAX, Claim, LeaderPhase, SyncId, ZabMsg};
-use super::{Claimed, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
+use super::wire::{HistorySummary, LeaderPhase, SUMMARY_RANGES_MAX, SyncId, ZabMsg};
+use super::{EpochAck, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
 use crate::parts::{Repair, explain, has_bug};
 use crate::{Configuration, Effect, Effects, FetchId, PullKind, Role, RoundId};
 
@@ -94,7 +94,7 @@ impl Zab {
             return;
         };
         voters.extend(lead.asked.iter().copied());
-        voters.retain(|node| !lead.claims.contains_key(node));
+        voters.retain(|node| !lead.epoch_acks.contains_key(node));
         for node in voters {
             self.ask_for_promise(node, out);
         }
@@ -153,7 +153,7 @@ impl Zab {
     }
 
     /// Handles ACK-E (step f.1.2) at the leader.
-    pub(super) fn on_ack_epoch(&mut self, from: NodeId, epoch: Epoch, claimed: Claimed, out: &mut Effects<ZabMsg>) {
+    pub(super) fn on_ack_epoch(&mut self, from: NodeId, epoch: Epoch, ack: EpochAck, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
             return;
         };
@@ -162,8 +162,8 @@ impl Zab {
             peer.progress.heard_at = self.now;
         }
 
-        let repairing = claimed.repairing > Index::ZERO;
-        lead.claims.insert(from, claimed);
+        let repairing = ack.repairing > Index::ZERO;
+        lead.epoch_acks.insert(from, ack);
         match lead.phase {
             Phase::Discovery => self.choose_history(out),
             // The best history is damaged. The next candidate proceeds without it.
@@ -185,15 +185,15 @@ impl Zab {
             return;
         }
 
-        let own = self.claim();
+        let own = self.history_summary();
         let me = self.cfg.node;
-        let promised: BTreeMap<NodeId, &Claim> =
-            lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, c)| (*node, &c.claim)).collect();
+        let promised: BTreeMap<NodeId, &HistorySummary> =
+            lead.epoch_acks.iter().filter(|(_, ack)| ack.promised).map(|(node, ack)| (*node, &ack.summary)).collect();
         // The best intact history of a follower, if it is better than this replica's own (invariants 2 and 4).
         let intact = promised.iter().filter(|(node, _)| self.repair_target_of_peer(**node) == Index::ZERO);
-        let best = intact.max_by_key(|(node, claim)| (rank(claim), **node));
-        let best = best.filter(|(_, claim)| rank(claim) > rank(&own)).map(|(node, claim)| (*node, *claim));
-        let history = best.map_or(&own, |(_, claim)| claim);
+        let best = intact.max_by_key(|(node, summary)| (rank(summary), **node));
+        let best = best.filter(|(_, summary)| rank(summary) > rank(&own)).map(|(node, summary)| (*node, *summary));
+        let history = best.map_or(&own, |(_, summary)| summary);
         let needed = configs_needed(promised.values().copied().chain([&own]), history);
         if !needed.iter().any(|(_, config)| config.is_voter(me)) {
             tracing::debug!("campaign abandoned: this replica is not a voter in a newer configuration");
@@ -218,8 +218,8 @@ impl Zab {
             return;
         }
 
-        match best.map(|(node, claim)| (node, claim.clone())) {
-            Some((node, claim)) if !has_bug!(self.cfg, ZabOwnHistory) => self.pull(node, &claim, out),
+        match best.map(|(node, summary)| (node, summary.clone())) {
+            Some((node, summary)) if !has_bug!(self.cfg, ZabOwnHistory) => self.pull(node, &summary, out),
             _ => self.begin_synchronization(out),
         }
     }
@@ -227,7 +227,7 @@ impl Zab {
     /// The follower's repair target, or zero if its history is intact.
     fn repair_target_of_peer(&self, node: NodeId) -> Index {
         let lead = self.lead.as_ref().filter(|_| !has_bug!(self.cfg, ZabHoleCounts));
-        lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
+        lead.and_then(|lead| lead.epoch_acks.get(&node)).map_or(Index::ZERO, |ack| ack.repairing)
     }
 
     /// Requests promises from the voters of configurations that were learned from the responses.
@@ -245,15 +245,15 @@ impl Zab {
     }
 
     /// Adopts the history of `source`: truncates the difference and requests the missing entries.
-    fn pull(&mut self, source: NodeId, claim: &Claim, out: &mut Effects<ZabMsg>) {
-        tracing::debug!(peer = %source, last = ?claim.last, "copying the newest history before leading");
-        let common = last_common(&self.log, self.known_common(claim), &claim.runs);
+    fn pull(&mut self, source: NodeId, summary: &HistorySummary, out: &mut Effects<ZabMsg>) {
+        tracing::debug!(peer = %source, last = ?summary.last, "copying the newest history before leading");
+        let common = last_common(&self.log, self.known_common(summary), &summary.runs);
         if common < self.log.last() {
             self.truncate_from(common.index.next());
         }
         if let Some(lead) = self.lead.as_mut() {
             lead.phase =
-                Phase::Pulling(Pulling { source, last: claim.last, moved_at: self.now, request: PullKind::Entries });
+                Phase::Pulling(Pulling { source, last: summary.last, moved_at: self.now, request: PullKind::Entries });
             lead.since = self.now;
         }
         self.track_members();
@@ -261,9 +261,9 @@ impl Zab {
     }
 
     /// A committed position that both histories must contain.
-    fn known_common(&self, claim: &Claim) -> Position {
+    fn known_common(&self, summary: &HistorySummary) -> Position {
         let own = self.log.position_at(self.commit).expect("the log reaches down to the commit");
-        if self.log.matches(claim.committed) { own.max(claim.committed) } else { own }
+        if self.log.matches(summary.committed) { own.max(summary.committed) } else { own }
     }
 
     /// Requests the next piece, or proceeds once the history is complete.
@@ -317,14 +317,17 @@ impl Zab {
 }
 
 /// The sort key of histories (l.1.2).
-const fn rank(claim: &Claim) -> (Epoch, Position) {
-    (claim.current, claim.last)
+const fn rank(summary: &HistorySummary) -> (Epoch, Position) {
+    (summary.current, summary.last)
 }
 
 /// The configurations of which a quorum must promise: the newest known to be committed, and all above it in the history
 /// chosen.
-fn configs_needed<'a>(claims: impl Iterator<Item = &'a Claim>, history: &Claim) -> Vec<(Index, Configuration)> {
-    let newest = claims.filter_map(|claim| claim.configs.first()).max_by_key(|(index, _)| *index);
+fn configs_needed<'a>(
+    summaries: impl Iterator<Item = &'a HistorySummary>,
+    history: &HistorySummary,
+) -> Vec<(Index, Configuration)> {
+    let newest = summaries.filter_map(|summary| summary.configs.first()).max_by_key(|(index, _)| *index);
     let mut needed: Vec<(Index, Configuration)> = newest.cloned().into_iter().collect();
     let committed = newest.map_or(Index::ZERO, |(index, _)| *index);
     needed.extend(history.configs.iter().filter(|(index, _)| *index > committed).cloned());
@@ -442,18 +445,18 @@ impl Zab {
         };
         let promised = self.promised == Some(leader) || has_bug!(self.cfg, ZabPromiseTwice);
         let repairing = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
-        let msg = ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(self.claim()) };
+        let msg = ZabMsg::AckEpoch { epoch, sync, promised, repairing, summary: Box::new(self.history_summary()) };
         self.send(leader, Channel::Vote, msg, self.after_all_writes(), out);
     }
 
     /// Summarizes this replica's history for ACK-E.
-    pub(super) fn claim(&self) -> Claim {
+    pub(super) fn history_summary(&self) -> HistorySummary {
         let committed = self.log.position_at(self.commit).expect("the log reaches down to the commit");
-        Claim {
+        HistorySummary {
             current: self.current,
             last: self.log.last(),
             committed,
-            runs: self.log.runs_above(committed.index, CLAIM_RUNS_MAX),
+            runs: self.log.runs_above(committed.index, SUMMARY_RANGES_MAX),
             configs: self.possible_configs().cloned().collect(),
         }
     }

@@ -125,8 +125,8 @@ impl Zab {
                 "no quorum: the campaign timed out"
             );
         } else if let Some(lead) = &self.lead {
-            let promised = |node| node == self.cfg.node || lead.claims.get(&node).is_some_and(|claim| claim.promised);
-            let damaged = |node| lead.claims.get(&node).is_some_and(|claim| claim.repairing > Index::ZERO);
+            let promised = |node| node == self.cfg.node || lead.epoch_acks.get(&node).is_some_and(|ack| ack.promised);
+            let damaged = |node| lead.epoch_acks.get(&node).is_some_and(|ack| ack.repairing > Index::ZERO);
             tracing::debug!(
                 silent = ?explain::voters(self.config(), |node| !promised(node)),
                 damaged = ?explain::voters(self.config(), damaged),

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::discovery::Serving;
 use super::election::Look;
 use super::hard_state::HardState;
-use super::wire::{Claim, ZabMsg};
-use super::{Claimed, Following, Leader, Phase, Pulling, Zab};
+use super::wire::{HistorySummary, ZabMsg};
+use super::{EpochAck, Following, Leader, Phase, Pulling, Zab};
 use crate::parts::{Hashed, StateHash};
 
 impl Hashed for Zab {
@@ -112,7 +112,7 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
         promise_write,
         own_write,
         since,
-        claims,
+        epoch_acks,
         asked,
         initial,
         peers,
@@ -141,11 +141,11 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     hash.write(*promise_write);
     hash.write(*own_write);
     hash.age(*since);
-    hash.by_node(claims, |hash, Claimed { sync, promised, repairing, claim }| {
+    hash.by_node(epoch_acks, |hash, EpochAck { sync, promised, repairing, summary }| {
         hash.round(sync.0);
         hash.flag(*promised);
         hash.index(*repairing);
-        hash_claim(hash, claim);
+        hash_summary(hash, summary);
     });
     hash.nodes(asked);
     hash.index(*initial);
@@ -160,8 +160,8 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     snapshots.hash_into(hash);
 }
 
-fn hash_claim(hash: &mut StateHash<'_>, claim: &Claim) {
-    let Claim { current, last, committed, runs, configs } = claim;
+fn hash_summary(hash: &mut StateHash<'_>, summary: &HistorySummary) {
+    let HistorySummary { current, last, committed, runs, configs } = summary;
     hash.epoch(*current);
     hash.position(*last);
     hash.position(*committed);
@@ -181,7 +181,7 @@ impl Hashed for ZabMsg {
             | Self::Propose { entries, .. }
             | Self::Inform { entries, .. } => hash.each(take(entries).iter(), StateHash::entry),
             Self::Cepoch { in_force, .. } => hash.config(&take(&mut in_force.1)),
-            Self::AckEpoch { claim, .. } => hash.configs(&take(&mut claim.configs)),
+            Self::AckEpoch { summary, .. } => hash.configs(&take(&mut summary.configs)),
             Self::Offer { meta, .. } => hash.meta(&take(meta)),
             // No other message names a node.
             _ => {}

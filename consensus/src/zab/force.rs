@@ -45,14 +45,14 @@ mod tests {
     use crate::parts::written;
     use crate::zab::Zab;
     use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotMark};
-    use triune_storage::{Epoch, Index, IoSeq, Position, Run};
+    use triune_storage::{Epoch, EpochRange, Index, IoSeq, Position};
     use triune_transport::Nanos;
 
     const GROUP: GroupId = GroupId(3);
     const NEW: NodeId = NodeId(77);
 
-    fn run(epoch: u64, first: u64, last: u64) -> Run {
-        Run { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
+    fn run(epoch: u64, first: u64, last: u64) -> EpochRange {
+        EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
     }
 
     /// A survivor of three: promised epoch 6, took the history of 4; entries 1 to 9, known committed up to 6, a change of

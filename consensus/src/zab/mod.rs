@@ -84,10 +84,10 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
-use self::roles::{Claimed, Following, Leader, Phase, Pulling, Stage};
+use self::roles::{EpochAck, Following, Leader, Phase, Pulling, Stage};
 use self::snapshot::SnapshotUpload;
 pub use self::status::{PeerDetail, ZabDetail};
-pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
+pub use self::wire::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext,
@@ -333,8 +333,8 @@ impl Zab {
             ZabMsg::Look { round, transfer } => self.on_look(from, round, transfer, out),
             ZabMsg::Cepoch { round, accepted, in_force } => self.on_cepoch(from, round, accepted, *in_force, out),
             ZabMsg::NewEpoch { epoch, lifted } => self.on_new_epoch(from, epoch, lifted, out),
-            ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim } => {
-                self.on_ack_epoch(from, epoch, Claimed { sync, promised, repairing, claim: *claim }, out);
+            ZabMsg::AckEpoch { epoch, sync, promised, repairing, summary } => {
+                self.on_ack_epoch(from, epoch, EpochAck { sync, promised, repairing, summary: *summary }, out);
             }
             ZabMsg::Outdated { accepted } => self.on_outdated(accepted, out),
             ZabMsg::Pull { epoch, after, kind } => self.on_pull(from, epoch, after, kind, out),

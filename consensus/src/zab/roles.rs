@@ -12,7 +12,7 @@ use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::{Nanos, NodeId};
 
 use super::peer::Peer;
-use super::wire::{Claim, LeaderPhase, SyncId};
+use super::wire::{HistorySummary, LeaderPhase, SyncId};
 use crate::parts::{LeaseDemand, Rounds, Snapshots, Uncommitted};
 use crate::{AdminId, PullKind};
 
@@ -93,7 +93,7 @@ pub(super) struct Leader {
     /// When the phase began. Peers get a full timeout from then to respond.
     pub(super) since: Nanos,
     /// The followers' history reports that are not processed yet.
-    pub(super) claims: BTreeMap<NodeId, Claimed>,
+    pub(super) epoch_acks: BTreeMap<NodeId, EpochAck>,
     /// The voters that were learned from the responses, and asked too.
     pub(super) asked: BTreeSet<NodeId>,
     /// The end of the initial history: the log with which this epoch began.
@@ -121,7 +121,7 @@ impl Leader {
             promise_write,
             own_write: promise_write,
             since: now,
-            claims: BTreeMap::new(),
+            epoch_acks: BTreeMap::new(),
             asked: BTreeSet::new(),
             initial: Index::ZERO,
             peers: BTreeMap::new(),
@@ -146,13 +146,13 @@ impl Leader {
 
 /// The contents of a follower's ACK-E.
 #[derive(Clone, Debug)]
-pub(super) struct Claimed {
+pub(super) struct EpochAck {
     pub(super) sync: SyncId,
     /// Whether the follower promised the epoch to this leader, and not to a rival.
     pub(super) promised: bool,
     /// The last index of the follower's history before it was damaged, or zero if it is intact.
     pub(super) repairing: Index,
-    pub(super) claim: Claim,
+    pub(super) summary: HistorySummary,
 }
 
 /// A better history on its way to the prospective leader.

@@ -33,7 +33,7 @@
 //!    synchronization are recognised by their id.
 //!
 //! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted. e' is the
-//! new leader's epoch. A *claim* is the summary of its history that a follower sends in ACK-E. The *repair target* is
+//! new leader's epoch. The *repair target* is
 //! the last index that a damaged log had before the damage. `has_bug!` marks a planted bug for the simulator, and is
 //! false in production.
 //!
@@ -68,7 +68,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
-use super::{Claimed, Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
+use super::{EpochAck, Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
 use crate::parts::{Progress, Repair, SendContext, Snapshots, State, has_bug};
 use crate::{Effects, Role, RoundId};
 
@@ -80,8 +80,8 @@ impl Zab {
         let initial = self.log.last();
         let own_write = self.io.next();
         // Every entry that a follower knows as committed is in this history, which determines the active configuration.
-        let claims = self.lead.iter().flat_map(|lead| lead.claims.values());
-        let known = claims.map(|claimed| claimed.claim.committed.index).max().unwrap_or_default();
+        let epoch_acks = self.lead.iter().flat_map(|lead| lead.epoch_acks.values());
+        let known = epoch_acks.map(|ack| ack.summary.committed.index).max().unwrap_or_default();
         self.commit_to(known.min(initial.index), out);
         let Some(lead) = self.lead.as_mut() else {
             return;
@@ -94,7 +94,7 @@ impl Zab {
         self.current = self.accepted;
         self.batch.hard_state_changed = true;
         self.track_members();
-        let waiting: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
+        let waiting: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.epoch_acks.keys().copied()).collect();
         for node in waiting {
             self.synchronize_with(node, out);
         }
@@ -112,16 +112,16 @@ impl Zab {
             return;
         };
 
-        // An observer's claim stays until the leader is established. A repeated ACK-E begins nothing (`may_begin`).
+        // An observer's ACK-E stays until the leader is established. A repeated ACK-E begins nothing (`may_begin`).
         if let Some(peer) = lead.peers.get_mut(&node)
             && (is_voter || is_established)
-            && let Some(Claimed { sync, repairing, claim, .. }) = lead.claims.remove(&node)
+            && let Some(EpochAck { sync, repairing, summary, .. }) = lead.epoch_acks.remove(&node)
             && peer.may_begin(sync)
         {
             if repairing > Index::ZERO {
                 peer.forget();
             }
-            let common = last_common(&self.log, claim.committed, &claim.runs);
+            let common = last_common(&self.log, summary.committed, &summary.runs);
             peer.begin(sync, goal);
             // The follower needs entries that were compacted away, so it gets a snapshot.
             if common.index < self.log.base().index || !self.log.matches(common) {
@@ -130,7 +130,7 @@ impl Zab {
                 Snapshots::offer(&self.send_context(lead.epoch), node, &mut peer.progress, out);
             } else {
                 let to = if has_bug!(self.cfg, ZabTruncCommitted) { self.log.base() } else { common };
-                if to < claim.last {
+                if to < summary.last {
                     let msg = ZabMsg::Trunc { epoch: lead.epoch, sync, to };
                     self.send(node, Channel::Log, msg, IoSeq::NONE, out);
                 }
@@ -236,8 +236,8 @@ impl Zab {
             self.send_up_to_date(node, sync, index, out);
         }
 
-        // The claims that are left come from observers, which had to wait for an established leader.
-        let observers: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
+        // The ACK-Es that are left come from observers, which had to wait for an established leader.
+        let observers: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.epoch_acks.keys().copied()).collect();
         for node in observers {
             self.synchronize_with(node, out);
         }

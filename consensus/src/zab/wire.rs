@@ -27,7 +27,7 @@
 //! is a log, and a *run* a range of its entries with one epoch.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use triune_storage::{Entry, Epoch, Index, Position, Run};
+use triune_storage::{Entry, Epoch, EpochRange, Index, Position};
 use triune_transport::Nanos;
 
 use crate::parts::{
@@ -40,12 +40,12 @@ use crate::{Configuration, PullKind, RoundId, SnapshotMeta, Wire, WireError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SyncId(pub RoundId);
 
-/// The limit on runs in a [`Claim`].
-pub(super) const CLAIM_RUNS_MAX: usize = 64;
+/// The limit on runs in a [`HistorySummary`].
+pub(super) const SUMMARY_RANGES_MAX: usize = 64;
 
 /// A follower's summary of its history (f.1.2: f.a and h_f).
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Claim {
+pub struct HistorySummary {
     /// The epoch whose history the follower has adopted (f.a).
     pub current: Epoch,
     /// The end of the follower's history.
@@ -53,7 +53,7 @@ pub struct Claim {
     /// The follower's last committed position. Every leader's history contains it.
     pub committed: Position,
     /// The epochs of the history above `committed`, ascending. Only the newest if there are many.
-    pub runs: Vec<Run>,
+    pub runs: Vec<EpochRange>,
     /// The follower's active configuration and all later ones, with their indexes. Never empty.
     pub configs: Vec<(Index, Configuration)>,
 }
@@ -109,7 +109,7 @@ pub enum ZabMsg {
         /// During a repair, the last index before the damage; otherwise zero.
         repairing: Index,
         /// Describes the follower's history.
-        claim: Box<Claim>,
+        summary: Box<HistorySummary>,
     },
     /// Tells a leader that the sender has promised a later epoch.
     Outdated {
@@ -356,7 +356,7 @@ impl Wire for ZabMsg {
                 put_head(buf, NEW_EPOCH, *epoch);
                 buf.put_u8(u8::from(*lifted));
             }
-            Self::AckEpoch { epoch, sync, promised, repairing, claim } => {
+            Self::AckEpoch { epoch, sync, promised, repairing, summary } => {
                 put_head(buf, ACK_EPOCH, *epoch);
                 put_round(buf, sync.0);
                 let damaged = *repairing > Index::ZERO;
@@ -366,7 +366,7 @@ impl Wire for ZabMsg {
                 if damaged {
                     buf.put_u64_le(repairing.0);
                 }
-                put_claim(buf, claim);
+                put_summary(buf, summary);
             }
             Self::Outdated { accepted } => put_head(buf, OUTDATED, *accepted),
             Self::Pull { epoch, after, kind } => {
@@ -464,7 +464,7 @@ impl Wire for ZabMsg {
     fn encoded_len(&self) -> usize {
         let variable_len = match self {
             Self::Chunk { data, .. } => data.len(),
-            Self::AckEpoch { claim, .. } => claim.runs.len() * RUN_BYTES,
+            Self::AckEpoch { summary, .. } => summary.runs.len() * RUN_BYTES,
             _ => 0,
         };
         // Only an estimate, for reserving the buffer. A large configuration exceeds it, and the buffer grows.
@@ -515,7 +515,7 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
             }
             let promised = flags & FLAG_PROMISED != 0;
             let repairing = if flags & FLAG_REPAIRING == 0 { Index::ZERO } else { cursor.index()? };
-            ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(take_claim(cursor)?) }
+            ZabMsg::AckEpoch { epoch, sync, promised, repairing, summary: Box::new(take_summary(cursor)?) }
         }
         OUTDATED => ZabMsg::Outdated { accepted: epoch },
         PULL => ZabMsg::Pull { epoch, after: cursor.position()?, kind: PullKind::read(cursor)? },
@@ -594,13 +594,13 @@ fn put_indexed(buf: &mut BytesMut, kind: u8, epoch: Epoch, sync: SyncId, index: 
     buf.put_u64_le(index.0);
 }
 
-fn put_claim(buf: &mut BytesMut, claim: &Claim) {
-    let Claim { current, last, committed, runs, configs } = claim;
+fn put_summary(buf: &mut BytesMut, summary: &HistorySummary) {
+    let HistorySummary { current, last, committed, runs, configs } = summary;
     buf.put_u64_le(current.0);
     put_position(buf, *last);
     put_position(buf, *committed);
-    buf.put_u16_le(u16::try_from(runs.len()).expect("a claim names few runs"));
-    for Run { epoch, first, last } in runs {
+    buf.put_u16_le(u16::try_from(runs.len()).expect("a summary names few runs"));
+    for EpochRange { epoch, first, last } in runs {
         buf.put_u64_le(epoch.0);
         buf.put_u64_le(first.0);
         buf.put_u64_le(last.0);
@@ -608,18 +608,18 @@ fn put_claim(buf: &mut BytesMut, claim: &Claim) {
     put_configs(buf, configs);
 }
 
-fn take_claim(cursor: &mut Cursor) -> Result<Claim, WireError> {
+fn take_summary(cursor: &mut Cursor) -> Result<HistorySummary, WireError> {
     let current = cursor.epoch()?;
     let last = cursor.position()?;
     let committed = cursor.position()?;
     let count = usize::from(cursor.u16()?);
-    if count > CLAIM_RUNS_MAX {
+    if count > SUMMARY_RANGES_MAX {
         return Err(WireError::Malformed { field: "runs" });
     }
 
-    let mut runs: Vec<Run> = Vec::with_capacity(count);
+    let mut runs: Vec<EpochRange> = Vec::with_capacity(count);
     for _ in 0..count {
-        let run = Run { epoch: cursor.epoch()?, first: cursor.index()?, last: cursor.index()? };
+        let run = EpochRange { epoch: cursor.epoch()?, first: cursor.index()?, last: cursor.index()? };
         let before = runs.last().map_or(committed, |run| Position { epoch: run.epoch, index: run.last });
         if run.first <= before.index || run.last < run.first || run.epoch < before.epoch {
             return Err(WireError::Malformed { field: "runs" });
@@ -631,7 +631,7 @@ fn take_claim(cursor: &mut Cursor) -> Result<Claim, WireError> {
     if configs.is_empty() {
         return Err(WireError::Malformed { field: "configurations" });
     }
-    Ok(Claim { current, last, committed, runs, configs })
+    Ok(HistorySummary { current, last, committed, runs, configs })
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@
 
 use std::fmt;
 
-use triune_storage::{Epoch, Index, Position, Run};
+use triune_storage::{Epoch, EpochRange, Index, Position};
 
 use crate::parts::Log;
 
@@ -51,8 +51,8 @@ impl fmt::Debug for Zxid {
 ///
 /// Two histories that share a transaction share everything before it (a leader's history is accepted before anything it
 /// proposes), so the greatest common position bounds all common ones.
-pub(super) fn last_common(log: &Log, known: Position, runs: &[Run]) -> Position {
-    let common = |run: &Run| {
+pub(super) fn last_common(log: &Log, known: Position, runs: &[EpochRange]) -> Position {
+    let common = |run: &EpochRange| {
         // The last entry of `log` whose index and epoch are both at most those of the run's end.
         let Position { index, epoch } = log.last_at_most(run.last, run.epoch);
         (epoch == run.epoch && (run.first..=run.last).contains(&index)).then_some(Position { epoch, index })

@@ -21,9 +21,9 @@ impl ScriptFormat for Zab {
             ZabMsg::NewEpoch { epoch, lifted } => {
                 format!("NEWEPOCH epoch={}{}", epoch.0, if *lifted { " lifted" } else { "" })
             }
-            ZabMsg::AckEpoch { epoch, promised, claim, .. } => {
+            ZabMsg::AckEpoch { epoch, promised, summary, .. } => {
                 let not = if *promised { "" } else { " unpromised" };
-                format!("ACK-E epoch={}{not} current={} last={}", epoch.0, claim.current.0, place(claim.last))
+                format!("ACK-E epoch={}{not} current={} last={}", epoch.0, summary.current.0, place(summary.last))
             }
             ZabMsg::Outdated { accepted } => format!("Outdated accepted={}", accepted.0),
             ZabMsg::Pull { epoch, after, .. } => format!("Pull epoch={} after={}", epoch.0, place(*after)),

@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use triune_consensus::paxos::{Paxos, PaxosMsg};
 use triune_consensus::raft::{Raft, RaftMsg};
 use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig};
-use triune_consensus::zab::{Claim, SyncId, Zab, ZabMsg};
+use triune_consensus::zab::{HistorySummary, SyncId, Zab, ZabMsg};
 use triune_consensus::{
-    Config, ConfigEntry, Configuration, Entry, Epoch, Index, Position, Protocol, QuorumSystem, Recovered, Run, Wire,
-    Zone, frame_group,
+    Config, ConfigEntry, Configuration, Entry, Epoch, EpochRange, Index, Position, Protocol, QuorumSystem, Recovered,
+    Wire, Zone, frame_group,
 };
 use triune_member::ProtocolKind;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -52,9 +52,15 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let prev = Position::new(1, 1);
     let entry = Entry { position: prev, kind: 0, head: PAYLOAD.into(), sections: vec![PAYLOAD.into()] };
     let entries = || vec![entry.clone(); 2];
-    let claim = Claim { runs: vec![run(1, 4)], configs: vec![(Index(1), weighted())], ..Claim::default() };
-    let ack =
-        ZabMsg::AckEpoch { epoch, sync: SyncId::default(), promised: true, repairing: Index(1), claim: claim.into() };
+    let summary =
+        HistorySummary { runs: vec![run(1, 4)], configs: vec![(Index(1), weighted())], ..HistorySummary::default() };
+    let ack = ZabMsg::AckEpoch {
+        epoch,
+        sync: SyncId::default(),
+        promised: true,
+        repairing: Index(1),
+        summary: summary.into(),
+    };
     let mut seeds = vec![
         with_selector(0, encode(&RaftMsg::Suffix { term: epoch, last: prev, ctx: 1, prev, entries: entries() })),
         with_selector(1, encode(&PaxosMsg::Decided { prev, decided: Index(1), entries: entries() })),
@@ -127,8 +133,8 @@ fn config() -> Config {
     Config::new(GroupId(0), NodeId(1), 1)
 }
 
-const fn run(first: u64, last: u64) -> Run {
-    Run { epoch: Epoch(1), first: Index(first), last: Index(last) }
+const fn run(first: u64, last: u64) -> EpochRange {
+    EpochRange { epoch: Epoch(1), first: Index(first), last: Index(last) }
 }
 
 struct Stateless;

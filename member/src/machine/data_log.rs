@@ -9,7 +9,7 @@
 
 use bytes::{Buf as _, Bytes};
 use triune_consensus::{Position, Recovered};
-use triune_storage::{Run, StreamBatch, StreamId};
+use triune_storage::{EpochRange, StreamBatch, StreamId};
 use triune_transport::{GroupId, NodeId};
 
 /// The replica that a data group's log on this disk belongs to.
@@ -102,7 +102,7 @@ impl DataLog {
         for Position { epoch, index } in batch.entries.iter().map(|entry| entry.position) {
             match log.runs.last_mut() {
                 Some(run) if run.epoch == epoch && run.last.next() == index => run.last = index,
-                _ => log.runs.push(Run { epoch, first: index, last: index }),
+                _ => log.runs.push(EpochRange { epoch, first: index, last: index }),
             }
         }
         if batch.state.is_some() {

@@ -15,7 +15,7 @@ use triune_member::format::applied_state::applied_mark;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
 use triune_member::{ClusterVersion, Protocols, StoreList};
-use triune_storage::{Run, StreamBatch};
+use triune_storage::{EpochRange, StreamBatch};
 use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
@@ -700,12 +700,12 @@ impl Disk {
 
 impl Stream {
     fn recovered(&self) -> Recovered {
-        let mut runs: Vec<Run> = Vec::new();
+        let mut runs: Vec<EpochRange> = Vec::new();
         for entry in &self.log {
             let Position { epoch, index } = entry.position;
             match runs.last_mut() {
                 Some(run) if run.epoch == epoch => run.last = index,
-                _ => runs.push(Run { epoch, first: index, last: index }),
+                _ => runs.push(EpochRange { epoch, first: index, last: index }),
             }
         }
         Recovered { state: self.state.clone(), base: self.base, runs, last_seq: self.seq, ..Recovered::default() }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::{decode_length_delimiter, encode_length_delimiter};
 
 use super::blob::Blobs;
-use super::manifest::{OWN_TABLE, Run};
+use super::manifest::{OWN_TABLE, SortedRun};
 use crate::{StoreBatch, StoreError, StoreView, Table};
 
 /// A key, and its value unless it is deleted.
@@ -42,7 +42,7 @@ impl Value<'_> {
 /// Appends rows to a run. Their keys must ascend.
 pub(super) struct Writer<'a> {
     prefix: Prefix,
-    run: &'a mut Run,
+    run: &'a mut SortedRun,
     /// Then a deletion has nothing to hide.
     is_oldest: bool,
     block_bytes: usize,
@@ -52,7 +52,7 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(table: Table, run: &'a mut Run, is_oldest: bool, block_bytes: usize) -> Self {
+    pub(super) fn new(table: Table, run: &'a mut SortedRun, is_oldest: bool, block_bytes: usize) -> Self {
         let prefix = prefix(table, run);
         Self { prefix, run, is_oldest, block_bytes, block: Vec::new(), last_key: 0..0, blocks: Vec::new() }
     }
@@ -123,7 +123,7 @@ struct Span {
 
 impl Cursor {
     /// It has no row before the first [`Self::seek`].
-    pub(super) fn new(table: Table, run: &Run) -> Self {
+    pub(super) fn new(table: Table, run: &SortedRun) -> Self {
         Self { prefix: prefix(table, run), loaded_for: None, block: Vec::new(), spans: Vec::new(), at: 0, passed: None }
     }
 
@@ -241,7 +241,7 @@ impl Span {
 /// The table and the run's id, big-endian.
 type Prefix = [u8; 9];
 
-fn prefix(table: Table, run: &Run) -> Prefix {
+fn prefix(table: Table, run: &SortedRun) -> Prefix {
     let mut prefix = [table.0; 9];
     prefix[1..].copy_from_slice(&run.id.to_be_bytes());
     prefix

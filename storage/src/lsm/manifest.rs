@@ -16,7 +16,7 @@ pub(super) const OWN_TABLE: Table = Table(0);
 pub(super) struct Manifest {
     /// Oldest first.
     #[prost(message, repeated, tag = "1")]
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
     /// The last id that a run or a value with blobs has got.
     #[prost(uint64, tag = "2")]
     last_id: u64,
@@ -27,7 +27,7 @@ pub(super) struct Manifest {
 
 /// The counts are those of all rows that were written to it, even if a merge has taken some.
 #[derive(Clone, Message)]
-pub(super) struct Run {
+pub(super) struct SortedRun {
     #[prost(uint64, tag = "1")]
     pub(super) id: u64,
     /// The size of its blocks, and of the blobs that they refer to.
@@ -54,7 +54,7 @@ impl Manifest {
         (OWN_TABLE, vec![table.0].into(), Some(self.encode_to_vec().into()))
     }
 
-    pub(super) fn runs(&self) -> &[Run] {
+    pub(super) fn runs(&self) -> &[SortedRun] {
         &self.runs
     }
 
@@ -62,16 +62,16 @@ impl Manifest {
         self.runs.len()
     }
 
-    pub(super) fn run_mut(&mut self, at: usize) -> &mut Run {
+    pub(super) fn run_mut(&mut self, at: usize) -> &mut SortedRun {
         self.runs.get_mut(at).expect("the manifest has given this place")
     }
 
-    pub(super) fn inputs(&self, at: usize) -> &[Run] {
+    pub(super) fn inputs(&self, at: usize) -> &[SortedRun] {
         self.runs.get(at).and_then(|run| self.runs.get(at + 1..=at + run.inputs as usize)).unwrap_or_default()
     }
 
     /// The runs that are newer than the inputs of the merge into `at`, and consist mostly of deletions.
-    pub(super) fn later_deletions(&self, at: usize) -> impl Iterator<Item = &Run> {
+    pub(super) fn later_deletions(&self, at: usize) -> impl Iterator<Item = &SortedRun> {
         self.runs.iter().skip(at + 1 + self.inputs(at).len()).filter(|run| run.deletions > run.rows / 2)
     }
 
@@ -80,7 +80,7 @@ impl Manifest {
     }
 
     /// The newest run, unless a merge reads it.
-    pub(super) fn newest_at_rest(&self) -> Option<&Run> {
+    pub(super) fn newest_at_rest(&self) -> Option<&SortedRun> {
         self.runs.last().filter(|_| self.merges_end() < self.len())
     }
 
@@ -122,7 +122,7 @@ impl Manifest {
         }
         let id = self.next_id();
         let inputs = (self.len() - at) as u32;
-        self.runs.insert(at, Run { id, inputs, ..Run::default() });
+        self.runs.insert(at, SortedRun { id, inputs, ..SortedRun::default() });
     }
 
     /// The place after the last run that takes part in a merge.
@@ -135,7 +135,7 @@ impl Manifest {
     /// sample shows that too much is live for that.
     fn wastes_space(&self, block_bytes: u64) -> bool {
         let Some((oldest, newer)) = self.runs.split_first() else { return false };
-        let sum = |of: fn(&Run) -> u64| newer.iter().map(of).fold(0, u64::saturating_add);
+        let sum = |of: fn(&SortedRun) -> u64| newer.iter().map(of).fold(0, u64::saturating_add);
         // A deletion is short, but frees a whole row.
         let deleted = sum(|run| run.deletions).saturating_mul(oldest.bytes / oldest.rows.max(1));
         let newer_bytes = sum(|run| run.bytes);

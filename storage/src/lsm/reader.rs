@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::block::{Cursor, Row, Value};
-use super::manifest::{Manifest, Run};
+use super::manifest::{Manifest, SortedRun};
 use crate::{KeyRange, StoreBatch, StoreError, StoreView, Table};
 
 /// Yields the newest row of each key, in the order of the keys.
@@ -24,13 +24,13 @@ pub(super) struct Reader {
 
 impl Reader {
     /// `runs` are oldest first.
-    fn new(table: Table, runs: &[Run]) -> Self {
+    fn new(table: Table, runs: &[SortedRun]) -> Self {
         let cursors = runs.iter().rev().map(|run| Cursor::new(table, run)).collect();
         Self { cursors, order: Vec::new(), key: Vec::new() }
     }
 
     /// For a merge, which ends with [`Self::remove_consumed`].
-    pub(super) fn consuming(table: Table, runs: &[Run]) -> Self {
+    pub(super) fn consuming(table: Table, runs: &[SortedRun]) -> Self {
         let mut reader = Self::new(table, runs);
         reader.cursors.iter_mut().for_each(|cursor| cursor.passed = Some(Vec::new()));
         reader

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use super::format::Salt;
 use super::types::Hole;
-use crate::{DiskFile, Epoch, Index, Position, Run, StreamId};
+use crate::{DiskFile, Epoch, EpochRange, Index, Position, StreamId};
 
 /// An open segment file. It is not reused while an `Arc` of it exists.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub(super) struct StreamLog {
     /// The position up to which entries are released.
     pub(super) base: Position,
     slots: VecDeque<Slot>,
-    runs: VecDeque<Run>,
+    runs: VecDeque<EpochRange>,
     holes: Vec<Hole>,
     /// The number of indexes in `holes`.
     hole_count: u64,
@@ -94,7 +94,7 @@ impl StreamLog {
         begun.map(|hole| hole.last.min(index).0 - hole.first.0 + 1).sum()
     }
 
-    pub(super) fn runs(&self) -> impl Iterator<Item = Run> + '_ {
+    pub(super) fn runs(&self) -> impl Iterator<Item = EpochRange> + '_ {
         self.runs.iter().copied()
     }
 
@@ -108,7 +108,7 @@ impl StreamLog {
         self.slots.push_back(slot);
         match self.runs.back_mut() {
             Some(run) if run.epoch == epoch && run.last.next() == index => run.last = index,
-            _ => self.runs.push_back(Run { epoch, first: index, last: index }),
+            _ => self.runs.push_back(EpochRange { epoch, first: index, last: index }),
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
         log.truncate_from(Index(6));
         assert_eq!(log.last(), Position::new(2, 5));
         log.release(Position::new(1, 2));
-        let run = |epoch, first, last| Run { epoch: Epoch(epoch), first: Index(first), last: Index(last) };
+        let run = |epoch, first, last| EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) };
         assert_eq!(log.runs().collect::<Vec<_>>(), vec![run(1, 3, 3), run(2, 4, 5)]);
         assert_eq!(log.position(Index(4)), Position::new(2, 4));
         log.push_holes(Index(7));

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{DiskError, Epoch, Index, IoSeq, Position, Run, StreamId};
+use crate::{DiskError, Epoch, EpochRange, Index, IoSeq, Position, StreamId};
 
 /// How a [`Wal`](crate::Wal) is laid out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub struct RecoveredStream {
     /// The last entry, or `base` when there is none. A hole may be the last.
     pub last: Position,
     /// The intact entries, by epoch and in ascending order. They do not cover the holes.
-    pub runs: Vec<Run>,
+    pub runs: Vec<EpochRange>,
     /// Entries that existed and are lost, ascending. Never treat them as missing.
     pub holes: Vec<Hole>,
     /// A damaged batch may have contained an entire write of this stream.

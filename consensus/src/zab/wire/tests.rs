@@ -42,13 +42,13 @@ fn with_entries() -> impl Strategy<Value = ZabMsg> {
     })
 }
 
-fn claim() -> impl Strategy<Value = ZabMsg> {
+fn ack_epoch() -> impl Strategy<Value = ZabMsg> {
     let runs = prop::collection::vec((0..9_u64, 1..9_u64), 0..6);
     (position(), runs, sync(), (any::<bool>(), 0..3_u64), prop::collection::vec(config(), 1..3)).prop_map(
         |(committed, runs, sync, (promised, repairing), configs)| {
             let mut last = committed;
             let runs = runs.into_iter().map(|(later, more)| {
-                let run = Run {
+                let run = EpochRange {
                     epoch: Epoch(last.epoch.0 + later),
                     first: last.index.next(),
                     last: Index(last.index.0 + more),
@@ -56,15 +56,15 @@ fn claim() -> impl Strategy<Value = ZabMsg> {
                 last = Position { epoch: run.epoch, index: run.last };
                 run
             });
-            let runs: Vec<Run> = runs.collect();
+            let runs: Vec<EpochRange> = runs.collect();
             let configs = configs.into_iter().zip(3..).map(|(config, at)| (Index(at), config)).collect();
-            let claim = Claim { current: last.epoch, last, committed, runs, configs };
+            let summary = HistorySummary { current: last.epoch, last, committed, runs, configs };
             ZabMsg::AckEpoch {
                 epoch: last.epoch.next(),
                 sync,
                 promised,
                 repairing: Index(repairing),
-                claim: Box::new(claim),
+                summary: Box::new(summary),
             }
         },
     )
@@ -111,7 +111,7 @@ fn small() -> impl Strategy<Value = ZabMsg> {
 }
 
 fn any_message() -> impl Strategy<Value = ZabMsg> {
-    prop_oneof![with_entries(), claim(), offer(), small()]
+    prop_oneof![with_entries(), ack_epoch(), offer(), small()]
 }
 
 fn encoded(msg: &ZabMsg) -> Bytes {

@@ -18,9 +18,11 @@
 //!
 //! | folder | contents |
 //! |---|---|
-//! | `model/` | Redis in memory: `Parser`, [`Command`], `Keyspace`, values, RDB, Lua, and the [`local`] cache |
+//! | `model/` | Redis in memory: `Parser`, [`Command`], `Keyspace`, values, RDB, and the [`local`] cache |
 //! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
-//! | `memory/` | the memory class: the owner of each group's values, and the way to it |
+//! | `messages/` | the types that the directories below exchange, within a member and between members |
+//! | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
+//! | `leader/` | what a group's leader serves outside the log: memory databases, pub/sub, script scheduling |
 //! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
 //! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
 //!
@@ -61,10 +63,12 @@
 )]
 
 mod api;
-mod memory;
+mod leader;
+mod messages;
 #[cfg(feature = "server")]
 pub mod migrate;
 mod model;
+mod scripting;
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -77,7 +81,7 @@ pub mod acl {
 
 #[cfg(feature = "server")]
 pub use api::{config, service};
-pub use memory::messages::{Load, Mode, SourceEvent, SourceValue};
+pub use messages::{Load, Mode, SourceEvent, SourceValue};
 pub use model::bindings::Bindings;
 pub use model::classes::{Class, Classes, DATABASES};
 pub(crate) use model::command::Call;

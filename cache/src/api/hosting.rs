@@ -15,7 +15,7 @@ use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
 use crate::Policy;
 use crate::api::server::{DurableRequest, DurableResult, Input, LeaseKind, Member};
-use crate::memory::messages::TxnId;
+use crate::messages::TxnId;
 use crate::model::error::LOADING;
 use crate::model::partition::StepResult;
 use crate::store::txn::Txn;

@@ -6,7 +6,7 @@
 //! | path | contents |
 //! |---|---|
 //! | `clients/` | connections, the server's own commands, publish and subscribe |
-//! | `server/` | the pure state machine that joins the clients to `memory/` |
+//! | `server/` | the pure state machine that joins the clients to `leader/` |
 //! | `hosting.rs` | translates between that machine and the member (feature `replicated`) |
 //! | `service/` | the thread and the sockets that run it (feature `server`) |
 //! | `config.rs` | the settings of the service (feature `server`) |

@@ -15,7 +15,6 @@
 //! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys show keys of another store |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
-//! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
 //! | `acl/` | what a user may do |
 //! | `waiters.rs`, `prefetch.rs` | the queues of blocked commands, and the look-ahead in a pipeline |
 
@@ -38,8 +37,6 @@ pub(crate) mod publication;
 pub(crate) mod rdb;
 pub(crate) mod resp;
 mod s3fifo;
-#[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
-pub(crate) mod script;
 pub(crate) mod slot;
 pub(crate) mod table;
 pub(crate) mod value;

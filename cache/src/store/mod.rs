@@ -1,7 +1,7 @@
 //! The durable class: a keyspace that is driven by a replicated log.
 //!
 //! The *durable class* is the Redis databases whose writes go through the log. The others form the *memory class*,
-//! whose values only a leader holds (`memory/`). A *group* is one replicated log, with a part of the hash slots.
+//! whose values only a leader holds (`leader/`). A *group* is one replicated log, with a part of the hash slots.
 //!
 //! | folder | contents |
 //! |---|---|

@@ -10,6 +10,7 @@ mod commands;
 mod commits;
 mod failover;
 mod fills;
+mod group_commit;
 mod hot_keys;
 #[cfg(feature = "server")]
 mod import;
@@ -19,7 +20,6 @@ mod read_through;
 #[cfg(feature = "lua")]
 mod scripts;
 mod seeds;
-mod sharing;
 mod slots;
 mod streams;
 mod tracking;

@@ -7,7 +7,7 @@
 //! The commands behind an early end are sent again, and logged again. The limit therefore falls to what the last batch
 //! has achieved, and doubles with each complete one. That keeps the waste in proportion to the work.
 
-use super::sharing::BATCH_BYTES_MAX;
+use super::group_commit::BATCH_BYTES_MAX;
 use crate::store::durable::SHORT_PIPELINE_COMMANDS;
 
 /// The most commands in a batch. The most bytes follow from that.

@@ -11,7 +11,7 @@
 //!                     └─ is answered ─────────────────────────▶ leaves
 //! ```
 //! Waiters are signalled oldest first, and as many at once as there are elements. At the leader their attempts share
-//! one log entry (`sharing`). There are three occasions:
+//! one log entry (`group_commit`). There are three occasions:
 //!
 //! - A client of the leader sends a push. The waiters become its *riders*: their attempts follow the push in its own
 //!   entry. This is a guess, because the push may fail. A rider that finds nothing sleeps again and keeps its place.
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::{Blocking, Progress};
-use crate::memory::messages::{ConnectionId, Reply};
+use crate::messages::{ConnectionId, Reply};
 use crate::model::waiters::{Key, Rivals, WaitQueue};
 use crate::{Batch, Call, Command, Protocol, ReadyKey};
 
@@ -50,7 +50,7 @@ impl Clients {
     }
 
     /// Returns the sleeping waiters for which the batch is likely to bring an element. Signal them once the batch waits
-    /// in `sharing`, so that they join its entry.
+    /// in `group_commit`, so that they join its entry.
     pub(super) fn riders_of(&self, batch: &Batch) -> Vec<ConnectionId> {
         let mut riders = Vec::new();
         if self.durable_waiters.is_empty() {

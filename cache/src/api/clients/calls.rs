@@ -20,12 +20,12 @@ use triune_transport::{GroupId, Nanos};
 use super::Clients;
 use super::batch_limit::BatchLimit;
 use super::connection::Connection;
+use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
 use super::progress::{PendingCommand, Progress, Sent, Stop};
-use super::sharing::{Access, BATCH_BYTES_MAX, Kind, Part};
-use crate::memory::messages::{
+use crate::leader::owner::Effect;
+use crate::messages::{
     Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
-use crate::memory::owner::Effect;
 use crate::model::error::LOADING;
 use crate::{Batch, Class};
 
@@ -83,7 +83,7 @@ impl Clients {
         let group = conn.pending.group;
         let commands = conn.pending.pipeline.len();
         match request {
-            // `sharing` joins the requests of several connections into one.
+            // `group_commit` joins the requests of several connections into one.
             DurableRequest::Write(mut batch) if may_share => {
                 let riders = self.riders_of(&batch);
                 let part =
@@ -113,7 +113,7 @@ impl Clients {
     /// Whether the writes of different connections to this group may share a log entry.
     ///
     /// Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
-    /// its clients has hung up. The other clients would lose their writes (invariant 3 of `sharing`).
+    /// its clients has hung up. The other clients would lose their writes (invariant 3 of `group_commit`).
     pub(super) fn shares_writes(&self, group: GroupId) -> bool {
         self.router.by_group[group].leader == Some(self.router.settings.node)
     }

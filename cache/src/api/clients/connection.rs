@@ -14,7 +14,7 @@ use super::ANONYMOUS_BYTES_MAX;
 use super::batch_limit::BatchLimit;
 use super::login::Login;
 use super::progress::{PendingCommand, Progress, UnknownWrites};
-use crate::memory::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
+use crate::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
 use crate::{Batch, Class, Classes, Command, Parser, Protocol, Splices, Writer};

@@ -25,11 +25,11 @@ use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
+use super::group_commit::{BATCH_BYTES_MAX, Sharing};
 use super::progress::{Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
-use super::sharing::{BATCH_BYTES_MAX, Sharing};
-use crate::memory::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
-use crate::memory::router::Node;
+use crate::leader::router::Node;
+use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::queues_of;
 use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
@@ -353,7 +353,7 @@ impl Clients {
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
     }
 
-    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `sharing`
+    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `group_commit`
     /// does.
     pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.

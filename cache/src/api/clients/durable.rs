@@ -9,7 +9,7 @@ use std::mem;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;
-use crate::memory::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
+use crate::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
 use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
 
 impl Clients {

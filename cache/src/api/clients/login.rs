@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use triune_transport::Nanos;
 
-use crate::memory::messages::Client;
+use crate::messages::Client;
 use crate::model::acl::{DEFAULT_USER, Denial, PackedRules, Subject, User, Users};
 use crate::{Command, Flags};
 

@@ -19,9 +19,9 @@ use bytes::BytesMut;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Progress;
-use crate::memory::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
-use crate::memory::owner::Owner;
-use crate::memory::router::EVICTED_PART;
+use crate::leader::owner::Owner;
+use crate::leader::router::EVICTED_PART;
+use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
 use crate::store::txn::Watched;
 use crate::{Parser, Splices};
 

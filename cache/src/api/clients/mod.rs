@@ -8,7 +8,7 @@
 //!                    ┌─ connection and server commands: answered here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
 //!                    │                └─ job ─ link ─▶ the owner on another member
-//!                    ├─ durable class ─ `sharing` ─ Effect::Durable ─▶ the log
+//!                    ├─ durable class ─ `group_commit` ─ Effect::Durable ─▶ the log
 //!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
 //! ```
 //!
@@ -27,6 +27,7 @@ mod commands;
 mod connection;
 mod dispatch;
 mod durable;
+mod group_commit;
 mod login;
 mod memory;
 mod near;
@@ -35,7 +36,6 @@ mod progress;
 mod pubsub;
 mod route;
 mod scripts;
-mod sharing;
 mod tracking;
 mod transactions;
 
@@ -48,18 +48,18 @@ use self::activity::Activity;
 pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
+use self::group_commit::Sharing;
 use self::login::Login;
 use self::near::Copies;
 use self::progress::Progress;
 use self::scripts::KnownScripts;
-use self::sharing::Sharing;
 use self::tracking::Tracking;
 use crate::Splices;
-use crate::memory::messages::{
+use crate::leader::owner::{Effect, Owner};
+use crate::leader::router::Router;
+use crate::messages::{
     Assignment, Capacities, Client, Clock, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
 };
-use crate::memory::owner::{Effect, Owner};
-use crate::memory::router::Router;
 use crate::model::acl::Users;
 use crate::model::waiters::Waiters;
 

@@ -23,8 +23,8 @@ use bytes::Bytes;
 use triune_transport::Nanos;
 
 use super::connection::Connection;
-use crate::memory::messages::{NearCopyRequest, REQUEST_BYTES_MAX, ToOwner, lendable_key};
-use crate::memory::router::Router;
+use crate::leader::router::Router;
+use crate::messages::{NearCopyRequest, REQUEST_BYTES_MAX, ToOwner, lendable_key};
 use crate::model::hash::Hasher;
 use crate::{Batch, Command, Protocol, encode_request};
 

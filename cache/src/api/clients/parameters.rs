@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use crate::api::clients::INPUT_BYTES_MAX;
 use crate::api::clients::connection::Connection;
-use crate::memory::messages::{Mode, Settings};
+use crate::messages::{Mode, Settings};
 use crate::model::resp::BULK_BYTES_MAX;
 use crate::{Class, DATABASES, EventClasses, parse_int};
 

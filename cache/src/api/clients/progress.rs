@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use crate::memory::messages::{LogTimes, Reply, Report, UserResult};
+use crate::messages::{LogTimes, Reply, Report, UserResult};
 use crate::{Batch, Class, Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.

@@ -18,12 +18,12 @@ use super::connection::Connection;
 use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
 use crate::Writer;
-use crate::memory::messages::{
+use crate::leader::owner::Effect;
+use crate::leader::router::Node;
+use crate::messages::{
     Boundary, BoundaryKind, ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching,
     publications,
 };
-use crate::memory::owner::Effect;
-use crate::memory::router::Node;
 use crate::model::keyspace;
 
 impl Clients {

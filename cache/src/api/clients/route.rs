@@ -7,7 +7,7 @@
 use triune_transport::GroupId;
 
 use super::connection::Connection;
-use crate::memory::messages::{FIRST, Mode};
+use crate::messages::{FIRST, Mode};
 use crate::model::partition::SlotMap;
 use crate::{Class, Command, parse_int, slot};
 

@@ -21,14 +21,14 @@ use super::connection::{Connection, Multi};
 use super::login::Login;
 use super::progress::{Attempts, Progress, Sent, Stop};
 use super::route::Route;
-use crate::memory::messages::{
+use crate::messages::{
     Action, Client, ConnectionId, Context, FIRST, Job, Mode, Notice, Reply, Report, SUSPECT_AFTER, Status, ToOwner,
     for_each_command, named_scripts,
 };
-use crate::memory::owner::Question;
 use crate::model::acl::PackedRules;
 use crate::model::command::slices;
-use crate::model::script::{SOURCE_BYTES_MAX, Sources, sha1};
+use crate::scripting::Question;
+use crate::scripting::runtime::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::store::txn::Scripts;
 use crate::{Batch, Class, Command, Flags, Parser, encode_request};
 

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
-use crate::memory::messages::{ConnectionId, DurableResult, LogTimes, Member, SourceEvent, TxnId, UserResult};
-use crate::memory::owner::{Round, ScriptHost};
+use crate::messages::{ConnectionId, DurableResult, LogTimes, Member, SourceEvent, TxnId, UserResult};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
 use crate::model::publication::Publication;
+use crate::scripting::{Round, ScriptHost};
 use crate::store::txn::Txn;
 use crate::{ChangedKeys, ReadyKey};
 

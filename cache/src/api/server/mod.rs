@@ -9,9 +9,9 @@
 //! | object | folder | state |
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
-//! | `Router` | `memory/router/` | leaders, slots and links |
-//! | `Owner` | `memory/owner/` | one group's values, key locks and rounds of scripts, for one term |
-//! | `Transfers` | `memory/transfer/` | values on their way from one owner to another |
+//! | `Router` | `leader/router/` | leaders, slots and links |
+//! | `Owner` | `leader/owner/` | one group's values, key locks and rounds of scripts, for one term |
+//! | `Transfers` | `leader/transfer/` | values on their way from one owner to another |
 //!
 //! A *group* is one replicated log. Databases of the *durable class* go through it. Those of the *memory class* exist
 //! only at the group's leader, their *owner*. Other members send the owner *jobs*, which are batches of commands, over
@@ -30,16 +30,17 @@ use triune_transport::Nanos;
 pub use self::input::Input;
 use crate::api::clients::Clients;
 pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
-pub(crate) use crate::memory::messages::Departure;
-use crate::memory::messages::TICK;
-pub use crate::memory::messages::{
+use crate::leader::owner::Owner;
+pub use crate::leader::owner::{Effect, LeaseKind};
+use crate::leader::router::Router;
+use crate::leader::transfer::Transfers;
+pub(crate) use crate::messages::Departure;
+use crate::messages::TICK;
+pub use crate::messages::{
     Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
     LogTimes, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
-use crate::memory::owner::Owner;
-pub use crate::memory::owner::{Effect, LeaseKind, Question, Round, ScriptHost};
-use crate::memory::router::Router;
-use crate::memory::transfer::Transfers;
+pub use crate::scripting::{Question, Round, ScriptHost};
 use crate::{EventClasses, Splices, Stats};
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.

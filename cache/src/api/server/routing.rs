@@ -14,10 +14,11 @@ use tracing::debug;
 use triune_transport::{GroupId, NodeId};
 
 use super::Server;
-use crate::memory::messages::{Action, DurableResult, FIRST, Job, Notice, ToClients, ToOwner};
-use crate::memory::owner::{Owner, Round};
-use crate::memory::router::{Frame, Router};
+use crate::leader::owner::Owner;
+use crate::leader::router::{Frame, Router};
+use crate::messages::{Action, DurableResult, FIRST, Job, Notice, ToClients, ToOwner};
 use crate::model::partition::Ownership;
+use crate::scripting::Round;
 
 impl Server {
     /// Takes the group's current leader and term. If they are new, becomes the owner or opens a link to it.

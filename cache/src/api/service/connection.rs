@@ -27,7 +27,7 @@ use super::handle::Shared;
 use super::users::{UserFeed, subject_of};
 use crate::Splices;
 use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
-use crate::memory::messages::Mode;
+use crate::messages::Mode;
 
 /// What the tasks of the service's thread share.
 pub(super) struct Redis {

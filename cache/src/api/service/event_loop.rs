@@ -34,7 +34,7 @@ use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved};
 use crate::api::hosting::{self, SERVICE};
 use crate::api::server::{self, Effect, Input, Settings};
-use crate::memory::messages::{Mode, SourceEvent};
+use crate::messages::{Mode, SourceEvent};
 
 pub(super) struct EventLoop {
     redis: Rc<Redis>,

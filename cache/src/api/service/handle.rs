@@ -26,7 +26,7 @@ use super::commits::Commits;
 use crate::Stats;
 use crate::api::hosting;
 use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Reading};
-use crate::memory::messages::{Mode, SourceEvent};
+use crate::messages::{Mode, SourceEvent};
 use crate::model::partition::GROUPS_MAX;
 
 /// The way to one member's cache thread. A clone is cheap.

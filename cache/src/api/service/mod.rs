@@ -45,7 +45,7 @@ use self::handle::Port;
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
-use crate::memory::messages::{Load, Mode, SourceValue};
+use crate::messages::{Load, Mode, SourceValue};
 use crate::store::durable::RequestLimit;
 use crate::store::{CacheDecisions, CacheStore, Limits, limits};
 use crate::{Budget, Classes};

@@ -21,7 +21,7 @@
 //!    repeated, by any member and at any time.
 //! 3. The source keeps its durable keys until `Acquired`. An interrupted copy starts again.
 //!
-//! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `memory/transfer/` proposes them.
+//! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `leader/transfer/` proposes them.
 
 mod layout;
 mod map;

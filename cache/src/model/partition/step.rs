@@ -4,7 +4,7 @@
 //! databases that are not replicated. The *goal* is the slot map that the operator wants, and a *layout* is the current
 //! map with a version and the move in progress.
 //!
-//! The servers propose the steps (`memory/transfer/`), and every replica of the group applies them
+//! The servers propose the steps (`leader/transfer/`), and every replica of the group applies them
 //! (`store/durable/steps.rs`). A move copies its keys as a *stream* of [`Chunk`]s. Any step may be repeated.
 
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! Estimates how long work on a keyspace will take, before it starts.
 //!
-//! Replicas apply commands one after the other, so a long one holds up the log. `run.rs` asks for an estimate before
+//! Replicas apply commands one after the other, so a long one holds up the log. `execution.rs` asks for an estimate before
 //! each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A *row* is
 //! the saved form of a key or an element, and a *flush* writes the changed rows to disk. The first change in place
 //! *splits* a long string into many small rows (`model/keyspace/fragments.rs`).

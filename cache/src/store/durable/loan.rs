@@ -1,7 +1,7 @@
 //! Lends a replica's keyspace to the thread that runs Lua scripts.
 //!
 //! Scripts run in a *trial*: on the keyspace itself, with an undo log. Their write commands are then logged as a
-//! *commit* (`draft.rs`), which every replica applies, including this one.
+//! *commit* (`scripting/draft.rs`), which every replica applies, including this one.
 //!
 //! ```text
 //! replica ─ lend ─▶ on trial ─ end_trial ─▶ undone ─ reclaim ─▶ replica
@@ -117,7 +117,7 @@ impl Durable {
 }
 
 impl Loan {
-    pub(super) fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         self.0.digest
     }
 
@@ -125,13 +125,13 @@ impl Loan {
         self.0.number
     }
 
-    pub(super) fn clock_ms(&self) -> u64 {
+    pub(crate) fn clock_ms(&self) -> u64 {
         self.0.clock_ms
     }
 
     /// Calls `work` with the keyspace, or returns `None` if the trial is over. The replica may be waiting meanwhile, so
     /// `work` must be short.
-    pub(super) fn with<R>(&self, work: impl FnOnce(&mut Keyspace) -> R) -> Option<R> {
+    pub(crate) fn with<R>(&self, work: impl FnOnce(&mut Keyspace) -> R) -> Option<R> {
         if self.0.is_recalled.load(Relaxed) {
             return None;
         }

@@ -15,34 +15,32 @@
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
-//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and `draft.rs`.
+//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and `scripting/draft.rs`.
 //!
 //! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the *rows* that it hands out:
 //! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
 
 mod batch;
 mod cost;
-mod draft;
 mod excerpt;
+mod execution;
 mod loan;
 mod locked_keys;
-mod run;
+mod read_set;
 mod sections;
-mod speculation;
 mod steps;
 
 pub use batch::{Batch, End, Eviction, Replies, RequestLimit, Speculation};
 use bytes::Bytes;
 pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
-pub(crate) use cost::{KEY, cost_of, removal_cost};
-pub use draft::{Draft, Interruption};
+pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
+pub use execution::Run;
+pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow, command_seeds};
 use loan::Lent;
 pub use loan::Loan;
 pub(crate) use locked_keys::LockedKeys;
-pub use run::Run;
-pub(crate) use run::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow};
 pub use sections::Section;
 use steps::SlotRows;
 
@@ -470,7 +468,7 @@ impl Batch {
         while let Ok(Some(args)) = parser.parse(rest) {
             if let Ok(command) = Command::resolve(&args) {
                 if command.name == "select" {
-                    db = run::selected_db(&args, self).unwrap_or(db);
+                    db = execution::selected_db(&args, self).unwrap_or(db);
                 } else if !visit(Call { command, args: &args, db, now_ms, in_multi: self.multi }) {
                     break;
                 }

@@ -2,7 +2,7 @@
 //!
 //! A *batch* is the Redis commands of one entry. Without sections it has one database and one protocol, and a failed
 //! `WATCH` or a command that blocks ends all of it. With sections, each of them runs like a batch of its own, one after
-//! the other, and has its own result. `run.rs` runs them.
+//! the other, and has its own result. `execution.rs` runs them.
 //!
 //! ```text
 //! commands  │ LPUSH q x │ BRPOP q 0   │ INCR a  INCR b │ SET c 1     │

@@ -9,7 +9,7 @@ use triune_transport::Nanos;
 
 use crate::Command;
 use crate::api::clients::connection::Connection;
-use crate::memory::messages::LogTimes;
+use crate::messages::LogTimes;
 use crate::model::error::DISCARDED;
 
 /// Takes a server's reports about its commands. It runs between commands, so it must be quick.

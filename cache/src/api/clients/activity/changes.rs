@@ -5,7 +5,7 @@ use super::batches::ChangeKind;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::parameters::Parameter;
-use crate::memory::messages::Tally;
+use crate::messages::Tally;
 use crate::model::command::{slices, split_command};
 use crate::{Command, Parser};
 

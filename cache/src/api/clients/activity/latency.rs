@@ -6,7 +6,7 @@ use triune_transport::Nanos;
 
 use super::Activity;
 use crate::api::clients::progress::Stop;
-use crate::memory::router::Router;
+use crate::leader::router::Router;
 use crate::{Command, Flags, Writer};
 
 /// The commands that reached `latency-monitor-threshold`, by the name of their event.

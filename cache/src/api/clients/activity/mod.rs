@@ -28,7 +28,7 @@ use self::statistics::Statistics;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stage;
-use crate::memory::messages::{ConnectionId, LogTimes, Reply, Status};
+use crate::messages::{ConnectionId, LogTimes, Reply, Status};
 use crate::{Command, Parser, Protocol};
 
 /// What this member has recorded about commands.

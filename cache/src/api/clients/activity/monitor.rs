@@ -4,8 +4,8 @@ use super::redacted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::api::clients::{Clients, SUBSCRIBER_BYTES_MAX};
-use crate::memory::messages::Flow;
-use crate::memory::owner::Effect;
+use crate::leader::owner::Effect;
+use crate::messages::Flow;
 use crate::{Command, Flags};
 
 impl Clients {

@@ -5,7 +5,7 @@ use triune_transport::Nanos;
 use super::Answered;
 use crate::api::clients::connection::Connection;
 use crate::model::error::{DISCARDED, printable};
-use crate::model::script::sha1;
+use crate::scripting::runtime::sha1;
 
 /// Writes at most one warning in each [`INTERVAL`].
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::{Activity, Answered, redacted};
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::router::Router;
+use crate::leader::router::Router;
 use crate::{Flags, Protocol, Writer, parse_int};
 
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use std::ptr;
 use triune_transport::Nanos;
 
 use crate::Command;
-use crate::memory::messages::Tally;
+use crate::messages::Tally;
 
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {

@@ -8,7 +8,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::login::Login;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{UserRequest, UserResult};
+use crate::messages::{UserRequest, UserResult};
 use crate::model::acl::{DEFAULT_USER, Denial, Selector, Update, User, Users};
 use crate::model::command::Category;
 use crate::model::error::printable;

@@ -11,7 +11,7 @@ use super::{SYNTAX, keyword};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{Action, ClientListAnswer, ClientListQuery, ConnectionId, Flow, Mode};
+use crate::messages::{Action, ClientListAnswer, ClientListQuery, ConnectionId, Flow, Mode};
 use crate::model::error::printable;
 use crate::{Batch, Parser, encode_request, parse_int};
 

@@ -15,9 +15,9 @@ use crate::api::clients::connection::Connection;
 use crate::api::clients::parameters::{DURABLE_POLICY, PARAMETERS, Parameter};
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
-use crate::memory::messages::{Assignment, Settings, ToClients, ToOwner};
-use crate::memory::owner::Effect;
-use crate::memory::router::Router;
+use crate::leader::owner::Effect;
+use crate::leader::router::Router;
+use crate::messages::{Assignment, Settings, ToClients, ToOwner};
 use crate::model::error::{LOADING, printable};
 
 /// The values that `CONFIG SET` has given, by the parameter's first name.

@@ -9,7 +9,7 @@ use super::{SYNTAX, integer, keyword};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::{Connection, ReplyMode};
 use crate::api::clients::progress::{Blocking, Progress, Stop};
-use crate::memory::messages::{ConnectionId, Reply, ToOwner};
+use crate::messages::{ConnectionId, Reply, ToOwner};
 use crate::{Command, Protocol, parse_int};
 
 /// A `CLIENT PAUSE` in force.

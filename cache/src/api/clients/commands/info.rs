@@ -13,7 +13,7 @@ use super::{REDIS_VERSION, integer_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{Action, DurableRequest, FIRST, Kind, Mode, Reply, Usage};
+use crate::messages::{Action, DurableRequest, FIRST, Kind, Mode, Reply, Usage};
 use crate::{Batch, Class, DATABASES};
 
 /// What `INFO` remembers between its calls.

@@ -26,7 +26,7 @@ pub(crate) use self::info::Figures;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;
-use crate::memory::messages::{Kind, Mode};
+use crate::messages::{Kind, Mode};
 use crate::model::error::printable;
 use crate::{Command, Writer, parse_int};
 

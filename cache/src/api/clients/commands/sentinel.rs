@@ -10,8 +10,8 @@ use super::text_field;
 use crate::Writer;
 use crate::api::clients::SENTINEL_SERVICE;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{FIRST, Mode};
-use crate::memory::router::{Node, Router};
+use crate::leader::router::{Node, Router};
+use crate::messages::{FIRST, Mode};
 
 pub(super) fn run(router: &Router, subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
     let master = router.sentinel_master().filter(|_| operands.iter().all(|name| *name == SENTINEL_SERVICE.as_bytes()));

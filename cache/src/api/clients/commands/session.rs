@@ -9,7 +9,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::connection::{Connection, ReplyMode};
 use crate::api::clients::login::Login;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{Flow, Mode};
+use crate::messages::{Flow, Mode};
 use crate::model::acl::DEFAULT_USER;
 use crate::model::error::printable;
 use crate::{Class, Protocol, parse_int};

@@ -14,7 +14,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::api::clients::route::CROSS_SLOT;
-use crate::memory::messages::Reply;
+use crate::messages::Reply;
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
 use crate::model::partition::GROUPS_MAX;

@@ -9,7 +9,7 @@ use super::{Invalidation, Tracker, Tracking};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::ConnectionId;
+use crate::messages::ConnectionId;
 use crate::model::families::args::keyword;
 use crate::model::hash::Hasher;
 use crate::{Error, parse_int};

@@ -33,7 +33,7 @@ use self::resume::History;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
-use crate::memory::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
+use crate::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
 /// The trackers of this member, and what they have read.

@@ -16,7 +16,7 @@ use super::{Invalidation, Tracking, may_see};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::memory::messages::{Flow, TrackerId};
+use crate::messages::{Flow, TrackerId};
 use crate::model::hash::Hasher;
 use crate::parse_int;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::memory::messages::TrackerId;
+use crate::messages::TrackerId;
 
 #[derive(Debug, Default)]
 pub(super) struct Table {

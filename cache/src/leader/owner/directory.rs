@@ -1,0 +1,153 @@
+//! The owner's record of the members that may have a near copy of a key. It ignores the database number, so a change of
+//! a key also recalls the keys of that name in other databases.
+//!
+//! The *owner* is the leader that holds the key in memory. A *near copy* is the reply to a frequent read, which another
+//! member may reuse for a short time. A key is *lent* until its copies expire. A *recall* asks the members to drop them
+//! earlier. If a key changes while it is lent, the owner stops serving until the copies are gone. `coherence.rs` calls
+//! this file, and `api/clients/near.rs` describes the protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use triune_transport::{Nanos, NodeId};
+
+use crate::messages::{Recall, ToClients};
+
+#[derive(Debug, Default)]
+pub(crate) struct Directory {
+    /// For each lent key, the members that have a copy, and when the latest copy ends.
+    lent: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
+    /// The keys that are being recalled, by the end of their copies.
+    recalls: BTreeSet<(Nanos, Bytes)>,
+    /// Whether a key has changed before its recall was answered.
+    has_stale_copy: bool,
+    /// Until this time, copies of an earlier owner may exist.
+    inherited_until: Option<Nanos>,
+    /// The messages to send. Each goes to the part of a member that serves its client connections.
+    pub(super) outbox: Vec<(NodeId, ToClients)>,
+}
+
+impl Directory {
+    /// Until `inherited_until`, the directory counts as stale, because it does not know what earlier owners have lent.
+    pub(super) fn new(inherited_until: Option<Nanos>) -> Self {
+        Self { inherited_until, has_stale_copy: inherited_until.is_some(), ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lent.is_empty()
+    }
+
+    /// Whether every copy equals the owner's value.
+    pub(super) fn is_coherent(&self) -> bool {
+        !self.has_stale_copy
+    }
+
+    /// Whether a further copy may be lent. Nothing is lent during a recall. Otherwise a write to several keys could
+    /// starve, because one key would be lent again while it waits for another.
+    pub(super) fn may_lend(&self) -> bool {
+        self.recalls.is_empty() && self.lent.len() < KEYS_MAX
+    }
+
+    /// Records that `node` has a copy. `until` is the current time plus the lifetime of a copy, so it is the latest
+    /// end.
+    pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
+        assert!(self.recalls.is_empty(), "a recalled copy is not extended");
+        let (holders, latest) = self.lent.entry(Bytes::copy_from_slice(key)).or_default();
+        holders.insert(node);
+        *latest = until;
+    }
+
+    /// Starts a recall, unless one is under way. Returns whether the key may still have a copy.
+    pub(super) fn recall(&mut self, key: &[u8], now: Nanos) -> bool {
+        let Some((key, (holders, until))) = self.lent.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
+            return false;
+        };
+        let is_new = self.recalls.insert((*until, key.clone()));
+        if is_new {
+            let recall = Recall { key: key.clone(), until_ns: until.0 };
+            self.outbox.extend(holders.iter().map(|node| (*node, ToClients::Recall(recall.clone()))));
+        }
+        true
+    }
+
+    /// Recalls a key that has changed already, or all keys for `None`. The owner stops serving until the copies are
+    /// gone.
+    pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
+        match key {
+            // Time 0 makes every copy that is still listed count as valid, so no clock is needed here.
+            Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
+            None => {
+                for key in self.lent.keys().cloned().collect::<Vec<_>>() {
+                    self.invalidate(Some(&key));
+                }
+            }
+        }
+    }
+
+    /// Records that `node` has dropped its copies of a key. An answer to an earlier recall is ignored.
+    pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
+        let Some((holders, _)) = self.lent.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
+        holders.remove(&node);
+        if holders.is_empty() {
+            self.lent.remove(&key);
+            self.recalls.remove(&(Nanos(until_ns), key));
+            // The directory does not record which recalled key has changed, so the flag lasts until all are back.
+            // `inherited_until` cannot be set here: until it ends, the owner does not serve, and so lends nothing.
+            if self.recalls.is_empty() {
+                self.has_stale_copy = false;
+            }
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Nanos) {
+        if self.inherited_until.is_some_and(|until| until <= now) {
+            self.inherited_until = None;
+        }
+        self.lent.retain(|_, (_, until)| now < *until);
+        self.recalls.retain(|(until, _)| now < *until);
+        let waits_for_nothing = self.next_deadline() == Nanos::MAX;
+        if waits_for_nothing {
+            self.has_stale_copy = false;
+        }
+    }
+
+    /// When a copy ends that the owner is waiting for. `Nanos::MAX` if it waits for none.
+    pub(super) fn next_deadline(&self) -> Nanos {
+        self.inherited_until.or(self.recalls.first().map(|(until, _)| *until)).unwrap_or(Nanos::MAX)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        for (until, key) in &self.recalls {
+            assert!(self.lent.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no copy");
+        }
+        assert!(self.is_coherent() || self.next_deadline() < Nanos::MAX, "the owner waits for a copy that never ends");
+    }
+}
+
+const KEYS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_answer_does_not_end_a_later_loan() {
+        let mut directory = Directory::default();
+        directory.lend(b"k", NodeId(1), Nanos(10));
+        directory.invalidate(None);
+        directory.expire(Nanos(10));
+        directory.lend(b"k", NodeId(1), Nanos(20));
+        directory.invalidate(None);
+        for (until_ns, is_coherent) in [(10, false), (20, true)] {
+            directory.on_returned(NodeId(1), Recall { key: "k".into(), until_ns });
+            assert_eq!(directory.is_coherent(), is_coherent);
+        }
+    }
+
+    #[test]
+    fn a_full_directory_lends_nothing() {
+        let mut directory = Directory::default();
+        (0..KEYS_MAX).for_each(|key| directory.lend(&key.to_le_bytes(), NodeId(1), Nanos(10)));
+        assert!(!directory.may_lend());
+    }
+}

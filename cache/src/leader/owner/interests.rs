@@ -1,0 +1,76 @@
+//! The owner's side of publish and subscribe: which member has how many subscribers for what.
+//!
+//! The *owner* is a group's leader. Members report each change of their counts to it. Every message passes through the
+//! owner, so all subscribers see the same order and `PUBLISH` can count them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use triune_transport::NodeId;
+
+use crate::messages::{Interest, Kind, Publication, Topic, matching};
+use crate::{Writer, glob_match};
+
+/// For each channel and pattern, the number of subscribers at each member.
+#[derive(Debug, Default)]
+pub(crate) struct Interests(BTreeMap<Topic, BTreeMap<NodeId, u32>>);
+
+impl Interests {
+    pub(super) fn set(&mut self, node: NodeId, interest: &Interest) {
+        // Copied, so that the name does not keep the link's buffer alive.
+        let topic = (interest.kind(), Bytes::copy_from_slice(&interest.name));
+        let counts = self.0.entry(topic.clone()).or_default();
+        counts.insert(node, interest.count);
+        counts.retain(|_, count| *count > 0);
+        if counts.is_empty() {
+            self.0.remove(&topic);
+        }
+    }
+
+    pub(super) fn remove_member(&mut self, node: NodeId) {
+        self.0.retain(|_, counts| {
+            counts.remove(&node);
+            !counts.is_empty()
+        });
+    }
+
+    pub(super) fn has_member(&self, node: NodeId) -> bool {
+        self.0.values().any(|counts| counts.contains_key(&node))
+    }
+
+    /// Returns the members that need the message, and the number of subscriptions that it matches.
+    pub(super) fn audience(&self, publication: &Publication) -> (BTreeSet<NodeId>, usize) {
+        let mut nodes = BTreeSet::new();
+        let mut total = 0;
+        for (node, count) in matching(&self.0, publication).flat_map(|(_, counts)| counts) {
+            nodes.insert(*node);
+            total += *count as usize;
+        }
+        (nodes, total)
+    }
+
+    /// Answers a subcommand of `PUBSUB`.
+    pub(super) fn describe(&self, name: &str, operands: &[&[u8]], out: &mut Writer<'_>) {
+        let kind = if name.starts_with("pubsub|shard") { Kind::Shard } else { Kind::Channel };
+        let names = |kind| self.0.keys().filter(move |topic| topic.0 == kind).map(|topic| &topic.1);
+        if name.ends_with("numpat") {
+            out.count(names(Kind::Pattern).count());
+        } else if name.ends_with("numsub") {
+            out.array(2 * operands.len());
+            for channel in operands {
+                let counts = self.0.get(&(kind, Bytes::copy_from_slice(channel)));
+                out.bulk(channel);
+                out.count(counts.into_iter().flatten().map(|(_, count)| *count as usize).sum());
+            }
+        } else if operands.len() > 1 {
+            let name = name.trim_start_matches("pubsub|");
+            out.error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."));
+        } else {
+            let wanted = |name: &&Bytes| operands.first().is_none_or(|pattern| glob_match(pattern, name));
+            out.array(names(kind).filter(wanted).count());
+            for name in names(kind).filter(wanted) {
+                out.bulk(name);
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Sends publications to the members, between boundaries that show whether any is missing.
+//!
+//! ```text
+//! owner 7:  Start(7)  a  b  End(7)
+//! owner 8:                          Start(8)  c  d ...
+//! ```
+//! A link loses nothing, but ends with its term. A member has missed nothing if the `End` of one owner is followed by the
+//! `Start` of the owner with the next number. In any other case it disconnects its subscribers.
+//!
+//! 1. After `Start`, a member gets every publication of this owner that matches its subscriptions. A backlog keeps them
+//!    for the members that have not registered yet.
+//! 2. No command whose publications would follow `End` takes effect.
+//!
+//! A planned handover waits for `End` to arrive, so it disconnects nobody. An owner that crashes sends none.
+
+use std::collections::BTreeSet;
+use std::mem;
+
+use triune_transport::NodeId;
+
+use super::{Owner, Stage};
+use crate::messages::{Boundary, BoundaryKind, Publication, ToClients};
+
+#[derive(Debug, Default)]
+pub(super) struct Publishing {
+    /// The members that have registered their subscriptions, and have not been sent their start yet.
+    registered: BTreeSet<NodeId>,
+    /// The members that have been sent their start.
+    started: BTreeSet<NodeId>,
+    /// The members for which `backlog` is kept.
+    awaited: BTreeSet<NodeId>,
+    /// All publications of this owner, while any member is awaited.
+    backlog: Vec<Publication>,
+    backlog_bytes: usize,
+    pub(super) has_ended: bool,
+}
+
+impl Publishing {
+    pub(super) fn new(own: NodeId, others: &BTreeSet<NodeId>) -> Self {
+        Self { registered: [own].into(), awaited: others.iter().copied().chain([own]).collect(), ..Self::default() }
+    }
+
+    pub(super) fn register(&mut self, node: NodeId) {
+        if !self.started.contains(&node) {
+            self.registered.insert(node);
+        }
+    }
+
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.registered.remove(&node);
+        self.started.remove(&node);
+    }
+
+    pub(super) fn drop_backlog(&mut self) {
+        self.awaited.clear();
+        self.backlog = Vec::new();
+    }
+
+    fn add_to_backlog(&mut self, publication: Publication) {
+        if self.awaited.is_empty() {
+            return;
+        }
+        self.backlog_bytes += size_of::<Publication>() + publication.channel.len() + publication.payload.len();
+        self.backlog.push(publication);
+        if self.backlog_bytes > BACKLOG_BYTES_MAX {
+            self.drop_backlog();
+        }
+    }
+}
+
+impl Owner {
+    /// Whether `End` has left this owner.
+    pub(crate) fn has_sent_all_publications(&self) -> bool {
+        self.publishing.has_ended && self.outbox.is_empty()
+    }
+
+    /// Sends a publication once the lease is confirmed. Returns the number of subscriptions that it matches.
+    pub(super) fn publish(&mut self, publication: Publication) -> usize {
+        self.start_publishing();
+        let (nodes, count) = self.interests.audience(&publication);
+        for node in nodes.intersection(&self.publishing.started) {
+            self.unconfirmed.push((*node, ToClients::Publication(publication.clone())));
+        }
+        self.publishing.add_to_backlog(publication);
+        count
+    }
+
+    /// Reports a gap in place of a publication whose command may or may not have taken effect.
+    pub(super) fn publish_gap(&mut self, publication: &Publication) {
+        self.publishing.drop_backlog();
+        for node in self.interests.audience(publication).0 {
+            self.send_boundary(node, BoundaryKind::Gap);
+        }
+    }
+
+    /// Sends the start and the backlog to the members that have just registered.
+    pub(super) fn start_publishing(&mut self) {
+        if self.publishing.registered.is_empty() || self.transfer.owner_number.is_none() {
+            return;
+        }
+        for node in mem::take(&mut self.publishing.registered) {
+            self.publishing.started.insert(node);
+            if self.publishing.awaited.remove(&node) {
+                self.send_boundary(node, BoundaryKind::Start);
+                let missed = self.publishing.backlog.iter().filter(|it| self.interests.audience(it).0.contains(&node));
+                self.unconfirmed.extend(missed.map(|it| (node, ToClients::Publication(it.clone()))));
+            } else {
+                self.send_boundary(node, BoundaryKind::LateStart);
+            }
+            if self.publishing.has_ended && !self.has_pending_publications() {
+                self.send_boundary(node, BoundaryKind::End);
+            }
+        }
+        if self.publishing.awaited.is_empty() {
+            self.publishing.drop_backlog();
+        }
+    }
+
+    /// Whether a handover has stopped this owner, and no member or transaction is still expected.
+    pub(super) fn is_quiesced(&self) -> bool {
+        self.transfer.stage == Stage::Frozen && self.absent.is_empty() && self.key_locks.is_empty()
+    }
+
+    /// Sends `End` to the members, unless a publication is pending.
+    pub(super) fn end_publishing(&mut self) {
+        if self.publishing.has_ended || self.has_pending_publications() {
+            return;
+        }
+        self.publishing.has_ended = true;
+        for node in self.publishing.started.clone() {
+            self.send_boundary(node, BoundaryKind::End);
+        }
+    }
+
+    fn has_pending_publications(&self) -> bool {
+        self.scripts.is_committing_publications()
+            || self.unconfirmed.iter().any(|(_, message)| matches!(message, ToClients::Publication(_)))
+    }
+
+    /// A boundary reveals no value, so it needs no lease.
+    fn send_boundary(&mut self, node: NodeId, kind: BoundaryKind) {
+        let owner_number = self.transfer.owner_number.unwrap_or_default();
+        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), owner_number })));
+    }
+}
+
+const BACKLOG_BYTES_MAX: usize = 8 << 20;

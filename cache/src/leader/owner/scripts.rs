@@ -1,0 +1,575 @@
+//! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
+//!
+//! The *owner* is a group's leader. A *job* is a batch of one connection's commands, and a *round* is the jobs with
+//! scripts that run together on another thread. Databases of the *memory class* exist only at the owner. In those of
+//! the *durable class*, a round runs in a trial on the replica's keyspace, and its writes are then logged. The commit
+//! has a *conflict* if a key that the round has read has changed meanwhile, which the leader normally prevents.
+//!
+//! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
+//! thread returns the round, and `end_commit` with the result from the log.
+//!
+//! ```text
+//! queue ─▶ gathered ─▶ running ─┬─ memory class ──────────────▶ replies
+//!   ▲                           └─ durable class ─▶ committing ─┤
+//!   └──────────────────────── conflict ─────────────────────────┘
+//! ```
+//! A memory-class round borrows the keyspace. An empty one takes its place meanwhile, and no command runs on that.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::ops::ControlFlow::Break;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::effect::Effect;
+use super::txn_scripts::ScriptedTxn;
+use super::{Attempt, Caller, Owner};
+use crate::messages::{
+    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, for_each_command,
+};
+use crate::model::error::LOADING;
+use crate::model::hash::Hasher;
+use crate::scripting::runtime::{Control, KILLED};
+use crate::scripting::{Engine, FAILURES_MAX, Failure, Latecomers, Round, Store, Task, Workspace, write_stats};
+use crate::store::durable::RequestLimit;
+use crate::{Batch, Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
+
+#[derive(Debug)]
+pub(super) struct Scripts {
+    pub(super) busy_after_ms: u64,
+    request_limit: RequestLimit,
+    /// The Lua interpreter. `None` while a round has it.
+    engine: Option<Engine>,
+    pub(super) gathered: Vec<Task>,
+    running: Option<Watched>,
+    pub(super) lent: Option<Box<Lent>>,
+    /// The durable round whose commit is in the log: the number of the request and the jobs.
+    committing: Option<(u64, Vec<Task>)>,
+    /// While a transaction across stores has the place of a durable round.
+    pub(super) txn: Option<ScriptedTxn>,
+    /// The durable rounds that have had a conflict in a row. After several, a round has only one job.
+    conflicts: u32,
+    must_flush: bool,
+    /// The values are about to be saved, so no round may begin.
+    pub(super) has_ended: bool,
+}
+
+/// What the owner keeps while a round has the keyspace.
+#[derive(Debug)]
+pub(super) struct Lent {
+    pub(super) stats: Stats,
+    /// The read-through keys that were loaded or unloaded meanwhile, or `None` for all. Writes to their source do not
+    /// wait for the round, so `take_keyspace_back` repeats these changes in the real keyspace.
+    bound_keys: Option<BTreeSet<Bytes>>,
+}
+
+/// What the owner keeps of the running round, to report it as busy or to stop it.
+#[derive(Debug)]
+struct Watched {
+    control: Arc<Control>,
+    callers: Vec<Caller>,
+    /// Set if further jobs may join the round: the way to it, and the tracker that they must have.
+    open_to: Option<(Latecomers, Option<u64>)>,
+    /// A round keeps the slots that the group had when it began. It would refuse the keys of those that came later.
+    has_old_slots: bool,
+    began: Nanos,
+    next_notice: Nanos,
+    is_busy: bool,
+}
+
+impl Watched {
+    /// Whether a durable job may still join the round.
+    fn admits(&self, time: &Reading, job: &Job) -> bool {
+        // `SCRIPT KILL` must not wait behind the script that it is meant for.
+        let may_interrupt =
+            || for_each_command(&job.batch, |command, _| Break(command.flags.contains(Flags::ALLOW_BUSY)));
+        self.open_to.as_ref().is_some_and(|(_, tracker)| *tracker == job.batch.tracker)
+            && !self.has_old_slots
+            && self.callers.len() < ROUND_JOBS_MAX
+            && time.now.since(self.began) < JOINABLE_FOR
+            && !runs_alone(job)
+            && may_interrupt() == Some(false)
+    }
+
+    /// Takes back the jobs that have joined, and that the round has not taken up.
+    fn take_latecomers(&mut self) -> Vec<Task> {
+        let Some((latecomers, _)) = self.open_to.take() else { return Vec::new() };
+        let mut tasks = mem::take(&mut *latecomers.lock());
+        let callers = self.callers.split_off(self.callers.len() - tasks.len());
+        adopt_calls(&mut tasks, &callers);
+        tasks
+    }
+
+    fn is_killable(&self, time: &Reading) -> bool {
+        self.is_busy || time.now.since(self.began) >= KILLABLE_AFTER
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.control.abandon();
+    }
+}
+
+impl Scripts {
+    pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64) -> Self {
+        // Scripts can see their random numbers, which must not reveal the seed of the hash tables.
+        let seed = Hasher(settings.seed).long([epoch, group.0.into()].map(u64::to_le_bytes).as_flattened());
+        Self {
+            busy_after_ms: settings.busy_reply_threshold_ms,
+            request_limit: settings.request_limit,
+            engine: Some(Engine::new(seed)),
+            gathered: Vec::new(),
+            running: None,
+            lent: None,
+            committing: None,
+            txn: None,
+            conflicts: 0,
+            must_flush: false,
+            has_ended: false,
+        }
+    }
+
+    /// Whether a round has the keyspace or is about to get it.
+    pub(super) fn claims_keyspace(&self) -> bool {
+        self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
+    }
+
+    /// Whether a durable round could begin now, with no other job in it.
+    pub(super) const fn is_idle(&self) -> bool {
+        let has_round = self.running.is_some() || !self.gathered.is_empty();
+        !has_round && self.committing.is_none() && self.txn.is_none() && !self.has_ended
+    }
+
+    pub(super) fn is_committing_publications(&self) -> bool {
+        self.committing.as_ref().is_some_and(|(_, tasks)| has_publications(tasks))
+    }
+
+    /// Whether a deferred job waits for a round, and not for a key lock.
+    pub(super) fn delays(&self, job: &Job) -> bool {
+        job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
+    }
+
+    /// Records that a read-through key has changed while a round has the keyspace. `None` stands for all such keys.
+    pub(super) fn note_bound_key(&mut self, key: Option<&Bytes>) {
+        let Some(lent) = &mut self.lent else { return };
+        match (&mut lent.bound_keys, key) {
+            (Some(keys), Some(key)) if keys.len() < BOUND_KEYS_MAX => _ = keys.insert(key.clone()),
+            _ => lent.bound_keys = None,
+        }
+    }
+
+    /// Records that the group has a new layout of slots. Later jobs wait for the next round.
+    pub(super) const fn note_new_layout(&mut self) {
+        if let Some(round) = &mut self.running {
+            round.has_old_slots = true;
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Nanos {
+        self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notice)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert_ne!(self.engine.is_some(), self.running.is_some(), "the interpreter is not with its round");
+        assert!(self.lent.is_none() || self.running.is_some(), "the keyspace is lent to no round");
+        assert!(self.gathered.is_empty(), "jobs are gathered, but their round has not begun");
+    }
+}
+
+impl Owner {
+    /// Adds the job to the next round, or returns it if it has to be deferred.
+    pub(super) fn gather(&mut self, time: &Reading, arrived: Nanos, node: NodeId, job: Job) -> Option<Job> {
+        if let Some(reply) = self.interrupt(time, &job) {
+            self.reply_now((node, job.call), reply);
+            return None;
+        }
+        let Scripts { gathered, running, committing, txn, conflicts, .. } = &self.scripts;
+        let class = class_of(&job);
+        let is_free = match class {
+            // A script can touch any key.
+            Class::Memory => self.key_locks.is_empty(),
+            Class::Durable => {
+                committing.is_none() && txn.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2)
+            }
+        };
+        // The changes of a round are reported under one tracker.
+        let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
+        let may_join = |first: &Task| is_alike(first) && !runs_alone(&first.job) && !runs_alone(&job);
+        let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
+        // A script may call `PUBLISH`, and cannot wait then. So the round waits for what `PUBLISH` would wait for.
+        let may_publish = !self.congested && self.absent.is_empty();
+        let has_round = running.as_ref().is_none_or(|round| class == Class::Durable && round.admits(time, &job));
+        if !(has_round && is_free && fits && may_publish && self.serves(time))
+            || self.scripts.has_ended
+            || self.backlogs.is_full(node)
+            || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
+        {
+            return Some(job);
+        }
+        match self.divert(node, &job) {
+            Some(Attempt::Done(reply)) => {
+                self.reply((node, job.call), reply);
+                return None;
+            }
+            Some(_) => return Some(job),
+            // Slots are moving to this group. Their memory-class keys have arrived, but the durable ones come later.
+            None if class == Class::Durable && self.transfer.has_received => return Some(job),
+            None => {}
+        }
+        if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
+            self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
+        } else if let Some(Watched { callers, open_to: Some((latecomers, _)), .. }) = &mut self.scripts.running {
+            callers.push((node, job.call));
+            latecomers.lock().push(Task { arrived, node, job, ..Task::default() });
+        } else {
+            self.scripts.gathered.push(Task { arrived, node, job, ..Task::default() });
+        }
+        None
+    }
+
+    pub(super) fn begin_round(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
+        let scripts = &mut self.scripts;
+        let Some(mut engine) = scripts.engine.take_if(|_| !scripts.gathered.is_empty()) else { return };
+        if mem::take(&mut scripts.must_flush) {
+            engine.runtime.flush_scripts();
+        }
+        let store = if scripts.claims_keyspace() {
+            scripts.lent = Some(Box::new(Lent { stats: self.keyspace.stats(), bound_keys: Some(BTreeSet::new()) }));
+            let mut substitute = Keyspace::new(self.keyspace.hash_seed());
+            substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
+            Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
+        } else {
+            let mut workspace = Workspace::new(
+                self.group,
+                self.keyspace.slots(),
+                self.keyspace.classes,
+                scripts.request_limit,
+                scripts.conflicts,
+            );
+            workspace.is_always_logged = scripts.txn.is_some();
+            Store::Durable(Box::new(workspace))
+        };
+        let tasks = mem::take(&mut scripts.gathered);
+        let control = Arc::<Control>::default();
+        let latecomers = Latecomers::default();
+        let is_open = |first: &&Task| scripts.lent.is_none() && scripts.conflicts == 0 && !runs_alone(&first.job);
+        let open_to = tasks.first().filter(is_open).map(|first| (latecomers.clone(), first.job.batch.tracker));
+        scripts.running = Some(Watched {
+            open_to,
+            has_old_slots: false,
+            control: Arc::clone(&control),
+            callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
+            began: time.now,
+            next_notice: match scripts.busy_after_ms {
+                0 => Nanos::MAX,
+                ms => time.now.after(Nanos::from_millis(ms.min(u32::MAX.into()))),
+            },
+            is_busy: false,
+        });
+        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks, latecomers })));
+    }
+
+    pub(crate) fn end_scripts(&mut self, time: &Reading) {
+        self.scripts.has_ended = true;
+        if let Some(round) = self.scripts.running.as_ref().filter(|round| round.is_killable(time)) {
+            round.control.stop(Error::new(KILLED));
+        }
+    }
+
+    pub(crate) fn has_lent_values(&self) -> bool {
+        self.scripts.lent.is_some()
+    }
+
+    pub(crate) fn has_busy_script(&self) -> bool {
+        self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
+    }
+
+    /// Whether this owner has started `round`. False for the round of an earlier owner.
+    pub(crate) fn awaits(&self, round: &Round) -> bool {
+        self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
+    }
+
+    /// Returns a notice for the members, and the effect that takes a durable round to the log. The result of a commit
+    /// is expected under the number `call`.
+    pub(crate) fn end_round(&mut self, time: &Reading, round: Round, call: u64) -> (Option<Notice>, Option<Effect>) {
+        let Round { mut engine, store, mut tasks, .. } = round;
+        let mut watched = self.scripts.running.take().expect("the round is awaited");
+        let notice =
+            Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != Notice::default());
+        self.scripts.engine = Some(engine);
+        adopt_calls(&mut tasks, &watched.callers);
+        tasks.append(&mut watched.take_latecomers());
+        self.retry_deferred();
+        match store {
+            Store::Memory(keyspace) => {
+                self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
+                self.finish_tasks(tasks);
+            }
+            Store::Durable(workspace) if self.scripts.txn.is_some() => {
+                return (notice, Some(self.end_txn_scripts(*workspace, tasks)));
+            }
+            Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
+                // Nobody would deliver the messages. The round has changed nothing, so the next owner runs it again.
+                (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
+                    self.defer_tasks(tasks);
+                    if let DurableRequest::Write(Batch { speculation: Some(speculation), .. }) = commit {
+                        let request = DurableRequest::GiveBack(speculation.loan);
+                        return (notice, Some(Effect::Durable(call, self.group, request)));
+                    }
+                }
+                (Some(commit), _) => {
+                    self.scripts.committing = Some((call, tasks));
+                    return (notice, Some(Effect::Durable(call, self.group, commit)));
+                }
+                (None, Some(Failure::Unavailable(error))) => self.refuse_round(tasks, &Reply::refused(error)),
+                (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
+                (None, _) => self.defer_tasks(tasks),
+            },
+        }
+        (notice, None)
+    }
+
+    pub(crate) fn commits_under(&self, call: u64) -> bool {
+        self.scripts.committing.as_ref().is_some_and(|(number, ..)| *number == call)
+    }
+
+    pub(crate) fn end_commit(&mut self, result: DurableResult) {
+        let Some((_, mut tasks)) = self.scripts.committing.take() else { return };
+        let conflicts = mem::take(&mut self.scripts.conflicts) + 1;
+        self.retry_deferred();
+        match result {
+            DurableResult::Replies(replies) if replies.end == End::Complete => self.finish_tasks(tasks),
+            // One job's locked key must not hold up the others.
+            DurableResult::Replies(replies) if replies.end == End::TurnedAway && tasks.len() > 1 => {
+                self.retry_alone(tasks)
+            }
+            DurableResult::Replies(replies) if replies.end == End::TurnedAway => self.defer_tasks(tasks),
+            DurableResult::Replies(_) if conflicts == FAILURES_MAX => self.give_up_first(tasks),
+            DurableResult::Replies(_) => {
+                self.scripts.conflicts = conflicts;
+                tasks.iter_mut().for_each(Task::reset);
+                self.finish_tasks(tasks);
+            }
+            DurableResult::Refused(error) => self.refuse_round(tasks, &Reply::refused(error)),
+            _ => {
+                // If the commit was applied, a retry finds the reply in its receipt, but not the messages.
+                for publication in tasks.iter().flat_map(|task| &task.publications) {
+                    self.publish_gap(publication);
+                }
+                self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt));
+            }
+        }
+    }
+
+    /// Enforces the time limits. Returns a notice if a script is busy.
+    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
+        let round = self.scripts.running.as_mut()?;
+        if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
+            let has_stopped_script = round.control.stop(TOO_SLOW);
+            // The round starts again without that script, and the other jobs have not used up the time.
+            if has_stopped_script {
+                round.began = time.now;
+            }
+        }
+        if let Some(ScriptedTxn::Running { stopwatch, .. }) = &mut self.scripts.txn {
+            stopwatch.enforce_limit(time.now, &round.control);
+        }
+        if time.now < round.next_notice {
+            return None;
+        }
+        round.next_notice = time.now.after(TICK);
+        let script = round.control.current()?;
+        let &(node, call) = round.callers.get(script.job)?;
+        round.is_busy = true;
+        // A script is busy, so all waiting jobs go back to their members, which answer `BUSY`.
+        let latecomers = round.take_latecomers();
+        self.defer_tasks(latecomers);
+        self.retry_deferred();
+        for (arrived, task) in mem::take(&mut self.queue) {
+            match task {
+                super::Task::Job(node, job) => self.reply_now((node, job.call), Reply::with_status(Status::NotRun)),
+                task => self.queue.push_back((arrived, task)),
+            }
+        }
+        Some(Notice { busy: Some(busy_error(script.function.is_some())), node: node.0, call, ..Notice::default() })
+    }
+
+    pub(crate) fn flush_scripts(&mut self) {
+        self.scripts.must_flush = true;
+    }
+
+    /// Sets the calls of the member's running jobs to 0, which no real call has, so that they get no reply. The member
+    /// reuses call numbers after a restart, and could mistake the reply for that of a new call.
+    pub(super) fn forget_scripts(&mut self, node: NodeId) {
+        let running = self.scripts.running.iter_mut().flat_map(|round| &mut round.callers);
+        running.filter(|caller| caller.0 == node).for_each(|caller| caller.1 = 0);
+        let committing = self.scripts.committing.iter_mut().flat_map(|(.., tasks)| tasks);
+        committing.filter(|task| task.node == node).for_each(|task| task.job.call = 0);
+    }
+
+    /// Answers a script's `PUBLISH` or `PUBSUB`. For `PUBLISH` it only counts the receivers. `finish_tasks` sends the
+    /// message after the round.
+    pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
+        match (command.name, args) {
+            (name @ ("publish" | "spublish"), [_, channel, _]) => {
+                let sharded = name == "spublish";
+                let channel = Bytes::copy_from_slice(channel);
+                out.count(self.interests.audience(&Publication { sharded, channel, payload: Bytes::new() }).1);
+            }
+            (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
+                self.interests.describe(name, operands, out)
+            }
+            _ => out.error("ERR This Redis command is not allowed from script"),
+        }
+    }
+
+    /// Answers `SCRIPT KILL`, `FUNCTION KILL` and `FUNCTION STATS` if they should not wait for the running script.
+    fn interrupt(&self, time: &Reading, job: &Job) -> Option<Reply> {
+        let round = self.scripts.running.as_ref().filter(|round| round.is_killable(time))?;
+        let command = for_each_command(&job.batch, |command, _| Break(command))?;
+        let script =
+            round.control.current().filter(|_| command.flags.contains(Flags::ALLOW_BUSY) && !job.batch.multi)?;
+        let mut bytes = Vec::new();
+        let out = &mut Writer::new(&mut bytes, if job.batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+        match (command.name, script.function) {
+            ("function|stats", Some((name, command, size))) => {
+                write_stats(Some((&name, &command, time.now.since(round.began).as_millis())), size, out);
+            }
+            ("function|kill", Some(_)) | ("script|kill", None) => {
+                if round.control.stop(Error::new(KILLED)) {
+                    out.ok()
+                } else {
+                    out.error(UNKILLABLE)
+                }
+            }
+            (_, function) => out.error(busy_error(function.is_some())),
+        }
+        Some(Reply::single(bytes))
+    }
+
+    fn take_keyspace_back(&mut self, time: &Reading, keyspace: Keyspace, tracker: Option<u64>) {
+        let substitute = mem::replace(&mut self.keyspace, keyspace);
+        self.drain_changes(tracker);
+        self.keyspace.report_changes(false);
+        let bound_keys = self.scripts.lent.take().and_then(|lent| lent.bound_keys);
+        if bound_keys.is_none() {
+            self.keyspace.unload_all(time.unix_ms);
+        }
+        for key in bound_keys.into_iter().flatten() {
+            let db = substitute.bindings().database(&key);
+            let value = substitute.stored(db, &key).and_then(|entry| entry.string().ok());
+            if substitute.needs_load(db, &key) {
+                self.keyspace.unload(&key, time.unix_ms);
+            } else {
+                self.keyspace.load(key, value, time.unix_ms);
+            }
+        }
+        self.update_reporting();
+        self.keyspace.track_ready(!self.blocked.is_empty());
+        // Expired keys are normally removed at a wake-up. Under steady load the next round takes the keyspace in this
+        // same step, so this is the only chance.
+        self.remove_outdated(time);
+        self.drain_changes(None);
+        self.serve_waiters(time);
+    }
+
+    /// Sends the publications and replies of a round. Tasks without a reply go back to the queue.
+    fn finish_tasks(&mut self, tasks: Vec<Task>) {
+        let mut unfinished = Vec::new();
+        for Task { arrived, node, job, reply, publications, .. } in tasks {
+            for publication in publications {
+                self.publish(publication);
+            }
+            match reply {
+                // The link of the job's member has closed, so nobody waits for the reply.
+                _ if job.call == 0 => {}
+                Some(reply) => self.reply((node, job.call), reply),
+                None => unfinished.push((arrived, super::Task::Job(node, job))),
+            }
+        }
+        // Older commands that the round has held up go first.
+        self.queue.extend(unfinished);
+        self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
+    }
+
+    /// Handles a round that was refused as a whole. That may be one job's fault, as when it adds data while the disk is
+    /// full. Only the lack of a leader is true for all.
+    fn refuse_round(&mut self, tasks: Vec<Task>, refusal: &Reply) {
+        if tasks.len() == 1 || refusal.bytes == LOADING {
+            self.fail_tasks(tasks, refusal);
+        } else {
+            self.retry_alone(tasks);
+        }
+    }
+
+    /// Runs each job again in a round of its own.
+    fn retry_alone(&mut self, mut tasks: Vec<Task>) {
+        for task in &mut tasks {
+            task.reset();
+            if let Some(context) = &mut task.job.context {
+                context.runs_alone = true;
+            }
+        }
+        self.finish_tasks(tasks);
+    }
+
+    /// Refuses the first job of a round that has failed too often. The others go back to the queue.
+    fn give_up_first(&mut self, mut tasks: Vec<Task>) {
+        self.scripts.conflicts = 0;
+        let mut others = tasks.split_off(1);
+        others.iter_mut().for_each(Task::reset);
+        self.fail_tasks(tasks, &Reply::refused(CONTENDED));
+        self.finish_tasks(others);
+    }
+
+    /// Defers jobs that cannot run at present, as when their slots are moving. They are tried again at the next tick at
+    /// the latest.
+    fn defer_tasks(&mut self, tasks: Vec<Task>) {
+        let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
+        self.deferred.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
+    }
+
+    fn fail_tasks(&mut self, tasks: Vec<Task>, reply: &Reply) {
+        tasks.iter().for_each(|task| self.reply_now((task.node, task.job.call), reply.clone()));
+    }
+}
+
+/// Gives the tasks the current numbers of their calls. `forget_scripts` has set a call to 0 if its member's link closed
+/// during the round, and such a job must get no reply.
+fn adopt_calls(tasks: &mut [Task], callers: &[Caller]) {
+    tasks.iter_mut().zip(callers).for_each(|(task, caller)| task.job.call = caller.1);
+}
+
+fn has_publications(tasks: &[Task]) -> bool {
+    tasks.iter().any(|task| !task.publications.is_empty())
+}
+
+fn class_of(job: &Job) -> Class {
+    if job.context.as_ref().is_some_and(|context| context.is_durable) { Class::Durable } else { Class::Memory }
+}
+
+fn runs_alone(job: &Job) -> bool {
+    job.context.as_ref().is_some_and(|context| context.runs_alone)
+}
+
+fn busy_error(is_function: bool) -> String {
+    let kind = if is_function { "FUNCTION" } else { "SCRIPT" };
+    format!("BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
+}
+
+const BOUND_KEYS_MAX: usize = 4096;
+const ROUND_JOBS_MAX: usize = 256;
+/// How long after its start a durable round takes further jobs.
+const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
+/// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
+/// `SCRIPT KILL` that waited so long would time out at its own member.
+const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
+/// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
+const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
+const TOO_SLOW: Error = Error::new("LIMIT a script in a durable database may run for 30 s; nothing was changed");
+const CONTENDED: &str = "TRYAGAIN other clients keep interrupting this script; nothing was changed";
+const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
+    wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";

@@ -1,0 +1,206 @@
+//! Sends messages to owners and members, and watches the links that carry them.
+//!
+//! An *owner* is a group's leader, which holds the group's unreplicated values. Members send it *jobs*, which are
+//! batches of commands, over reliable streams called links. An *uplink* leads from this member to an owner elsewhere,
+//! and a *downlink* from an owner here to another member.
+//!
+//! Sending only fills a link's buffer. The server calls `flush_links` when it takes its effects, and `tick_links` every
+//! 100 ms.
+
+use prost::Message as _;
+use tracing::debug;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::link::{Frame, Link};
+use super::{GroupState, Router, Uplink};
+use crate::leader::owner::Effect;
+use crate::messages::{CLOSE_AFTER, Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
+
+impl Router {
+    /// The group's leader, or `None` if a command should wait at this member. A command that was never sent can be
+    /// refused safely, while one that was sent to an unreachable leader has an unknown outcome.
+    pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
+        let GroupState { leader, uplink, .. } = &self.by_group[group];
+        let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);
+        if is_connected && !self.awaits_users { *leader } else { None }
+    }
+
+    pub(crate) fn is_uplink_full(&self, group: GroupId) -> bool {
+        self.by_group[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
+    }
+
+    /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
+    pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
+        self.by_group[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+    }
+
+    /// Whether the group's changes reach this member: it follows the log, and its link to the owner has not timed out.
+    pub(crate) fn is_following(&self, group: GroupId) -> bool {
+        !self.by_group[group].is_log_interrupted && self.owner_silence(group) < CLOSE_AFTER
+    }
+
+    /// Whether the group's owner has sent its last publication, and each responsive member has what its clients need.
+    pub(crate) fn is_drained(&self, group: GroupId) -> bool {
+        let GroupState { owner: Some(owner), downlinks, .. } = &self.by_group[group] else { return true };
+        let mut responsive = downlinks.iter().filter(|(_, link)| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let is_behind = |(node, link): (&NodeId, &Link)| {
+            (link.publication_bytes > 0 && owner.has_subscribers_at(*node)) || link.unconfirmed_calls().next().is_some()
+        };
+        owner.has_sent_all_publications() && !responsive.any(is_behind)
+    }
+
+    /// Sends a message to the group's owner, here or elsewhere. Without an owner it is dropped.
+    pub(crate) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
+        self.needs_flush = true;
+        if let Some(owner) = &mut self.by_group[group].owner {
+            owner.receive(&self.time, self.settings.node, message);
+        } else if let Some(uplink) = &mut self.by_group[group].uplink {
+            uplink.link.send(&Envelope { to_owner: Some(message), to_clients: None });
+        }
+    }
+
+    /// Sends a message of the group's local owner to another member.
+    pub(crate) fn send_to_member(&mut self, group: GroupId, node: NodeId, message: ToClients) {
+        self.needs_flush = true;
+        let Some(link) = self.by_group[group].downlinks.get_mut(&node) else { return };
+        // Nothing limits the number of publications and invalidations. Dropping one would go unnoticed, so the link is
+        // closed instead. The member then disconnects its subscribers.
+        if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
+            self.close_downlink(group, node, "too many messages wait for it");
+        } else {
+            // A handover waits for the acknowledgement.
+            if matches!(message, ToClients::Boundary(_)) {
+                link.probe();
+            }
+            link.send(&Envelope { to_owner: None, to_clients: Some(message) });
+        }
+        self.pace_owner(group);
+    }
+
+    /// Returns the messages that a member's frame completes, and whether its link is new. `None` if the link is closed.
+    pub(crate) fn receive_from_member(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        frame: &Frame,
+    ) -> Option<(Vec<Envelope>, bool)> {
+        if self.by_group[group].closed_links.contains(&(from, frame.link)) {
+            self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
+            return None;
+        }
+        // The member has restarted, or has given up its old link.
+        if self.by_group[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
+            self.close_downlink(group, from, "it has opened another");
+        }
+
+        let downlinks = &mut self.by_group[group].downlinks;
+        let now = self.time.now;
+        let is_new = !downlinks.contains_key(&from);
+        let link = downlinks.entry(from).or_insert_with(|| Link::new(group, frame.epoch, frame.link, now));
+        Some((link.receive(now, frame), is_new))
+    }
+
+    pub(crate) fn open_uplink(&mut self, group: GroupId, node: NodeId) {
+        let id = self.settings.seed.wrapping_add(self.next_number());
+        let link = Link::new(group, self.by_group[group].epoch, id, self.time.now);
+        self.by_group[group].uplink = Some(Uplink { node, link, connected: false });
+    }
+
+    /// Sends what is left in the links of a term that has ended, and drops them.
+    pub(crate) fn drop_links(&mut self, group: GroupId) {
+        self.by_group[group].uplink = None;
+        self.flush_links(group);
+        self.by_group[group].downlinks.clear();
+        self.by_group[group].closed_links.clear();
+    }
+
+    /// Does the periodic work on a group's links: resends, probes, and closing those of dead members. `is_listening` is
+    /// true while clients wait for anything from an owner.
+    pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
+        self.needs_flush = true;
+        if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
+            link.tick();
+            // Even an idle link is probed now and then. The owner may have closed it, and could then not pass another
+            // member's `CLIENT KILL` on to this one.
+            if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
+                link.probe();
+            }
+        }
+
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
+        let mut dead = Vec::new();
+        for (node, link) in downlinks {
+            link.tick();
+            let silence = self.time.now.since(link.heard_at);
+            // An element that is popped for a dead member would be lost. A living member sends its jobs again.
+            if silence >= SUSPECT_AFTER {
+                owner.cancel_member(*node);
+            }
+            // Silence alone proves nothing, because an idle member is silent too. The link is closed only if the member
+            // fails to acknowledge bytes, or has subscribers, for which it would send probes.
+            if silence >= CLOSE_AFTER && (link.is_stalled() || owner.has_subscribers_at(*node)) {
+                dead.push(*node);
+            }
+        }
+        for node in dead {
+            self.close_downlink(group, node, "it has been silent for too long");
+        }
+        self.pace_owner(group);
+    }
+
+    /// Turns what the group's links have to send into effects.
+    pub(crate) fn flush_links(&mut self, group: GroupId) {
+        let GroupState { uplink, downlinks, .. } = &mut self.by_group[group];
+        let uplink = uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
+        for (node, link) in uplink.chain(downlinks) {
+            while let Some(frame) = link.next_frame() {
+                self.effects.push(Effect::Send(*node, frame));
+            }
+        }
+    }
+
+    /// Tells the owner how full its links are. Neither replies nor publishers may outrun the link to a living member. A
+    /// dead member must not stop a publisher.
+    pub(crate) fn pace_owner(&mut self, group: GroupId) {
+        let mut living =
+            self.by_group[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
+        owner.set_congested(congested);
+        for (node, link) in downlinks {
+            owner.set_backlog(*node, link.call_bytes());
+        }
+    }
+
+    /// Records the replies that the members have not acknowledged, so that no later owner runs their jobs again. Call
+    /// it before values leave the owner.
+    pub(crate) fn note_unanswered(&mut self, group: GroupId) {
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
+        let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
+        owner.note_unanswered(&self.time, sent);
+    }
+
+    fn close_downlink(&mut self, group: GroupId, node: NodeId, reason: &str) {
+        debug!(
+            node = self.settings.node.0,
+            group = group.0,
+            member = node.0,
+            reason,
+            "the cache owner closes a member's link"
+        );
+        self.note_unanswered(group);
+        if let Some(link) = self.by_group[group].downlinks.remove(&node) {
+            self.by_group[group].closed_links.insert((node, link.id));
+            self.with_owner(group, |owner, _| owner.forget(node));
+        }
+    }
+}
+
+/// With more publications waiting in a link, the owner closes it.
+const BACKLOG_BYTES_MAX: usize = 256 << 20;
+
+/// With more publications waiting in a link, `PUBLISH` waits.
+const CONGESTION_BYTES: usize = 8 << 20;
+
+/// The silence after which a member probes an owner that it needs nothing from.
+const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);

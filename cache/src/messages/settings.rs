@@ -1,0 +1,152 @@
+//! The settings of a [`Server`](crate::api::server::Server), and the limits that follow from them.
+//!
+//! Each database has a *class*. Durable ones are replicated through the log. Memory ones exist only at the *owner*, the
+//! leader of their group. The *embedder*, the program that runs the server, fills in `Settings` at the start, and
+//! `CONFIG SET` changes some of them later.
+
+use std::collections::BTreeMap;
+
+use triune_transport::{Nanos, NodeId};
+
+use crate::model::keyspace::STREAM_NODE_ENTRIES;
+use crate::store::durable::RequestLimit;
+use crate::{Bindings, Class, Classes, EventClasses, Fills, Policy};
+
+/// Local settings. They may differ between members.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The id under which the other members know this one.
+    pub node: NodeId,
+    /// A random number that differs at every start. It seeds hash tables and names links.
+    pub seed: u64,
+    /// The number of consensus groups. It is the same on all members.
+    pub groups: u32,
+    /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
+    /// With `None` a new cluster has only durable databases, and nothing changes.
+    pub classes: Option<Classes>,
+    /// The database that [`Mode::Cluster`](crate::Mode::Cluster) serves.
+    pub cluster_database: u8,
+    /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](crate::api::server::MemoryUsage), and
+    /// separately the durable class.
+    pub maxmemory: u64,
+    /// What the memory class does at the limit.
+    pub policy: Policy,
+    /// What the durable class does at the limit. The store must start with the same policy.
+    pub durable_policy: Policy,
+    /// The keyspace notifications to publish.
+    pub keyspace_events: EventClasses,
+    /// The settings that only `CONFIG SET` changes.
+    pub tuning: Tuning,
+    /// Measures the process for `INFO`.
+    pub process_usage: Option<fn() -> ProcessUsage>,
+    /// How long a member may answer reads from a *near copy*, a reply that the owner has lent to it. A new owner waits
+    /// this long before it serves. 0 turns near copies off. Must be equal on all members.
+    pub copy_life: Nanos,
+    /// How far the rate of a member's clock may be off, in parts per million.
+    pub drift_ppm: u32,
+    /// The cache keys that show keys of another store (`--cache-bind`). Must be equal on all members.
+    pub bindings: Bindings,
+    /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
+    pub tracking_table_max_keys: u64,
+    /// The limits of the tables that all clients share.
+    pub capacities: Capacities,
+    /// The largest request to a durable database. For a script, the value of the owner counts.
+    pub request_limit: RequestLimit,
+    /// After a script has run this long, other commands get `BUSY`. 0 means never.
+    pub busy_reply_threshold_ms: u64,
+    /// Reported as `maxclients`. The embedder enforces it.
+    pub connections_max: usize,
+    /// Reported by `INFO`.
+    pub process_id: u32,
+}
+
+impl Settings {
+    pub(crate) const fn policy_of(&self, class: Class) -> Policy {
+        match class {
+            Class::Memory => self.policy,
+            Class::Durable => self.durable_policy,
+        }
+    }
+}
+
+/// The sizes of the tables that all clients share. A full table costs clients work, but gives no wrong result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
+pub struct Capacities {
+    /// The scripts known to `EVALSHA`. The least recently used are dropped. Default 32 MiB.
+    pub script_bytes: usize,
+    /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
+    pub tracking_bytes: usize,
+    /// The live fill tokens of one group, each the right to store a value after a miss. At the limit, a miss gets no
+    /// token. Default 16 MiB.
+    pub fill_bytes: usize,
+}
+
+impl Capacities {
+    pub(crate) const SCRIPT_BYTES_DEFAULT: usize = 32 << 20;
+}
+
+impl Default for Capacities {
+    fn default() -> Self {
+        Self { script_bytes: Self::SCRIPT_BYTES_DEFAULT, tracking_bytes: 256 << 20, fill_bytes: Fills::BYTES_DEFAULT }
+    }
+}
+
+/// The settings that only `CONFIG SET` changes. The defaults are Redis'.
+#[derive(Clone, Debug)]
+pub struct Tuning {
+    /// `slowlog-log-slower-than`. If it is negative, no command is logged.
+    pub(crate) slowlog_threshold_us: i64,
+    pub(crate) slowlog_entries_max: usize,
+    pub(crate) acl_log_entries_max: usize,
+    /// `latency-monitor-threshold`. If it is 0, nothing is sampled.
+    pub(crate) latency_threshold_ms: u64,
+    pub(crate) stream_node_entries: u32,
+    /// `timeout`. If it is 0, idle connections stay open.
+    pub(crate) idle_timeout_s: u64,
+    /// The parameters of Redis' internal encodings, which are only stored.
+    pub(crate) encodings: BTreeMap<&'static str, i64>,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            slowlog_threshold_us: 10_000,
+            slowlog_entries_max: 128,
+            acl_log_entries_max: 128,
+            latency_threshold_ms: 0,
+            stream_node_entries: STREAM_NODE_ENTRIES,
+            idle_timeout_s: 0,
+            encodings: BTreeMap::new(),
+        }
+    }
+}
+
+/// What the whole process has taken from the operating system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessUsage {
+    /// CPU time outside the kernel.
+    pub user: Nanos,
+    /// CPU time in the kernel.
+    pub system: Nanos,
+    /// Physical memory.
+    pub resident_bytes: u64,
+    /// The physical memory of the machine, whatever the limit of the control group.
+    pub machine_bytes: u64,
+}
+
+/// The part of a share of `maxmemory` that values may fill.
+pub(crate) fn value_bytes_max(share: u64) -> u64 {
+    share - share / RESERVED_PART
+}
+
+/// The size of the largest reply that a connection can buffer within `maxmemory`.
+pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
+    if settings.maxmemory == 0 { u64::MAX } else { settings.maxmemory.max(CLIENT_BYTES_MIN) }
+}
+
+/// One sixteenth of `maxmemory` is reserved for buffers. Values may not fill it.
+pub(crate) const RESERVED_PART: u64 = 16;
+
+/// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.
+pub(crate) const CLIENT_BYTES_MIN: u64 = 8 << 20;

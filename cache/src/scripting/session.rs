@@ -1,0 +1,335 @@
+//! Checks and runs the commands of one job: those that its scripts call, and those beside them in a `MULTI`.
+//!
+//! A *job* is a batch of one connection's commands with scripts. A *round* runs several jobs on a thread of its own.
+//! Its `Store` is either the leader's unreplicated keyspace, or a loan of the *durable* keys, whose writes go through
+//! the log afterwards.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos};
+
+use super::draft::Draft;
+use super::report::Reporter;
+use super::runtime::header::ScriptFlags;
+use super::runtime::{Control, Host, KILLED};
+use super::workspace::{Failure, Workspace};
+use super::{Question, ScriptHost};
+use crate::messages::{Context, Denied, Mode, Publication};
+use crate::model::acl::{Denial, PackedRules, Rules};
+use crate::model::error::Result;
+use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
+use crate::{Batch, Call, Classes, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
+
+/// The keys of a round.
+#[derive(Debug)]
+pub(crate) enum Store {
+    Memory(Box<Keyspace>),
+    Durable(Box<Workspace>),
+}
+
+pub(super) struct Session<'a> {
+    pub(super) host: &'a mut dyn ScriptHost,
+    pub(super) store: &'a mut Store,
+    pub(super) control: &'a Arc<Control>,
+    pub(super) batch: &'a Batch,
+    pub(super) group: GroupId,
+    pub(super) ends_at: Nanos,
+    /// The position of the job in the round, and of the running command in the job.
+    pub(super) job: usize,
+    pub(super) position: usize,
+    pub(super) db: u8,
+    /// False if there is no room for the job's receipt.
+    pub(super) may_write: bool,
+    mode: Mode,
+    rules: Option<Rules>,
+    /// No key expires during a job.
+    now_ms: u64,
+    script: Script,
+    /// Whether a script has called the running command.
+    in_script: bool,
+
+    /// The messages that the job's scripts have published. The owner delivers them together with the reply.
+    pub(super) publications: Vec<Publication>,
+    published_bytes: usize,
+    pub(super) reporter: Reporter,
+    is_monitored: bool,
+    logged_lines: usize,
+}
+
+/// What the running script may do.
+#[derive(Default)]
+struct Script {
+    is_read_only: bool,
+    /// As in Redis, a script that has begun to write may go on.
+    is_out_of_memory: bool,
+    has_written: bool,
+    stays_in_slot: bool,
+    slot: Option<u16>,
+}
+
+impl Store {
+    pub(crate) fn failure(&self) -> Option<&Failure> {
+        if let Self::Durable(workspace) = self { workspace.failure.as_ref() } else { None }
+    }
+
+    pub(super) fn fail(&mut self, failure: Failure) {
+        if let Self::Durable(workspace) = self {
+            workspace.failure = Some(failure);
+        }
+    }
+
+    fn classes(&self) -> Classes {
+        match self {
+            Self::Memory(keyspace) => keyspace.classes,
+            Self::Durable(workspace) => workspace.classes,
+        }
+    }
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn new(
+        host: &'a mut dyn ScriptHost,
+        store: &'a mut Store,
+        control: &'a Arc<Control>,
+        batch: &'a Batch,
+        context: &Context,
+    ) -> Self {
+        Self {
+            now_ms: if let Store::Durable(workspace) = store {
+                workspace.draft().now_ms()
+            } else {
+                host.read().unix_ms
+            },
+            host,
+            store,
+            control,
+            batch,
+            group: GroupId::default(),
+            ends_at: Nanos::MAX,
+            job: 0,
+            position: 0,
+            db: batch.db as u8 % DATABASES,
+            may_write: true,
+            mode: if context.is_cluster { Mode::Cluster } else { Mode::Standalone },
+            rules: context.rules.as_ref().map(PackedRules::unpack),
+            script: Script::default(),
+            in_script: false,
+            publications: Vec::new(),
+            published_bytes: 0,
+            reporter: Reporter::default(),
+            is_monitored: context.is_monitored,
+            logged_lines: 0,
+        }
+    }
+
+    /// Whether the round should end before the next command that can wait.
+    pub(super) fn should_yield(&self) -> bool {
+        let is_large = |draft: &Draft| draft.entry_bytes() > ROUND_BYTES || draft.has_much_work();
+        matches!(&self.store, Store::Durable(workspace) if is_large(workspace.draft()))
+            || self.store.failure().is_some()
+            || self.host.read().now >= self.ends_at
+    }
+
+    /// See [`Keyspace::make_room`]. As in Redis, there is never room if the request alone exceeds the limit.
+    pub(super) fn make_room(&mut self) -> bool {
+        if (1..self.batch.commands.len() as u64).contains(&self.bytes_max()) {
+            return false;
+        }
+        if let Store::Memory(keyspace) = self.store { keyspace.make_room() } else { !self.exceeds_limit_by(0) }
+    }
+
+    pub(super) fn watches_hold(&mut self) -> bool {
+        match self.store {
+            Store::Memory(keyspace) => self.batch.watches.iter().all(|Watch { db, key, version }| {
+                keyspace.version(*db as u8 % DATABASES, key, self.now_ms) == *version
+            }),
+            Store::Durable(workspace) => workspace.watch(&self.batch.watches),
+        }
+    }
+
+    /// Without `flags` a script is not refused as a whole, and may use keys of several slots.
+    pub(super) fn begin_script(&mut self, flags: Option<ScriptFlags>, is_read_only: bool, keys: &[&[u8]]) -> Result {
+        let has = |flag| flags.is_some_and(|flags| flags.contains(flag));
+        let (is_cluster, declares_writes) =
+            (self.mode == Mode::Cluster, flags.is_some() && !has(ScriptFlags::NO_WRITES));
+        self.script = Script {
+            is_read_only: is_read_only || has(ScriptFlags::NO_WRITES),
+            is_out_of_memory: !has(ScriptFlags::ALLOW_OOM) && !self.make_room(),
+            has_written: false,
+            stays_in_slot: is_cluster && flags.is_some() && !has(ScriptFlags::ALLOW_CROSS_SLOT),
+            slot: keys.first().copied().map(slot),
+        };
+        if declares_writes && self.script.is_out_of_memory {
+            Err(Error::OOM)
+        } else if is_cluster && has(ScriptFlags::NO_CLUSTER) {
+            Err(Error::new("ERR Can not run script on cluster, 'no-cluster' flag is set."))
+        } else if declares_writes && is_read_only {
+            Err(Error::new("ERR Can not execute a script with write flag using *_ro command."))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Runs a command whose rights have been checked.
+    pub(super) fn execute(&mut self, command: &'static Command, args: &[&[u8]], out: &mut Writer<'_>) {
+        let call = Call { command, args, db: self.db, now_ms: self.now_ms, in_multi: true };
+        match (command.name, args) {
+            _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
+            _ if command.is_write() && !self.may_write => out.error(Error::OOM),
+            _ if command.is_data() => match self.store {
+                Store::Memory(keyspace) => {
+                    keyspace.no_touch = self.batch.no_touch;
+                    keyspace.in_script = self.in_script;
+                    keyspace.execute(call, out);
+                    keyspace.in_script = false;
+                    keyspace.no_touch = false;
+                }
+                Store::Durable(workspace) => workspace.execute(call, self.in_script, out),
+            },
+            ("select", [_, index]) => self.select(index, out),
+            ("ping", [_]) => out.simple("PONG"),
+            ("time", _) => {
+                let now_ms = self.host.read().day_ms();
+                out.bulks([now_ms / 1000, now_ms % 1000 * 1000].map(|part| part.to_string()));
+            }
+            (name @ ("publish" | "spublish"), [word, channel, payload]) => {
+                self.published_bytes += size_of::<Publication>() + channel.len() + payload.len();
+                if self.published_bytes > PUBLISHED_BYTES_MAX {
+                    return out.error("LIMIT a script may publish 32 MiB");
+                }
+                self.ask_server(&[word, channel, b""], out);
+                let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
+                self.publications.push(Publication { sharded: name == "spublish", channel, payload });
+            }
+            _ => self.ask_server(args, out),
+        }
+    }
+
+    fn select(&mut self, index: &[u8], out: &mut Writer<'_>) {
+        let classes = self.store.classes();
+        match Mode::Standalone.database(index) {
+            Ok(db) if classes.of(db) == classes.of(self.db) => {
+                self.db = db;
+                out.ok();
+            }
+            // Redis never refuses this, so a script that ignores the error would go on in the wrong database.
+            Ok(_) => {
+                self.control.fail(BOTH_CLASSES);
+                out.error(BOTH_CLASSES);
+            }
+            Err(error) => out.error(error),
+        }
+    }
+
+    fn ask_server(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
+        let args = args.iter().map(|arg| arg.to_vec()).collect();
+        out.raw(&self.host.ask(Question { group: self.group, mode: self.mode, protocol: out.protocol(), args }));
+    }
+
+    fn exceeds_limit_by(&self, margin: u64) -> bool {
+        let used_bytes = match &self.store {
+            Store::Memory(keyspace) => keyspace.used_bytes(),
+            Store::Durable(workspace) => workspace.used_bytes(),
+        };
+        self.bytes_max() != 0 && used_bytes > self.bytes_max().saturating_add(margin)
+    }
+
+    /// The limit of the memory class depends on the other groups that its owner leads, which a member does not know.
+    fn bytes_max(&self) -> u64 {
+        if let Store::Memory(keyspace) = &self.store { keyspace.bytes_max() } else { self.batch.bytes_max }
+    }
+
+    /// Makes Redis' checks for a command that a script calls, in Redis' order.
+    fn admit(&mut self, command: &Command, args: &[&[u8]]) -> Result {
+        Command::resolve(args).map_err(|_| Error::new("ERR Wrong number of args calling Redis command from script"))?;
+        if command.flags.contains(Flags::NOSCRIPT) {
+            return Err(Error::new("ERR This Redis command is not allowed from script"));
+        }
+        self.authorize(command, args)?;
+        let script = &mut self.script;
+        if script.is_read_only && (command.is_write() || command.name.ends_with("publish")) {
+            return Err(Error::new("ERR Write commands are not allowed from read-only scripts."));
+        }
+        if script.is_out_of_memory && !script.has_written && command.flags.contains(Flags::DENYOOM) {
+            return Err(Error::OOM);
+        }
+        if script.stays_in_slot && command.keys(args).map(slot).any(|slot| *script.slot.get_or_insert(slot) != slot) {
+            return Err(Error::new("ERR Script attempted to access keys that do not hash to the same slot"));
+        }
+        if self.mode == Mode::Cluster && command.name == "select" {
+            return Err(Error::new("ERR SELECT is not allowed in cluster mode"));
+        }
+        if command.stream_read(args).is_some() && command.may_block(args) {
+            return Err(format!("ERR {} command is not allowed with BLOCK option from scripts", command.name).into());
+        }
+        // A durable write can be undone until the commit, so such a script can always be stopped.
+        let is_first_write = command.is_write() && !std::mem::replace(&mut script.has_written, true);
+        if is_first_write && matches!(self.store, Store::Memory(_)) && !self.control.begin_writing() {
+            return Err(Error::new(KILLED));
+        }
+        Ok(())
+    }
+
+    fn authorize(&mut self, command: &Command, args: &[&[u8]]) -> Result {
+        let Some(Err(denial)) = self.rules.as_ref().map(|rules| rules.check(command, args)) else { return Ok(()) };
+        self.reporter.deny(Denied::new(command, denial));
+        let action = match denial {
+            Denial::Command => "run this command or subcommand",
+            Denial::Key(..) | Denial::SortOption(_) => {
+                "access at least one of the keys mentioned in the command arguments"
+            }
+            Denial::Channel(..) => "publish to the channel mentioned in the command",
+        };
+        Err(format!("ERR The user executing the script can't {action}").into())
+    }
+}
+
+impl Host for Session<'_> {
+    fn call(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
+        let Ok(command) = Command::lookup(args) else {
+            out.error("ERR Unknown Redis command called from script");
+            return self.reporter.count("", out.buffer, None);
+        };
+        if let Err(error) = self.admit(command, args) {
+            out.error(error);
+            return self.reporter.count(command.name, out.buffer, None);
+        }
+        if self.is_monitored {
+            self.reporter.monitor(self.db, args);
+        }
+        let began = self.host.read().now;
+        self.in_script = true;
+        self.execute(command, args, out);
+        self.in_script = false;
+        self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
+        if self.store.failure().is_some() {
+            self.control.interrupt();
+        }
+    }
+
+    fn allows(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.rules.as_ref().is_none_or(|rules| rules.check(command, args).is_ok())
+    }
+
+    fn now(&self) -> Nanos {
+        self.host.read().now
+    }
+
+    fn log(&mut self, level: u8, line: String) {
+        self.logged_lines += 1;
+        if self.logged_lines <= LOGGED_LINES_MAX {
+            self.host.log(level, &line);
+        }
+    }
+
+    fn control(&self) -> Arc<Control> {
+        Arc::clone(self.control)
+    }
+}
+
+const BOTH_CLASSES: &str =
+    "UNSUPPORTED a script cannot use both memory databases (--cache-memory-databases) and durable databases";
+const ROUND_BYTES: usize = 1 << 20;
+const PUBLISHED_BYTES_MAX: usize = 32 << 20;
+const LOGGED_LINES_MAX: usize = 1000;

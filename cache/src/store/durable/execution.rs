@@ -1,0 +1,588 @@
+//! Runs the commands of a batch, and pauses between two of them if the budget is used up.
+//!
+//! A *batch* is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the *commit* of Lua scripts,
+//! which has the writes that they made in a trial. Work is estimated in `cost.rs`, and has two bounds. The
+//! *budget* is local, and says how much fits into one *turn* of the member's loop. The *limit on work* is replicated,
+//! and says how long one entry may hold up the log.
+//!
+//! [`Durable`](super::Durable) calls [`Run::begin`] once, and then [`Run::proceed`] until it returns true. Where a run
+//! pauses depends on the caller. What it does to the keyspace does not.
+//!
+//! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
+//!
+//! A batch that writes is subject to the limit on work, in the same way on every replica:
+//!
+//! - A transaction is estimated as a whole, and refused before it changes anything.
+//! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
+//!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
+//!   or its client is exempt.
+//! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
+//! - The commit of scripts was checked in their trial: see `scripting/draft.rs`.
+//!
+//! The part of a batch that scripts have added is its `speculation`. A *long read* is a batch that only reads, and
+//! takes too long for a turn.
+
+use std::mem;
+
+use bytes::Buf as _;
+
+use super::cost::{Cost, copy_cost, cost_of, only_removes, string_bytes_max};
+use super::sections::Sections;
+use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
+use crate::model::classes::Class;
+use crate::model::command::{Call, Command, Flags};
+use crate::model::error::Error;
+use crate::model::families::Outcome;
+use crate::model::hash::{Hasher, Rng};
+use crate::model::keyspace::{Keyspace, Policy, STREAM_NODE_ENTRIES};
+use crate::model::number::parse_int;
+use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
+
+/// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
+#[derive(Debug)]
+pub struct Run {
+    /// The batch, with only the commands that have not run yet.
+    pub(super) batch: Batch,
+    pub(super) stamp: Stamp,
+    pub(super) has_begun: bool,
+    /// Whether this member waits for the replies. Otherwise reads are skipped.
+    replies_wanted: bool,
+    /// Whether the replies may share large strings with the keyspace.
+    makes_splices: bool,
+    replies: Replies,
+    /// The size of the replies to writes, which every replica knows.
+    write_reply_bytes: usize,
+    /// The current database. `None` if the batch began with an invalid number.
+    selected: Option<u8>,
+    /// Yields the seed of each command.
+    seeds: Rng,
+    kind: Kind,
+    /// The estimate of a transaction, or of the commands of a pipeline that have run.
+    work: u64,
+    spare_work: SpareWork,
+    /// A read above this estimate is a [`Kind::LongRead`]. `u64::MAX` means that no read is.
+    read_work_max: u64,
+    /// Set while a section runs. `batch` and `replies` are then those of that section.
+    sections: Option<Box<Sections>>,
+}
+
+/// What commands may still [spend](crate::model::keyspace::View::spend) on work that no estimate foresees.
+///
+/// Reads count separately, because only one replica runs them and the writes must do the same on all.
+#[derive(Clone, Copy, Debug)]
+struct SpareWork {
+    for_reads: u64,
+    for_writes: u64,
+}
+
+/// What the limit on work means for the next command of a pipeline.
+enum Verdict {
+    Run,
+    /// The command is a write above the limit, and gets an error.
+    Refuse,
+    /// The pipeline has used its part of the limit. The client's member sends the rest again.
+    EndEarly,
+    /// The command is a long read, which runs on another thread.
+    Defer,
+}
+
+/// How the limit on work applies to a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// A batch that writes, with its limit.
+    Limited(u64),
+    /// A commit of scripts, or a short read.
+    Unlimited,
+    /// A read that is too long for the member's turn. It does not run here.
+    LongRead,
+    /// A part of a transaction across stores, which can no longer be refused. It is `Limited` once it has begun,
+    /// unless it has the writes of scripts.
+    Checked,
+}
+
+impl SpareWork {
+    const fn each(work: u64) -> Self {
+        Self { for_reads: work, for_writes: work }
+    }
+}
+
+impl Run {
+    /// Prepares to run a batch. Without `replies_wanted`, reads are skipped and the replies are empty.
+    pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
+        let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
+        let selected = batch.database(batch.db.into());
+        let seeds = command_seeds(seed);
+        let replies = Replies::default();
+        Self {
+            batch,
+            stamp,
+            has_begun: false,
+            replies_wanted,
+            makes_splices: false,
+            replies,
+            write_reply_bytes: 0,
+            selected,
+            seeds,
+            kind: Kind::Unlimited,
+            work: 0,
+            spare_work: SpareWork::each(u64::MAX),
+            read_work_max: u64::MAX,
+            sections: None,
+        }
+    }
+
+    /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
+    pub(crate) fn checked(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
+        Self { kind: Kind::Checked, ..Self::new(batch, stamp, replies_wanted) }
+    }
+
+    /// Leaves a read that takes more than `budget` to the caller: see [`Self::finish`].
+    #[must_use]
+    pub fn with_read_budget(self, budget: Budget) -> Self {
+        Self { read_work_max: budget.0, ..self }
+    }
+
+    /// Returns the replies.
+    ///
+    /// # Errors
+    /// `Err` is no failure: it returns a long read, which has not run. Pass it to
+    /// [`Checkpoint::read`](super::Checkpoint::read).
+    pub fn finish(self) -> Result<Replies, Box<Batch>> {
+        if self.kind == Kind::LongRead { Err(Box::new(self.batch)) } else { Ok(self.replies) }
+    }
+
+    /// The estimate of a write, as far as it has run.
+    pub(crate) fn work(&self) -> u64 {
+        self.work
+    }
+
+    /// Prepares a read that does not go through the log, and so skips [`Self::begin`].
+    pub(super) fn on_this_replica(self, keyspace: &Keyspace) -> Self {
+        Self { spare_work: SpareWork::each(keyspace.work_max), makes_splices: self.batch.accepts_splices, ..self }
+    }
+
+    /// Returns the replies to the commands that have run.
+    pub fn into_replies(self) -> Replies {
+        self.replies
+    }
+
+    /// Checks whether the batch may run, and decides how the limit on work applies to it.
+    ///
+    /// `before_ms` is the time of the previous entry.
+    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
+        // 0 means no limit. Writes may exceed any other by some headroom, while the leader's evictions catch up.
+        let bytes_max = match self.batch.bytes_max {
+            0 => 0,
+            stated => stated.saturating_add(keyspace.headroom()),
+        };
+        // A replica never evicts by itself. The leader logs which keys go.
+        keyspace.set_limit(bytes_max, Policy::default());
+        self.has_begun = true;
+
+        if self.kind == Kind::Checked && self.batch.speculation.is_some() {
+            self.kind = Kind::Unlimited;
+        } else if self.kind == Kind::Checked {
+            self.set_limit(keyspace.work_max);
+            self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
+        } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
+            self.replies.end = end;
+        } else if !self.batch.sections.is_empty() {
+            let sections = Box::new(Sections::take_from(&mut self.batch));
+            self.begin_section(keyspace, sections);
+        } else if self.batch.speculation.is_none() {
+            self.choose_kind(keyspace);
+        }
+    }
+
+    fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
+        let batch = &self.batch;
+        if batch.is_stale || !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
+            return Some(End::TurnedAway);
+        }
+        if let Some(end) = self.reason_to_discard(keyspace) {
+            return Some(end);
+        }
+        let is_stale =
+            batch.speculation.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
+        is_stale.then_some(End::WatchFailed)
+    }
+
+    /// Checks the memory for a transaction, and its watches.
+    fn reason_to_discard(&self, keyspace: &Keyspace) -> Option<End> {
+        let batch = &self.batch;
+        if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
+            return Some(End::OutOfMemory);
+        }
+
+        let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, self.now_ms()));
+        let has_changed = batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version));
+        has_changed.then_some(End::WatchFailed)
+    }
+
+    /// Makes the next section the current one. Ends the batch if there is none, or if it does not fit into the entry.
+    fn begin_section(&mut self, keyspace: &Keyspace, mut sections: Box<Sections>) {
+        if self.write_reply_bytes > PIPELINE_REPLY_BYTES || !sections.load_next(&mut self.batch) {
+            return self.end_with(sections.results);
+        }
+        self.selected = self.batch.database(self.batch.db.into());
+        self.set_limit(keyspace.work_max);
+
+        let entry_work_max = keyspace.work_max / PIPELINE_PARTS;
+        if let Some(end) = self.reason_to_discard(keyspace) {
+            self.replies.end = end;
+        } else if self.batch.multi {
+            self.work = self.work.saturating_add(self.batch.estimate(keyspace, self.now_ms(), entry_work_max));
+            if self.work > entry_work_max {
+                return self.end_with(sections.results);
+            }
+        }
+        self.sections = Some(sections);
+    }
+
+    /// Keeps the result of the current section, and goes on to the next.
+    fn end_section(&mut self, keyspace: &Keyspace, mut sections: Box<Sections>) {
+        let replies = mem::take(&mut self.replies);
+        let has_ended_early = replies.end == End::Complete && !self.batch.commands.is_empty();
+        if has_ended_early {
+            if !replies.ends.is_empty() {
+                sections.results.push(replies);
+            }
+            return self.end_with(sections.results);
+        }
+
+        // Each section gets new spare work. A pipeline has already added what it has spent to the entry's work.
+        if self.batch.multi {
+            self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.spare_work.for_writes));
+        }
+        sections.reply_bytes += replies.total_bytes();
+        sections.results.push(replies);
+        self.begin_section(keyspace, sections);
+    }
+
+    /// Ends a batch with the results of its sections.
+    fn end_with(&mut self, sections: Vec<Replies>) {
+        self.batch.commands.clear();
+        self.replies = Replies { sections, ..Replies::default() };
+    }
+
+    /// Applies the limit on work to a batch of a client.
+    fn choose_kind(&mut self, keyspace: &Keyspace) {
+        let now_ms = self.now_ms();
+        let work_max = keyspace.work_max;
+        if self.batch.has(Flags::WRITE) {
+            self.set_limit(work_max);
+            self.work = if self.batch.multi { self.batch.estimate(keyspace, now_ms, work_max) } else { 0 };
+            if self.work > work_max {
+                self.replies.end = End::TooMuchWork;
+            }
+        } else if !self.replies_wanted {
+            // The batch only reads, and its client is at another member.
+            self.batch.commands.clear();
+        } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
+            // A long read waits for a flush and copies all its keys. The start of a long pipeline may need neither.
+            let all_bytes = self.batch.commands.len();
+            self.shorten_pipeline();
+            if self.batch.commands.len() < all_bytes {
+                return self.choose_kind(keyspace);
+            }
+            self.kind = Kind::LongRead;
+        } else if self.read_work_max != u64::MAX {
+            // With a read budget, the read runs in the member's turn, so its unforeseen work is limited too. Without
+            // one it is on another thread, and may take as long as it needs.
+            self.spare_work = SpareWork::each(work_max);
+        }
+    }
+
+    /// Drops the commands of a pipeline beyond [`SHORT_PIPELINE_COMMANDS`]. Its sender then sends them again.
+    fn shorten_pipeline(&mut self) {
+        if self.batch.multi {
+            return;
+        }
+        let mut parser = Parser::default();
+        let mut bytes = 0;
+        for _ in 0..SHORT_PIPELINE_COMMANDS {
+            let Ok(Some(args)) = parser.parse(self.batch.commands.split_at(bytes).1) else { return };
+            bytes += args.consumed;
+        }
+        self.batch.commands.truncate(bytes);
+    }
+
+    fn set_limit(&mut self, work_max: u64) {
+        self.kind = Kind::Limited(work_max);
+        self.spare_work = SpareWork::each(if self.batch.no_work_limit { u64::MAX } else { work_max });
+    }
+
+    /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
+    pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
+        while self.run_commands(keyspace, budget) {
+            let Some(sections) = self.sections.take() else { return true };
+            self.end_section(keyspace, sections);
+        }
+        false
+    }
+
+    /// Like [`Self::proceed`], but stops at the end of the current section.
+    fn run_commands(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
+        // The estimate of a command reads this too, and must not see the value of an earlier batch.
+        keyspace.stream_node_entries = match self.batch.stream_node_entries {
+            0 => STREAM_NODE_ENTRIES,
+            entries => entries,
+        };
+        let mut parser = Parser::default();
+        // The arguments borrow from this handle, so that `self.batch.commands` can advance meanwhile.
+        let commands = self.batch.commands.clone();
+        // The bytes at the end of the batch whose keys have not been prefetched.
+        let mut unfetched = commands.len();
+        while self.may_continue()
+            && let Ok(Some(args)) = parser.parse(commands.split_at(commands.len() - self.batch.commands.len()).1)
+        {
+            let rest = &self.batch.commands;
+            let has_more_commands = args.consumed < rest.len();
+            if rest.len() <= unfetched && has_more_commands {
+                unfetched = rest.len() - self.selected.map_or(0, |db| keyspace.prefetch_requests(db, rest));
+            }
+
+            // Estimate the command, unless neither the limit nor the budget needs that.
+            let command = Command::resolve(&args);
+            let call = command.as_ref().ok().and_then(|command| self.call(command, &args));
+            let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));
+            // A pipeline that writes must end at the same command on every replica, so it counts skipped reads too.
+            let limit = self.pipeline_limit();
+            let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
+            let cost = match call {
+                Some(call) if needs_cost => cost_of(keyspace, call, self.batch.revision),
+                _ => Cost::default(),
+            };
+
+            let verdict = match (limit, call) {
+                (Some(work_max), Some(call)) => self.judge(call.command, cost, work_max),
+                _ => Verdict::Run,
+            };
+            let is_refused = match verdict {
+                Verdict::Run => false,
+                Verdict::Refuse => true,
+                Verdict::EndEarly => break,
+                Verdict::Defer => {
+                    self.batch.commands.truncate(args.consumed);
+                    // The stated flags include those of the writes that were just cut off.
+                    self.batch.flags = None;
+                    self.kind = Kind::LongRead;
+                    break;
+                }
+            };
+            if !budget.spend(|| if is_skipped || is_refused { args.consumed as u64 } else { cost.total() }) {
+                return false;
+            }
+
+            let reply_start = self.replies.bytes.len();
+            let replies_before = self.replies.total_bytes();
+            let bytes_before = keyspace.used_bytes();
+            let command = if is_refused { Err(Error::TOO_MUCH_WORK) } else { command };
+            let unforeseen = self.execute_metered(keyspace, command, &args);
+            if limit.is_some() {
+                self.work = self.work.saturating_add(cost.total()).saturating_add(unforeseen);
+            }
+
+            // One element can be much larger than the average, and one bit can extend a string by megabytes. So the
+            // budget also pays for what the command has really copied.
+            let growth = keyspace.used_bytes().saturating_sub(bytes_before);
+            let reply_bytes = (self.replies.total_bytes() - replies_before) as u64;
+            if !budget.spend(|| copy_cost(reply_bytes + growth) + unforeseen) {
+                *budget = Budget(0);
+            }
+            if let Some(call) = call.filter(|call| self.has_answered_woken_pop(call.command)) {
+                for key in call.command.keys(call.args) {
+                    keyspace.mark_ready(call.db, key);
+                }
+            }
+            self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
+            self.batch.commands.advance(args.consumed);
+        }
+        true
+    }
+
+    fn may_continue(&self) -> bool {
+        let has_enough_replies = self.write_reply_bytes > PIPELINE_REPLY_BYTES || self.has_read_enough();
+        self.replies.end == End::Complete
+            && self.kind != Kind::LongRead
+            && !(has_enough_replies && self.may_end_early())
+    }
+
+    /// Whether a batch without writes has large replies to many commands. Only one replica runs such a batch.
+    fn has_read_enough(&self) -> bool {
+        let is_read = self.kind == Kind::Unlimited && self.batch.speculation.is_none();
+        is_read && self.replies.total_bytes() > READ_REPLY_BYTES && self.replies.ends.len() >= SHORT_PIPELINE_COMMANDS
+    }
+
+    /// Whether the command that has just run is a pop that had blocked at this member, and now has its reply. The
+    /// member must then learn what is left for its other waiters: a list or a sorted set is ready only when it is new.
+    fn has_answered_woken_pop(&self, command: &Command) -> bool {
+        let is_answered = self.replies_wanted && self.replies.end == End::Complete;
+        self.batch.has_blocked && is_answered && matches!(command.group(), "list" | "sorted-set")
+    }
+
+    /// Returns the limit on work if it applies to each command. A transaction was estimated as a whole.
+    fn pipeline_limit(&self) -> Option<u64> {
+        match self.kind {
+            Kind::Limited(work_max) if !self.batch.multi => Some(work_max),
+            _ => None,
+        }
+    }
+
+    fn judge(&self, command: &Command, cost: Cost, work_max: u64) -> Verdict {
+        let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
+        if is_long && (self.may_end_early() || self.sections.is_some()) {
+            Verdict::EndEarly
+        } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
+            Verdict::Defer
+        } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
+            Verdict::Refuse
+        } else {
+            Verdict::Run
+        }
+    }
+
+    /// Runs a command on its [`SpareWork`]. Returns how much of that a write has spent, and 0 for a read.
+    fn execute_metered(
+        &mut self,
+        keyspace: &mut Keyspace,
+        command: Result<&'static Command, Error>,
+        args: &[&[u8]],
+    ) -> u64 {
+        let is_write = command.as_ref().is_ok_and(|command| command.is_write());
+        let reply_start = self.replies.bytes.len();
+        let SpareWork { for_reads, for_writes } = self.spare_work;
+        keyspace.spare_work.set(if is_write { for_writes } else { for_reads });
+
+        let command = match command {
+            // An estimate takes elements to be of average size, but these commands can return the largest again and
+            // again. Their replies use up the spare work, and after that they are refused.
+            Ok(command) if for_writes == 0 && returns_and_keeps(command) => Err(Error::TOO_MUCH_WORK),
+            command => command,
+        };
+        self.execute(keyspace, command, args);
+
+        let left = keyspace.spare_work.replace(u64::MAX);
+        if !is_write {
+            self.spare_work.for_reads = left;
+            return 0;
+        }
+        let reply_bytes = (self.replies.bytes.len() - reply_start) as u64;
+        self.spare_work.for_writes = left.saturating_sub(2 * reply_bytes);
+        for_writes - left
+    }
+
+    /// Runs one command, or answers it with an error, and appends the reply.
+    fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
+        let call = command.as_ref().ok().and_then(|command| self.call(command, args));
+        let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
+        let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
+        let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
+        let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
+        let Batch { resp3, bytes_max, .. } = self.batch;
+        // 0 means no limit.
+        let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
+        let protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let splices = self.makes_splices.then_some(&mut self.replies.splices);
+        let mut out = Writer::new(&mut self.replies.bytes, protocol).with_splices(splices);
+
+        // Each command has its own seed, so a skipped read does not shift the choices of a later write.
+        keyspace.rng = Rng(self.seeds.next());
+        keyspace.has_blocked = self.batch.has_blocked;
+
+        match (command, call) {
+            (Err(error), _) => out.error(error),
+            (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
+            (Ok(_), None) => out.error(Error::NO_SUCH_DB),
+            _ if may_skip && !self.replies_wanted => {}
+            _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
+            (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
+            (Ok(_), Some(call)) => {
+                keyspace.no_touch = self.batch.no_touch;
+                keyspace.durable_string_bytes_max = string_bytes_max(self.batch.revision);
+                if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
+                    self.replies.end = End::Blocked { timeout_ms };
+                }
+                keyspace.no_touch = false;
+                keyspace.durable_string_bytes_max = string_bytes_max(Batch::REVISION);
+            }
+        }
+    }
+
+    /// Whether every replica must run the command, even if nobody waits for its reply there.
+    ///
+    /// That includes a read that may block, because it ends the batch. If a replica skipped it, only that replica would
+    /// run the writes after it.
+    fn runs_everywhere(&self, command: &Command) -> bool {
+        command.is_write() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
+    }
+
+    /// Records the reply that begins at the offset `start`, or drops it if nobody needs it.
+    fn end_reply(&mut self, start: usize, ran_everywhere: bool) {
+        if ran_everywhere {
+            self.write_reply_bytes += self.replies.bytes.len() - start;
+        }
+        if !self.replies_wanted || self.batch.speculation.is_some() {
+            self.replies.bytes.clear();
+        } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
+            // The command had to run, because the other replicas skip reads and have shorter replies.
+            self.replies.bytes.truncate(start);
+            self.replies.bytes.extend(b"-LIMIT the command ran, but the replies exceed 512 MiB\r\n");
+        }
+        if self.replies.end == End::Complete {
+            self.replies.ends.push(self.replies.bytes.len());
+        }
+    }
+
+    fn call<'a>(&self, command: &'static Command, args: &'a [&'a [u8]]) -> Option<Call<'a>> {
+        Some(Call { command, args, db: self.selected?, now_ms: self.now_ms(), in_multi: self.batch.multi })
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.batch.speculation.as_ref().map_or(self.stamp.now_ms, |speculation| speculation.now_ms)
+    }
+
+    /// Whether the batch is a pipeline that has answered a command. Its sender then sends the rest again.
+    pub(super) fn may_end_early(&self) -> bool {
+        !self.batch.multi && !self.replies.ends.is_empty()
+    }
+}
+
+/// Yields one seed for each command of a batch, including `SELECT`.
+pub(crate) fn command_seeds(seed: u64) -> Rng {
+    Rng(Hasher(seed).long(b"commands"))
+}
+
+/// Whether the command can take more memory. That includes those of stream consumers, whose pending entries grow
+/// although Redis allows them when memory is full.
+pub(crate) fn can_grow(command: &Command) -> bool {
+    command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")
+}
+
+/// Whether the command returns elements that stay in the keyspace, so that repeating it returns them again.
+fn returns_and_keeps(command: &Command) -> bool {
+    matches!(command.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush" | "xreadgroup" | "xclaim" | "xautoclaim")
+}
+
+fn select(args: &[&[u8]], batch: &Batch, selected: &mut Option<u8>, out: &mut Writer<'_>) {
+    let Some(db) = selected_db(args, batch) else { return out.error(Error::NO_SUCH_DB) };
+    *selected = Some(db);
+    out.ok();
+}
+
+/// Returns `None` if the request names no database.
+pub(super) fn selected_db(args: &[&[u8]], batch: &Batch) -> Option<u8> {
+    batch.database(parse_int(args.last()?)?)
+}
+
+/// A pipeline takes at most one part in this many of the limit on work.
+const PIPELINE_PARTS: u64 = 16;
+/// A pipeline ends once its writes have returned this much, so that no popped element has to be dropped.
+const PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// A pipeline of reads ends once it has returned this much, unless it is short.
+const READ_REPLY_BYTES: usize = 4 << 20;
+/// The most commands in a short pipeline.
+pub(crate) const SHORT_PIPELINE_COMMANDS: usize = 128;
+/// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
+/// member, and again at each restart.
+pub(crate) const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

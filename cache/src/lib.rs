@@ -88,7 +88,7 @@ pub(crate) use model::command::Call;
 pub use model::command::{Command, Flags};
 pub use model::error::Error;
 pub(crate) use model::families::Outcome;
-pub(crate) use model::fill::{Claim, FillToken, Fills};
+pub(crate) use model::fill::{FillLease, FillToken, Fills};
 pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
 pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stats, UnknownPolicy, Watch};
@@ -98,7 +98,7 @@ pub(crate) use model::resp::Parser;
 pub use model::resp::{Protocol, Splices, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
 pub use model::{local, partition};
-pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadyKey, Replies, Section, Speculation};
+pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

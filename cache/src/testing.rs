@@ -48,7 +48,7 @@
 //! server.step(&Fixed, Input::Leader(GroupId(0), Some(node), 1));
 //! server.step(&Fixed, Input::Begin(GroupId(0), 1));
 //!
-//! // An owner logs a claim before it serves. There is no log here, so answer that it is the first.
+//! // An owner logs a registration before it serves. There is no log here, so answer that it is the first.
 //! let mut effects = Vec::new();
 //! server.take_effects(&mut effects);
 //! for effect in effects {
@@ -74,7 +74,7 @@ pub use crate::model::families::Outcome;
 pub use crate::model::keyspace::{DeadRows, Garbage, Keyspace};
 pub use crate::model::resp::{Parser, ProtocolError, Request};
 pub use crate::scripting::{Draft, Interruption};
-pub use crate::store::durable::{Checkpoint, Durable, Loader, RequestLimit, Run, Scan, Stamp};
+pub use crate::store::durable::{BatchExecution, Checkpoint, Durable, Loader, RequestLimit, Scan, Stamp};
 pub use crate::store::txn::Commit;
 
 /// Estimates the work of a command that runs next, in the unit of [`Budget`](crate::Budget).

@@ -23,7 +23,7 @@ pub use self::embedder::{
     MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
-pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};
+pub(crate) use self::scripts::{Context, Denied, Report, ScriptNotice, Tally, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub use self::source::{Load, SourceEvent, SourceValue};

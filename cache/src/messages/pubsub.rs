@@ -66,15 +66,22 @@ pub(crate) fn matching<'a, T>(
 }
 
 /// Turns key events into messages on Redis' channels. `wanted` has the letters of `notify-keyspace-events`.
-pub(crate) fn publications(notices: Vec<keyspace::Notice>, wanted: EventClasses) -> impl Iterator<Item = Publication> {
-    notices.into_iter().filter(move |notice| wanted.has(notice.event.0)).flat_map(move |notice| {
-        let db = notice.db;
-        let key = notice.key;
-        let event = Bytes::from(notice.event.1.into_owned());
-        let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
-        channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(move |(_, kind, suffix, payload)| {
-            let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();
-            Publication { sharded: false, channel, payload }
-        })
-    })
+pub(crate) fn publications(
+    notifications: Vec<keyspace::Notification>,
+    wanted: EventClasses,
+) -> impl Iterator<Item = Publication> {
+    notifications.into_iter().filter(move |notification| wanted.has(notification.event.0)).flat_map(
+        move |notification| {
+            let db = notification.db;
+            let key = notification.key;
+            let event = Bytes::from(notification.event.1.into_owned());
+            let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
+            channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(
+                move |(_, kind, suffix, payload)| {
+                    let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();
+                    Publication { sharded: false, channel, payload }
+                },
+            )
+        },
+    )
 }

@@ -2,8 +2,8 @@
 //! owner is the leader of the group that has the keys.
 //!
 //! The client's member sends a *job*, a batch of one connection's commands, with a `Context`. The owner runs the
-//! waiting jobs together on another thread, as one *round*. Each job's reply carries a `Report`. A `Notice` goes to all
-//! members, outside any job.
+//! waiting jobs together on another thread, as one *round*. Each job's reply carries a `Report`. A `ScriptNotice` goes
+//! to all members, outside any job.
 //!
 //! A job is *durable* if its writes go through the log. The same log entry stores a *receipt*, a hidden key with the
 //! job's reply. A job that is sent again after an election finds its receipt, and does not run twice.
@@ -74,7 +74,7 @@ pub(crate) struct Context {
 
 /// What an owner tells all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Notice {
+pub(crate) struct ScriptNotice {
     /// The `BUSY` error that members give to other commands while a script runs too long. The owner repeats the notice
     /// every 100 ms, and a member forgets it after a second of silence.
     #[prost(string, optional, tag = "1")]

@@ -15,7 +15,7 @@ use prost::{Enumeration, Message, Oneof};
 use super::Publication;
 use super::copies::{Changes, NearCopyRequest, Recall};
 use super::pubsub::{Boundary, Interest};
-use super::scripts::{Context, Notice, Report};
+use super::scripts::{Context, Report, ScriptNotice};
 use crate::model::partition::Chunk;
 use crate::{Batch, Command, Parser, Stats};
 
@@ -81,7 +81,7 @@ pub(crate) enum ToClients {
     #[prost(message, tag = "39")]
     ClientList(ClientListQuery),
     #[prost(message, tag = "40")]
-    Scripts(Notice),
+    Scripts(ScriptNotice),
 }
 
 /// A request to an owner, with all that the owner needs to know about the connection.

@@ -43,7 +43,7 @@ pub struct Summary {
 }
 
 /// The state of one import.
-struct Run<'a> {
+struct ActiveImport<'a> {
     translator: Translator,
     pipeline: Pipeline<'a>,
     /// Set to request the switch. During the copy of the snapshot, it ends the import with `Error::Stopped`.
@@ -147,7 +147,7 @@ impl Import {
         expiry_pause: ExpiryPause,
         stop: &'a AtomicBool,
         report: &'a mut dyn FnMut(Event<'_>),
-    ) -> Result<Run<'a>, Error> {
+    ) -> Result<ActiveImport<'a>, Error> {
         let mut triune = Connection::open_triune(&self.triune)?;
         let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
         let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
@@ -166,11 +166,11 @@ impl Import {
         let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
         let translator = Translator::new(databases, Values::new(expiry_pause));
         let evicted_keys = evicted_keys(&mut triune)?;
-        Ok(Run { translator, pipeline: Pipeline::new(&self.triune, report), stop, keys: 0, evicted_keys })
+        Ok(ActiveImport { translator, pipeline: Pipeline::new(&self.triune, report), stop, keys: 0, evicted_keys })
     }
 }
 
-impl Run<'_> {
+impl ActiveImport<'_> {
     /// Sends all keys and functions of an RDB file.
     fn copy(&mut self, file: &mut dyn BufRead, total_bytes: Option<u64>) -> Result<(), Error> {
         let mut reader = FileReader::open(file)?;

@@ -1,7 +1,7 @@
 //! Fill tokens: the right to store a value after a miss ("leases" in *Scaling Memcache at Facebook*, §3.2.1).
 //!
 //! ```text
-//! miss ─ claim ─▶ token ─┬─ redeem ─────────────▶ the caller stores its value
+//! miss ─ lease ─▶ token ─┬─ redeem ─────────────▶ the caller stores its value
 //!                        └─ revoke, or expiry ──▶ the value is refused, and the next miss gets a token
 //! ```
 //!
@@ -32,7 +32,7 @@ pub(crate) struct FillToken(pub(crate) u64);
 
 /// What to do after a miss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum FillLease {
     /// Load the value, then redeem the token.
     Granted(FillToken),
     /// Another caller is loading the value. Look again when its token has ended.
@@ -70,14 +70,14 @@ impl Fills {
     }
 
     /// Asks for a token that lives for `lease_ms`.
-    pub(crate) fn claim(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> Claim {
+    pub(crate) fn acquire(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> FillLease {
         if let Some(&(until_ms, _)) = self.by_key.get(key).filter(|(until_ms, _)| now_ms < *until_ms) {
-            return Claim::Taken { until_ms };
+            return FillLease::Taken { until_ms };
         }
         // The key may still have a token that has expired.
         self.revoke(key);
         if self.bytes + key.len() + ENTRY_BYTES > self.bytes_max {
-            return Claim::Full;
+            return FillLease::Full;
         }
         self.bytes += key.len() + ENTRY_BYTES;
         self.last_token = self.last_token.wrapping_add(1);
@@ -85,7 +85,7 @@ impl Fills {
         let lease = (now_ms.saturating_add(lease_ms), FillToken(self.last_token));
         self.by_key.insert(key.clone(), lease);
         self.by_deadline.insert(lease, key);
-        Claim::Granted(lease.1)
+        FillLease::Granted(lease.1)
     }
 
     /// Ends the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
@@ -123,21 +123,21 @@ mod tests {
     #[test]
     fn a_token_ends_once_by_redemption_revocation_or_expiry() {
         let mut fills = Fills::default();
-        assert_eq!(fills.claim(b"k", 0, 10), Claim::Granted(FillToken(1)));
-        assert_eq!(fills.claim(b"k", 9, 10), Claim::Taken { until_ms: 10 });
+        assert_eq!(fills.acquire(b"k", 0, 10), FillLease::Granted(FillToken(1)));
+        assert_eq!(fills.acquire(b"k", 9, 10), FillLease::Taken { until_ms: 10 });
         assert!(!fills.redeem(b"k", FillToken(1), 10));
-        assert_eq!(fills.claim(b"k", 10, 10), Claim::Granted(FillToken(2)));
+        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(2)));
         assert!(fills.revoke(b"k"));
-        assert_eq!(fills.claim(b"k", 10, 10), Claim::Granted(FillToken(3)));
+        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(3)));
         assert_eq!([2, 3, 3].map(|token| fills.redeem(b"k", FillToken(token), 10)), [false, true, false]);
     }
 
     #[test]
     fn a_full_table_grants_no_token_until_one_has_expired() {
         let (mut fills, large) = (Fills::new(0, 1_000), vec![0; 1_000 - ENTRY_BYTES]);
-        fills.claim(&large, 0, 10);
-        assert_eq!((fills.claim(b"k", 0, 10), fills.pop_expired(9)), (Claim::Full, None));
+        fills.acquire(&large, 0, 10);
+        assert_eq!((fills.acquire(b"k", 0, 10), fills.pop_expired(9)), (FillLease::Full, None));
         assert!(fills.pop_expired(10).is_some());
-        assert_eq!(fills.claim(b"k", 10, 10), Claim::Granted(FillToken(2)));
+        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(2)));
     }
 }

@@ -1,10 +1,10 @@
 //! Runs the commands of Lua scripts on a lent keyspace, and collects the log entry that repeats their writes.
 //!
-//! That entry is the scripts' *commit*. It has the write commands that have changed something, and a [`Speculation`]
+//! That entry is the scripts' *commit*. It has the write commands that have changed something, and a [`ReadSet`]
 //! with the time, the seed and the version of each key that was used. A [`Draft`] is a commit that is still growing.
 //!
 //! 1. A write gets the seed that it will have on a replica, so it makes the same random choices there.
-//! 2. A key's version is noted before the first command on it, so it is the replica's and not the trial's.
+//! 2. A key's version is noted before the first command on it, so it is the replica's and not the speculation's.
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
 //! 4. A script is not refused for its reads, its removals or the number of its writes. A library's script often handles a
@@ -24,15 +24,15 @@ use crate::model::hash::Rng;
 use crate::model::keyspace::{Keyspace, STREAM_NODE_ENTRIES, Watch};
 use crate::model::number::parse_int;
 use crate::model::resp::{Writer, encode_request};
-use crate::store::durable::{Batch, Loan, RequestLimit, Speculation, command_seeds, copy_cost, cost_of};
+use crate::store::durable::{Batch, Loan, ReadSet, RequestLimit, command_seeds, copy_cost, cost_of};
 
 /// A commit of scripts in the making, with the loan on which they run.
 #[derive(Debug)]
 pub struct Draft {
     loan: Loan,
     /// The time, the seed and all that was read.
-    basis: Speculation,
-    /// The keys in `basis.reads`, by database.
+    read_set: ReadSet,
+    /// The keys in `read_set.reads`, by database.
     read: BTreeMap<u8, BTreeSet<Bytes>>,
     read_bytes: usize,
     /// See [`Self::list_all_keys`].
@@ -50,8 +50,8 @@ pub struct Draft {
     work: u64,
     /// The replicated limit on the work of other entries.
     work_max: u64,
-    /// See [`Keyspace::trial_bytes`].
-    trial_bytes: u64,
+    /// See [`Keyspace::speculation_bytes`].
+    speculation_bytes: u64,
     /// See [`Self::keep_short`].
     is_short: bool,
 
@@ -68,7 +68,7 @@ pub struct Draft {
 struct Request {
     limit: RequestLimit,
     earlier_written_bytes: usize,
-    earlier_trial_bytes: u64,
+    earlier_speculation_bytes: u64,
     /// The estimate of the client's writes outside scripts.
     plain_work: u64,
     /// The estimate of what all its writes do with stored values.
@@ -93,17 +93,17 @@ impl Draft {
     pub fn new(loan: &Loan, now_ms: u64, seed: u64, slots_digest: u64) -> Result<Self, Interruption> {
         let begin = |keyspace: &mut Keyspace| {
             keyspace.rng = Rng(seed);
-            let basis = Speculation {
+            let read_set = ReadSet {
                 now_ms: now_ms.max(loan.clock_ms()),
                 day_offset_ms: keyspace.day_offset_ms().unwrap_or(0),
                 seed,
                 hash_seed: Some(keyspace.hash_seed()),
                 loan: loan.number(),
-                ..Speculation::default()
+                ..ReadSet::default()
             };
             Self {
                 loan: loan.clone(),
-                basis,
+                read_set,
                 read: BTreeMap::new(),
                 read_bytes: 0,
                 lists_all_keys: false,
@@ -115,7 +115,7 @@ impl Draft {
                 seeds: command_seeds(seed),
                 work: 0,
                 work_max: keyspace.work_max,
-                trial_bytes: 0,
+                speculation_bytes: 0,
                 is_short: false,
                 slots_digest,
                 used_bytes: keyspace.used_bytes(),
@@ -141,24 +141,26 @@ impl Draft {
 
     /// The time that all commands see. No key expires during a draft.
     pub const fn now_ms(&self) -> u64 {
-        self.basis.now_ms
+        self.read_set.now_ms
     }
 
-    /// Undoes the trial, and returns the commit. It has the classes, the tracker and the memory limit of `template`.
+    /// Undoes the speculation, and returns the commit. It has the classes, the tracker and the memory limit of
+    /// `template`.
     pub fn finish(self, template: &Batch) -> Batch {
-        self.loan.end_trial();
+        self.loan.end_speculation();
         Batch {
             db: CATALOG_DB.into(),
             commands: self.commands.into(),
             flags: Some(self.flags),
             multi: true,
             watches: self.watches,
-            // The memory limit was checked in the trial. A replica that checked it again could refuse half of a script.
+            // The memory limit was checked in the speculation. A replica that checked it again could refuse half of a
+            // script.
             bytes_max: 0,
             revision: Batch::REVISION,
             stream_node_entries: STREAM_NODE_ENTRIES,
             tracker: template.tracker,
-            speculation: Some(Box::new(Speculation { bytes_max: template.bytes_max, ..self.basis })),
+            read_set: Some(Box::new(ReadSet { bytes_max: template.bytes_max, ..self.read_set })),
             slots_digest: template.slots_digest,
             memory_databases: template.memory_databases,
             ..Batch::default()
@@ -181,7 +183,7 @@ impl Draft {
         self.request = Request {
             limit,
             earlier_written_bytes: self.commands.len(),
-            earlier_trial_bytes: self.trial_bytes,
+            earlier_speculation_bytes: self.speculation_bytes,
             plain_work: 0,
             value_work: 0,
         };
@@ -277,7 +279,7 @@ impl Draft {
         let cost = estimate.total().saturating_add(spent);
         // A command that has run out of spare work has failed, and the script must not see that.
         self.check_short(cost)?;
-        self.trial_bytes = keyspace.trial_bytes();
+        self.speculation_bytes = keyspace.speculation_bytes();
         self.used_bytes = keyspace.used_bytes();
 
         // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
@@ -306,15 +308,15 @@ impl Draft {
     }
 
     fn check_size(&self) -> Result<(), Error> {
-        let Request { limit, earlier_written_bytes, earlier_trial_bytes, .. } = self.request;
+        let Request { limit, earlier_written_bytes, earlier_speculation_bytes, .. } = self.request;
         let name_bytes = if self.lists_all_keys { self.read_bytes } else { 0 };
         limit.check(self.commands.len() - earlier_written_bytes + name_bytes)?;
 
-        let trial_bytes_max = TRIAL_BYTES_PER_BYTE * limit.0 as u64;
-        if self.trial_bytes - earlier_trial_bytes > trial_bytes_max {
+        let speculation_bytes_max = SPECULATION_BYTES_PER_BYTE * limit.0 as u64;
+        if self.speculation_bytes - earlier_speculation_bytes > speculation_bytes_max {
             let advice = "nothing was changed; raise --cache-request-bytes-max";
             return Err(format!(
-                "LIMIT the script's changes need over {trial_bytes_max} bytes of memory, and {advice}"
+                "LIMIT the script's changes need over {speculation_bytes_max} bytes of memory, and {advice}"
             )
             .into());
         }
@@ -338,27 +340,28 @@ impl Draft {
     }
 
     fn note_read(&mut self, keyspace: &Keyspace, db: u8, key: &[u8]) {
-        // The digest covers all keys. After a `FLUSHDB`, a version in the trial would not be the replica's anyway.
-        if self.basis.digest.is_some() {
+        // The digest covers all keys. After a `FLUSHDB`, a version in the speculation would not be the replica's
+        // anyway.
+        if self.read_set.digest.is_some() {
             return;
         }
         let read = self.read.entry(db).or_default();
         if !read.contains(key) {
-            let version = keyspace.value_version(db, key, self.basis.now_ms);
+            let version = keyspace.value_version(db, key, self.read_set.now_ms);
             let key = Bytes::copy_from_slice(key);
             self.read_bytes += key.len() + READ_OVERHEAD_BYTES;
             read.insert(key.clone());
-            self.basis.reads.push(Watch { db: db.into(), key, version });
+            self.read_set.reads.push(Watch { db: db.into(), key, version });
         }
         if self.read_bytes > READ_BYTES_MAX && !self.lists_all_keys {
             self.depend_on_all_keys();
-            self.basis.reads = Vec::new();
+            self.read_set.reads = Vec::new();
         }
     }
 
     fn depend_on_all_keys(&mut self) {
-        self.basis.digest = Some(self.loan.digest());
-        self.basis.slots_digest = Some(self.slots_digest);
+        self.read_set.digest = Some(self.loan.digest());
+        self.read_set.slots_digest = Some(self.slots_digest);
     }
 }
 
@@ -367,9 +370,9 @@ const SHORT_WORK_MAX: u64 = 50_000_000;
 /// The multiple of the limit on work that a script's writes may spend on stored values. By default that is about 4 s,
 /// which is below the timeout of the writes that wait.
 const SCRIPT_WORK_FACTOR: u64 = 8;
-/// The memory that a trial may take for each byte of the size limit. A deletion in a trial frees nothing, and a short
-/// command such as `COPY` can add any amount.
-const TRIAL_BYTES_PER_BYTE: u64 = 8;
+/// The memory that a speculation may take for each byte of the size limit. A deletion in a speculation frees nothing,
+/// and a short command such as `COPY` can add any amount.
+const SPECULATION_BYTES_PER_BYTE: u64 = 8;
 /// The largest list of keys in a commit. A list is preferred, because a commit with a digest must wait until no
 /// transaction across groups has a lock.
 const READ_BYTES_MAX: usize = 1 << 20;

@@ -6,7 +6,7 @@
 //! ```text
 //! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
 //!                         memory class: the lent keyspace                                   └─▶ log ─┘
-//!                         durable class: a trial on the replica's keyspace                  (durable class)
+//!                         durable class: a speculation on the replica's keyspace            (durable class)
 //! ```
 //!
 //! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
@@ -51,7 +51,7 @@ use self::runtime::Runtime;
 pub(crate) use self::session::Store;
 pub(crate) use self::workspace::{Failure, Workspace};
 use crate::Protocol;
-use crate::messages::{Clock, DurableRequest, DurableResult, Mode, Notice};
+use crate::messages::{Clock, DurableRequest, DurableResult, Mode, ScriptNotice};
 use crate::model::families::args::keyword;
 use crate::model::hash::Rng;
 
@@ -60,7 +60,7 @@ pub trait ScriptHost: Clock {
     /// Carries out a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult;
     /// Returns the result of [`Server::answer`](crate::api::server::Server::answer), or nothing if the server has stopped.
-    fn ask(&mut self, question: Question) -> Vec<u8>;
+    fn ask(&mut self, command: ServerCommand) -> Vec<u8>;
     /// Writes a line of `redis.log`. The level is from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &str);
 }
@@ -71,12 +71,12 @@ pub(crate) struct Engine {
     pub(crate) runtime: Runtime,
     catalog: KnownCatalog,
     rng: Rng,
-    pub(crate) notice: Notice,
+    pub(crate) notice: ScriptNotice,
 }
 
 /// A script's command that only the server can answer, such as `INFO`.
 #[derive(Debug)]
-pub struct Question {
+pub struct ServerCommand {
     pub(crate) group: GroupId,
     pub(crate) mode: Mode,
     pub(crate) protocol: Protocol,

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::draft::{Draft, Interruption};
-use crate::Speculation;
+use crate::ReadSet;
 use crate::messages::{Context, Reply, Status};
 use crate::model::classes::RECEIPTS_DB;
 
-/// The receipts of a round, by key. No script can read them, so they skip the trial and only end the commit.
+/// The receipts of a round, by key. No script can read them, so they skip the speculation and only end the commit.
 #[derive(Debug, Default)]
 pub(super) struct Receipts {
     encoded: BTreeMap<Bytes, Vec<u8>>,
@@ -117,4 +117,4 @@ const REPLIES_BYTES_MAX: u64 = 64 << 20;
 /// The short receipts of about 100,000 connections.
 const RESERVE_BYTES: u64 = 16 << 20;
 /// A receipt outlasts every attempt at its job, even if the members' clocks differ by a minute.
-const LIFETIME_MS: u64 = 2 * Speculation::AGE_MS_MAX;
+const LIFETIME_MS: u64 = 2 * ReadSet::AGE_MS_MAX;

@@ -2,8 +2,8 @@
 //!
 //! A *job* is a batch of one connection's commands with scripts. The *owner*, the group's leader, gathers the waiting
 //! jobs into a *round*. In databases that are kept only in memory, the round borrows the owner's keyspace. In *durable*
-//! ones it runs in a trial on the replica's keyspace, and the owner logs its writes afterwards. A *receipt* among those
-//! writes holds a job's reply, so that a job that is sent again does not run twice.
+//! ones it runs speculatively on the replica's keyspace, and the owner logs its writes afterwards. A *receipt* among
+//! those writes holds a job's reply, so that a job that is sent again does not run twice.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,11 +18,11 @@ use super::session::{Session, Store};
 use super::workspace::Failure;
 use super::{Engine, ScriptHost, is_flush_mode};
 use crate::messages::{
-    Context, Job, Notice, OUTPUT_PAUSE_BYTES, Publication, Reply, Status, for_each_command, named_scripts,
+    Context, Job, OUTPUT_PAUSE_BYTES, Publication, Reply, ScriptNotice, Status, for_each_command, named_scripts,
 };
 use crate::model::error::Result;
 use crate::model::hash::Rng;
-use crate::{Batch, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
+use crate::{Batch, Command, Error, Flags, Protocol, ReadSet, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
 #[derive(Debug)]
@@ -154,7 +154,7 @@ impl Engine {
             runtime: Runtime::default(),
             catalog: KnownCatalog::default(),
             rng: Rng(seed),
-            notice: Notice::default(),
+            notice: ScriptNotice::default(),
         }
     }
 
@@ -180,7 +180,7 @@ impl Engine {
         if let Some(receipt) = receipt.as_ref().filter(|receipt| receipt.reply.call >= context.serial) {
             return receipt.reply.clone();
         }
-        if context.in_doubt_since_ms.is_some_and(|since_ms| now_ms > since_ms + Speculation::AGE_MS_MAX) {
+        if context.in_doubt_since_ms.is_some_and(|since_ms| now_ms > since_ms + ReadSet::AGE_MS_MAX) {
             return Reply::with_status(Status::Unknown);
         }
         let reply = self.run_batch(session, context);
@@ -331,7 +331,7 @@ impl Engine {
             }
             ("flush", _) if is_flush_mode(operands) => {
                 self.runtime.flush_scripts();
-                self.notice = Notice { flushed: true, ..Notice::default() };
+                self.notice = ScriptNotice { flushed: true, ..ScriptNotice::default() };
                 out.ok();
             }
             ("flush", _) => return Err(Error::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),

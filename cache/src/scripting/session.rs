@@ -14,7 +14,7 @@ use super::report::Reporter;
 use super::runtime::header::ScriptFlags;
 use super::runtime::{Control, Host, KILLED};
 use super::workspace::{Failure, Workspace};
-use super::{Question, ScriptHost};
+use super::{ScriptHost, ServerCommand};
 use crate::messages::{Context, Denied, Mode, Publication};
 use crate::model::acl::{Denial, PackedRules, Rules};
 use crate::model::error::Result;
@@ -224,7 +224,7 @@ impl<'a> Session<'a> {
 
     fn ask_server(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
         let args = args.iter().map(|arg| arg.to_vec()).collect();
-        out.raw(&self.host.ask(Question { group: self.group, mode: self.mode, protocol: out.protocol(), args }));
+        out.raw(&self.host.ask(ServerCommand { group: self.group, mode: self.mode, protocol: out.protocol(), args }));
     }
 
     fn exceeds_limit_by(&self, margin: u64) -> bool {

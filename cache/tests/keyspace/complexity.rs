@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_cache::testing::{Call, Draft, Durable, Run, Stamp, estimate};
+use triune_cache::testing::{BatchExecution, Call, Draft, Durable, Stamp, estimate};
 use triune_cache::{Batch, Budget, Command, End, Protocol, Writer};
 
 use crate::costs::allocated_bytes;
@@ -229,7 +229,7 @@ impl Database {
 
     /// Applies a batch as a member does, and returns its replies.
     fn apply(&mut self, batch: Batch) -> Vec<u8> {
-        let mut run = Run::new(batch, self.stamp, true);
+        let mut run = BatchExecution::new(batch, self.stamp, true);
         // With any budget but the unlimited one, the replica computes the estimate, which is work too.
         assert!(self.state.resume(&mut run, &mut Budget(u64::MAX - 1)));
         let replies = run.into_replies();

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use triune_cache::partition::Step;
-use triune_cache::testing::{Durable, Loader, Run, Stamp};
+use triune_cache::testing::{BatchExecution, Durable, Loader, Stamp};
 use triune_cache::txn::{self, Txn, TxnError};
-use triune_cache::{Batch, Budget, Classes, End, Speculation, Watch};
+use triune_cache::{Batch, Budget, Classes, End, ReadSet, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;
@@ -74,7 +74,7 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
             let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
             let (expected, wanted) = (steady.state.apply(&batch, stamp, true), rng.coin());
-            let mut run = Run::new(batch.clone(), stamp, wanted);
+            let mut run = BatchExecution::new(batch.clone(), stamp, wanted);
             while !busy.state.resume(&mut run, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
             assert!(run.into_replies() == expected || !wanted, "seed {seed}, {batch:?}");
             busy.state.read(&draw(1), stamp.now_ms + (1 << rng.below(50)), &mut Budget(10_000));
@@ -319,19 +319,19 @@ fn logged_commands_keep_their_meaning() {
     assert_eq!([first, run("")], [0x57c1d152724c7dfb, 0x6d9decd743eb3dfd]);
 }
 
-/// A claim for term 1 with the memory databases 0 to 7, and one for term 2 with no memory database.
-const CLAIMS: [&[u8]; 2] = [b"\x3a\x05\x08\x01\x18\xff\x01", b"\x3a\x04\x08\x02\x18\x00"];
+/// A registration for term 1 with the memory databases 0 to 7, and one for term 2 with no memory database.
+const REGISTRATIONS: [&[u8]; 2] = [b"\x3a\x05\x08\x01\x18\xff\x01", b"\x3a\x04\x08\x02\x18\x00"];
 
-fn claim(state: &mut Durable, bytes: &'static [u8]) -> String {
+fn register_owner(state: &mut Durable, bytes: &'static [u8]) -> String {
     state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, true);
     state.classes().unwrap().to_string()
 }
 
 #[test]
-fn only_the_first_claim_chooses_the_classes() {
+fn only_the_first_registration_chooses_the_classes() {
     let mut state = Durable::default();
-    assert_eq!(CLAIMS.map(|bytes| claim(&mut state, bytes)), ["0-7", "0-7"]);
-    assert_eq!(claim(&mut Durable::default(), CLAIMS[1]), "none");
+    assert_eq!(REGISTRATIONS.map(|bytes| register_owner(&mut state, bytes)), ["0-7", "0-7"]);
+    assert_eq!(register_owner(&mut Durable::default(), REGISTRATIONS[1]), "none");
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn a_transaction_before_the_first_owner_chooses_the_classes() {
     let mut state = Durable::default();
     let set = Txn::new(vec![], vec![txn::Step::set(0, "k".into(), "v".into(), None)], vec![]);
     state.commit(&set.clone().with_classes("9".parse().unwrap()), true, STAMP).unwrap();
-    assert_eq!(claim(&mut state, CLAIMS[1]), "9");
+    assert_eq!(register_owner(&mut state, REGISTRATIONS[1]), "9");
     state.check(&set.clone().with_classes(Classes::ALL_DURABLE), true, 0).unwrap();
     let outdated = Txn::new(vec![], vec![txn::Step::delete(9, "k".into())], vec![]).with_classes(Classes::ALL_DURABLE);
     assert_eq!(state.check(&outdated, true, 0), Err(TxnError::NotEvaluated));
@@ -349,8 +349,8 @@ fn a_transaction_before_the_first_owner_chooses_the_classes() {
 fn functions_and_receipts_have_rows_but_are_hidden_from_clients() {
     let mut replica = Replica::default();
     let mut run = |commands: &str, reads| {
-        let speculation = Some(Box::new(Speculation { reads, ..Speculation::default() }));
-        replica.state.apply(&Batch { speculation, ..batch(commands) }, STAMP, true).end
+        let read_set = Some(Box::new(ReadSet { reads, ..ReadSet::default() }));
+        replica.state.apply(&Batch { read_set, ..batch(commands) }, STAMP, true).end
     };
     run("SELECT 16; SET f 1; SELECT 17; SET r 1", vec![]);
     assert_eq!(run("SET k 1", vec![Watch { db: 17, key: "r".into(), version: 0 }]), End::WatchFailed);

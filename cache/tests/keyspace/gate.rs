@@ -258,7 +258,7 @@ fn a_script_that_reads_is_confirmed_despite_later_writes_unless_they_bypass_the_
     let mut draft = leader.borrow(0);
     run(&mut draft, "GET k").unwrap();
     let check = draft.finish(&Batch::default());
-    leader.ask(Query::GiveBack(check.speculation.as_ref().unwrap().loan));
+    leader.ask(Query::GiveBack(check.read_set.as_ref().unwrap().loan));
     leader.propose(batch("INCR k"));
     leader.apply_log();
     assert_eq!(describe(&leader.read(check.clone()).unwrap()), "");

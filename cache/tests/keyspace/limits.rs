@@ -1,6 +1,6 @@
 //! A short request must not multiply the work or the memory that one value takes.
 
-use triune_cache::testing::Run;
+use triune_cache::testing::BatchExecution;
 use triune_cache::{Batch, Budget};
 
 use super::Client;
@@ -36,8 +36,9 @@ fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
             )),
         )
     });
-    let mut fits =
-        |commands: &str| replica.state.resume(&mut Run::new(batch(commands), STAMP, true), &mut Budget(100_000));
+    let mut fits = |commands: &str| {
+        replica.state.resume(&mut BatchExecution::new(batch(commands), STAMP, true), &mut Budget(100_000))
+    };
     let long = "KEYS *;SCAN 0 COUNT 9999;COPY l m;SORT l;LRANGE l 0 -1;\
                 LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x;\
                 XRANGE x - +;XREAD STREAMS x 0;XADD x MAXLEN 1 * f v;GEORADIUS g 1 1 500 km";

@@ -131,7 +131,7 @@ fn a_commit_with_too_many_keys_to_list_still_fails_if_one_has_changed() {
         }
         run(&mut draft, "INCR last").unwrap();
         let commit = draft.finish(&Batch::default());
-        assert!(commit.speculation.as_ref().unwrap().reads.is_empty());
+        assert!(commit.read_set.as_ref().unwrap().reads.is_empty());
 
         replica.run(entry);
         assert_eq!(replica.state.apply(&commit, STAMP, true).end, end, "{entry}");

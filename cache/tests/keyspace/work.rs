@@ -1,6 +1,6 @@
 //! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
 
-use triune_cache::testing::{DeadRows, Run, Stamp};
+use triune_cache::testing::{BatchExecution, DeadRows, Stamp};
 use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
@@ -47,7 +47,7 @@ pub(crate) fn free(replica: &mut Replica) {
 
 /// Applies a batch with this budget for one turn, and answers a long read from the rows.
 pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, bool) {
-    let mut run = Run::new(batch, STAMP, true).with_read_budget(Budget(budget));
+    let mut run = BatchExecution::new(batch, STAMP, true).with_read_budget(Budget(budget));
     assert!(replica.state.resume(&mut run, &mut Budget(budget)), "the entry takes more than one turn");
     let read = match run.finish() {
         Ok(replies) => return (replies, false),

@@ -79,7 +79,7 @@ impl Node {
         node
     }
 
-    /// Starts a member that has not applied the claim of the first owner yet.
+    /// Starts a member that has not applied the registration of the first owner yet.
     pub(crate) fn start_without_log(index: usize, now: Nanos, settings: Settings) -> Self {
         let clock = TestClock { now, ..TestClock::default() };
         let mut server = Server::new(Settings { node: id(index), seed: now.0 + index as u64, ..settings }, &clock);
@@ -214,7 +214,7 @@ impl Cluster {
                 // The tests grant and revoke the leases themselves.
                 Effect::Lease(_, kind) => self.nodes[index].lease_requests.push(kind),
                 // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
-                Effect::Durable(call, _, DurableRequest::Step(Step::Claim(_))) => {
+                Effect::Durable(call, _, DurableRequest::Step(Step::RegisterOwner(_))) => {
                     self.step(index, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
                 }
                 effect => self.effects.push((index, effect)),

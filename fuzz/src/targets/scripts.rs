@@ -5,7 +5,8 @@ use std::cell::RefCell;
 use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::testing::Durable;
 use triune_cache::testing::server::{
-    Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Question, Reading, ScriptHost, Server, Settings,
+    Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, ScriptHost, Server, ServerCommand,
+    Settings,
 };
 use triune_cache::{Budget, encode_request};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -107,7 +108,7 @@ impl ScriptHost for Host {
         }
     }
 
-    fn ask(&mut self, _: Question) -> Vec<u8> {
+    fn ask(&mut self, _: ServerCommand) -> Vec<u8> {
         unreachable!("the script calls no command")
     }
 

@@ -52,7 +52,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let replica = &mut replicas[group.0 as usize];
             records[1 + group.0 as usize].push(step.clone().into_bytes());
             let result = replica.step(step.clone(), STAMP, RESULT_WANTED);
-            if let (GroupId(0), Step::Claim(_)) = (group, step) {
+            if let (GroupId(0), Step::RegisterOwner(_)) = (group, step) {
                 replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, !RESULT_WANTED);
                 records[1].push(Step::Rebalance(2).into_bytes());
                 replica.step(Step::Rebalance(2), STAMP, RESULT_WANTED);

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::store::{CacheReply, Op, Query};
-use triune_cache::{Batch, End, Replies, Speculation, Watch};
+use triune_cache::{Batch, End, ReadSet, Replies, Watch};
 use triune_consensus::Role;
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_member::store::Ops;
@@ -185,8 +185,8 @@ impl Client {
             }
             Step::Commit { version, .. } => {
                 let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
-                let basis = Speculation { now_ms, day_offset_ms, seed: token, reads, ..Speculation::default() };
-                log(Batch { speculation: Some(Box::new(basis)), ..write })
+                let read_set = ReadSet { now_ms, day_offset_ms, seed: token, reads, ..ReadSet::default() };
+                log(Batch { read_set: Some(Box::new(read_set)), ..write })
             }
             Step::Write => log(write),
         }

@@ -88,21 +88,21 @@ impl Clients {
                 let riders = self.riders_of(&batch);
                 let part =
                     Part { may_block: conn.pending.is_blocking(), ..Part::take_from(&mut batch, call, commands) };
-                self.sharing.push(&mut self.router, Kind { group, access: Access::Write, batch }, part);
+                self.group_commit.push(&mut self.router, Kind { group, access: Access::Write, batch }, part);
                 self.signal(riders);
             }
             DurableRequest::Read(mut batch) if may_share => {
                 let part = Part::take_from(&mut batch, call, commands);
-                self.sharing.push(&mut self.router, Kind { group, access: Access::Read, batch }, part);
+                self.group_commit.push(&mut self.router, Kind { group, access: Access::Read, batch }, part);
             }
             DurableRequest::Versions(db, keys) => {
                 let kind = Kind { group, access: Access::Versions, batch: Batch::default() };
-                self.sharing.push(&mut self.router, kind, Part::of_keys(call, db, keys));
+                self.group_commit.push(&mut self.router, kind, Part::of_keys(call, db, keys));
             }
             request => {
                 // Writes that wait to be joined go first, so that the log has all writes in order of arrival.
                 if writes {
-                    self.sharing.send_writes(&mut self.router, group);
+                    self.group_commit.send_writes(&mut self.router, group);
                 }
                 self.router.effects.push(Effect::Durable(call, group, request));
             }
@@ -310,7 +310,7 @@ impl Clients {
         match self.end_call(conn) {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
             Progress::InLog(Sent { call, .. }) | Progress::AwaitsUsers(call) => {
-                self.sharing.cancel(call);
+                self.group_commit.cancel(call);
                 self.router.effects.push(Effect::Cancel(call));
             }
             _ => {}
@@ -405,12 +405,12 @@ impl Clients {
     }
 
     pub(crate) fn callers_of(&self, request: u64) -> impl Iterator<Item = ConnectionId> {
-        self.sharing.calls_in(request).filter_map(|call| self.calls.get(&call).copied())
+        self.group_commit.calls_in(request).filter_map(|call| self.calls.get(&call).copied())
     }
 
     /// Whether a connection has made this request, or has shared in it.
     pub(crate) fn has_made(&self, request: u64) -> bool {
-        self.calls.contains_key(&request) || self.sharing.has_sent(request)
+        self.calls.contains_key(&request) || self.group_commit.has_sent(request)
     }
 
     /// Runs `work` on the connection that waits for `call`, if there still is one.

@@ -25,7 +25,7 @@ use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
-use super::group_commit::{BATCH_BYTES_MAX, Sharing};
+use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
@@ -353,8 +353,8 @@ impl Clients {
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
     }
 
-    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as `group_commit`
-    /// does.
+    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as
+    /// `group_commit` does.
     pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.
         let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone;
@@ -452,10 +452,10 @@ pub(super) struct Pipeline {
     pub(super) flags: u32,
     /// The number of commands that have an effect.
     pub(super) writes: usize,
-    /// Whether a command reads fields of a hash, and so has a reply of unknown size. [`Sharing::admits_beside_writes`]
-    /// decides.
+    /// Whether a command reads fields of a hash, and so has a reply of unknown size.
+    /// [`GroupCommit::admits_beside_writes`] decides.
     reads_fields: bool,
-    /// Whether a command may be a long read, which must not delay other connections. [`Sharing::admits`] decides.
+    /// Whether a command may be a long read, which must not delay other connections. [`GroupCommit::admits`] decides.
     needs_own_request: bool,
     /// Whether the commands are scripts. Scripts never share a batch with other commands.
     has_scripts: bool,
@@ -483,8 +483,8 @@ impl Pipeline {
         self.slow_commands += usize::from(!command.is_quick());
         self.flags |= Batch::flags_of(command);
         self.writes += usize::from(has_effect(command));
-        self.reads_fields |= !Sharing::admits_beside_writes(command);
-        self.needs_own_request |= !Sharing::admits(command);
+        self.reads_fields |= !GroupCommit::admits_beside_writes(command);
+        self.needs_own_request |= !GroupCommit::admits(command);
         self.has_scripts = command.is_scripting();
     }
 

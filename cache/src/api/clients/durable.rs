@@ -36,7 +36,7 @@ impl Clients {
     }
 
     pub(crate) fn on_durable_result(&mut self, request: u64, result: DurableResult) {
-        let results = self.sharing.split(&mut self.router, request, result, |call| self.calls.contains_key(&call));
+        let results = self.group_commit.split(&mut self.router, request, result, |call| self.calls.contains_key(&call));
         for (call, result) in results {
             self.complete_durable_call(call, result);
         }
@@ -80,7 +80,7 @@ impl Clients {
     }
 
     pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys) {
-        self.on_durable_notices(mem::take(&mut keys.notices));
+        self.on_durable_notifications(mem::take(&mut keys.notifications));
         self.tracking.on_durable_changes(keys);
     }
 

@@ -34,7 +34,7 @@ use crate::{Batch, Command, Flags, Replies, Section, Watch};
 
 /// The durable requests of this member that are being gathered or are in flight.
 #[derive(Debug, Default)]
-pub(super) struct Sharing {
+pub(super) struct GroupCommit {
     /// The batches that are not sent yet, oldest first.
     waiting: Vec<PendingBatch>,
     /// The batches in flight, by the number of their request. A part that is alone uses the number of its call.
@@ -87,7 +87,7 @@ struct PendingBatch {
     due: Nanos,
 }
 
-impl Sharing {
+impl GroupCommit {
     /// Whether a command may share a request. A read that may be long would delay the others. A long write delays
     /// everybody anyway.
     pub(super) fn admits(command: &Command) -> bool {

@@ -48,7 +48,7 @@ use self::activity::Activity;
 pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
-use self::group_commit::Sharing;
+use self::group_commit::GroupCommit;
 use self::login::Login;
 use self::near::Copies;
 use self::progress::Progress;
@@ -80,7 +80,7 @@ pub(crate) struct Clients {
     /// The connection that waits for each call, by the call's number.
     calls: BTreeMap<u64, ConnectionId>,
     /// Joins the durable requests of different connections.
-    sharing: Sharing,
+    group_commit: GroupCommit,
     /// The blocking commands of the durable class, by the keys that they wait for.
     durable_waiters: Waiters<ConnectionId>,
     /// Set during `CLIENT PAUSE`.
@@ -121,7 +121,7 @@ impl Clients {
             client_bytes: 0,
             runnable: VecDeque::new(),
             calls: BTreeMap::new(),
-            sharing: Sharing::default(),
+            group_commit: GroupCommit::default(),
             durable_waiters: Waiters::default(),
             pause: None,
             subscribers: BTreeMap::new(),
@@ -284,12 +284,12 @@ impl Clients {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
-        self.durable_waiters.next_deadline().min(self.sharing.next_deadline())
+        self.durable_waiters.next_deadline().min(self.group_commit.next_deadline())
     }
 
     /// Sends the shared durable requests that are due.
     pub(crate) fn send_shared(&mut self) {
-        self.sharing.send_due(&mut self.router);
+        self.group_commit.send_due(&mut self.router);
     }
 
     /// Ends the waits whose time has passed.

@@ -115,11 +115,11 @@ impl Clients {
 
     /// Publishes keyspace events of the replicated databases. Every member applies the log, so each tells only its own
     /// subscribers.
-    pub(super) fn on_durable_notices(&mut self, notices: Vec<keyspace::Notice>) {
+    pub(super) fn on_durable_notifications(&mut self, notifications: Vec<keyspace::Notification>) {
         if self.subscribers.is_empty() {
             return;
         }
-        for publication in publications(notices, self.router.settings.keyspace_events) {
+        for publication in publications(notifications, self.router.settings.keyspace_events) {
             self.deliver(&publication);
         }
     }

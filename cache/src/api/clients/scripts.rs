@@ -22,12 +22,12 @@ use super::login::Login;
 use super::progress::{Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::messages::{
-    Action, Client, ConnectionId, Context, FIRST, Job, Mode, Notice, Reply, Report, SUSPECT_AFTER, Status, ToOwner,
-    for_each_command, named_scripts,
+    Action, Client, ConnectionId, Context, FIRST, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotice, Status,
+    ToOwner, for_each_command, named_scripts,
 };
 use crate::model::acl::PackedRules;
 use crate::model::command::slices;
-use crate::scripting::Question;
+use crate::scripting::ServerCommand;
 use crate::scripting::runtime::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::store::txn::Scripts;
 use crate::{Batch, Class, Command, Flags, Parser, encode_request};
@@ -42,7 +42,7 @@ pub(crate) struct KnownScripts {
 
 impl Clients {
     /// Answers a command that a script has called, and that is not about keys.
-    pub(crate) fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
+    pub(crate) fn answer(&mut self, ServerCommand { group, mode, protocol, args }: ServerCommand) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn =
@@ -221,7 +221,7 @@ impl Clients {
     }
 
     /// Takes an owner's notice of a busy script, or of a change of the known scripts.
-    pub(super) fn on_script_notice(&mut self, group: GroupId, notice: Notice) {
+    pub(super) fn on_script_notice(&mut self, group: GroupId, notice: ScriptNotice) {
         self.scripts.busy.remove(&group);
         if let Some(error) = notice.busy {
             self.scripts.busy.insert(group, (error, self.router.time.now));

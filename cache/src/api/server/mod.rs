@@ -40,7 +40,7 @@ pub use crate::messages::{
     Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
     LogTimes, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
-pub use crate::scripting::{Question, Round, ScriptHost};
+pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices, Stats};
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
@@ -224,8 +224,8 @@ impl Server {
     }
 
     /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's rights.
-    pub fn answer(&mut self, question: Question) -> Vec<u8> {
-        self.clients.answer(question)
+    pub fn answer(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.clients.answer(command)
     }
 
     /// Whether a client needs [`Input::DurableChanges`]. While this is false, the embedder may drop them.

@@ -16,7 +16,7 @@ use triune_transport::{GroupId, NodeId};
 use super::Server;
 use crate::leader::owner::Owner;
 use crate::leader::router::{Frame, Router};
-use crate::messages::{Action, DurableResult, FIRST, Job, Notice, ToClients, ToOwner};
+use crate::messages::{Action, DurableResult, FIRST, Job, ScriptNotice, ToClients, ToOwner};
 use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
@@ -187,7 +187,7 @@ impl Server {
         }
     }
 
-    fn announce_scripts(&mut self, group: GroupId, notice: Option<Notice>) {
+    fn announce_scripts(&mut self, group: GroupId, notice: Option<ScriptNotice>) {
         let Some(notice) = notice else { return };
         let router = &self.clients.router;
         let links =

@@ -53,7 +53,7 @@ pub(super) struct EventLoop {
     calls: HashMap<u64, AbortHandle>,
     /// The way by which scripts, on their threads, ask the server.
     ask: mpsc::UnboundedSender<Asked>,
-    questions: mpsc::UnboundedReceiver<Asked>,
+    server_commands: mpsc::UnboundedReceiver<Asked>,
     /// Set once the service is to save its values and end, with the time of that request.
     saving: Option<(Arc<dyn Disk>, Instant)>,
 }
@@ -70,7 +70,7 @@ impl EventLoop {
         let users = UserFeed::new(logins.clone());
         let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, member_client.topology()));
         redis.server.borrow_mut().set_command_sink(Box::new(recorder));
-        let (ask, questions) = mpsc::unbounded_channel();
+        let (ask, server_commands) = mpsc::unbounded_channel();
         Self {
             redis,
             inbox,
@@ -82,7 +82,7 @@ impl EventLoop {
             tasks: JoinSet::new(),
             calls: HashMap::new(),
             ask,
-            questions,
+            server_commands,
             saving: None,
         }
     }
@@ -116,8 +116,8 @@ impl EventLoop {
                         }
                     }
                 },
-                Some((question, answer)) = self.questions.recv() => {
-                    let _round_ended = answer.send(self.redis.current_server().answer(question));
+                Some((command, answer)) = self.server_commands.recv() => {
+                    let _round_ended = answer.send(self.redis.current_server().answer(command));
                 }
                 () = self.redis.has_effects.notified() => {}
                 () = &mut timer => {
@@ -251,7 +251,7 @@ impl EventLoop {
             Effect::Scripts(round) => {
                 let clock = Arc::clone(&self.inbox.shared);
                 let member_client = Arc::clone(&self.member_client);
-                let mut host = Host { clock, member_client, questions: self.ask.clone() };
+                let mut host = Host { clock, member_client, server_commands: self.ask.clone() };
                 self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
             }
             Effect::Cancel(call) => {

@@ -1,7 +1,7 @@
 //! Connects a round of scripts, which has a thread of its own, to the service and the member.
 //!
 //! A *round* is a set of Lua scripts that a leader runs together. The event loop gives each round a `Host`. Through it
-//! the scripts borrow the replicated keys from the member, and ask the server a *question*: a command such as `INFO`, which
+//! the scripts borrow the replicated keys from the member, and pass on commands such as `INFO`, which
 //! only the server's thread can answer.
 
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use triune_transport::GroupId;
 
 use super::durable;
 use super::handle::Shared;
-use crate::api::server::{Clock, DurableRequest, DurableResult, Question, Reading, ScriptHost};
+use crate::api::server::{Clock, DurableRequest, DurableResult, Reading, ScriptHost, ServerCommand};
 
-/// A question with the place for its answer. A round has at most one.
-pub(super) type Asked = (Question, oneshot::Sender<Vec<u8>>);
+/// A command with the place for its answer. A round has at most one.
+pub(super) type Asked = (ServerCommand, oneshot::Sender<Vec<u8>>);
 
 /// What a round needs from outside its thread. Its calls block that thread, and end when the service does.
 pub(super) struct Host {
     pub(super) clock: Arc<Shared>,
     pub(super) member_client: Arc<MemberClient>,
-    pub(super) questions: mpsc::UnboundedSender<Asked>,
+    pub(super) server_commands: mpsc::UnboundedSender<Asked>,
 }
 
 impl Clock for Host {
@@ -37,14 +37,14 @@ impl ScriptHost for Host {
         Handle::current().block_on(async {
             tokio::select! {
                 result = call => result,
-                () = self.questions.closed() => DurableResult::Unknown,
+                () = self.server_commands.closed() => DurableResult::Unknown,
             }
         })
     }
 
-    fn ask(&mut self, question: Question) -> Vec<u8> {
+    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
         let (sender, answer) = oneshot::channel();
-        let _service_ended = self.questions.send((question, sender));
+        let _service_ended = self.server_commands.send((command, sender));
         answer.blocking_recv().unwrap_or_default()
     }
 

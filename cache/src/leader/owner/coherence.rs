@@ -78,8 +78,8 @@ impl Owner {
     }
 
     /// Publishes the keyspace notifications that commands have caused.
-    pub(super) fn publish_notices(&mut self) {
-        for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
+    pub(super) fn publish_notifications(&mut self) {
+        for publication in publications(self.keyspace.take_notifications(), self.keyspace.reported_events()) {
             self.publish(publication);
         }
     }

@@ -408,8 +408,8 @@ impl Owner {
         if self.read_through.has_work() {
             self.run_read_through(effects);
         }
-        if self.keyspace.has_notices() {
-            self.publish_notices();
+        if self.keyspace.has_notifications() {
+            self.publish_notifications();
         }
 
         self.outbox.append(&mut self.coherence.directory.outbox);
@@ -480,7 +480,7 @@ impl Owner {
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
         }
-        let scripts_go_first = self.scripts.claims_keyspace() || self.scripts.lent.is_some();
+        let scripts_go_first = self.scripts.reserves_keyspace() || self.scripts.lent.is_some();
         if scripts_go_first || self.transfer.stage != Stage::Serving {
             return Some(txn);
         }
@@ -642,7 +642,7 @@ impl Owner {
             _ if call.command.is_data() => return self.keyspace.execute(call, out),
             (name @ ("publish" | "spublish"), [_, channel, payload]) => {
                 // The notifications of earlier commands go first.
-                self.publish_notices();
+                self.publish_notifications();
                 let channel = Bytes::copy_from_slice(channel);
                 let payload = Bytes::copy_from_slice(payload);
                 let publication = Publication { sharded: name == "spublish", channel, payload };

@@ -2,8 +2,8 @@
 //!
 //! The *owner* is a group's leader. A *job* is a batch of one connection's commands, and a *round* is the jobs with
 //! scripts that run together on another thread. Databases of the *memory class* exist only at the owner. In those of
-//! the *durable class*, a round runs in a trial on the replica's keyspace, and its writes are then logged. The commit
-//! has a *conflict* if a key that the round has read has changed meanwhile, which the leader normally prevents.
+//! the *durable class*, a round runs speculatively on the replica's keyspace, and its writes are then logged. The
+//! commit has a *conflict* if a key that the round has read has changed meanwhile, which the leader normally prevents.
 //!
 //! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
@@ -27,7 +27,8 @@ use super::effect::Effect;
 use super::txn_scripts::ScriptedTxn;
 use super::{Attempt, Caller, Owner};
 use crate::messages::{
-    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, for_each_command,
+    DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotice, Settings, Status, TICK,
+    for_each_command,
 };
 use crate::model::error::LOADING;
 use crate::model::hash::Hasher;
@@ -133,7 +134,7 @@ impl Scripts {
     }
 
     /// Whether a round has the keyspace or is about to get it.
-    pub(super) fn claims_keyspace(&self) -> bool {
+    pub(super) fn reserves_keyspace(&self) -> bool {
         self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
     }
 
@@ -236,7 +237,7 @@ impl Owner {
         if mem::take(&mut scripts.must_flush) {
             engine.runtime.flush_scripts();
         }
-        let store = if scripts.claims_keyspace() {
+        let store = if scripts.reserves_keyspace() {
             scripts.lent = Some(Box::new(Lent { stats: self.keyspace.stats(), bound_keys: Some(BTreeSet::new()) }));
             let mut substitute = Keyspace::new(self.keyspace.hash_seed());
             substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
@@ -294,11 +295,16 @@ impl Owner {
 
     /// Returns a notice for the members, and the effect that takes a durable round to the log. The result of a commit
     /// is expected under the number `call`.
-    pub(crate) fn end_round(&mut self, time: &Reading, round: Round, call: u64) -> (Option<Notice>, Option<Effect>) {
+    pub(crate) fn end_round(
+        &mut self,
+        time: &Reading,
+        round: Round,
+        call: u64,
+    ) -> (Option<ScriptNotice>, Option<Effect>) {
         let Round { mut engine, store, mut tasks, .. } = round;
         let mut watched = self.scripts.running.take().expect("the round is awaited");
         let notice =
-            Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != Notice::default());
+            Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != ScriptNotice::default());
         self.scripts.engine = Some(engine);
         adopt_calls(&mut tasks, &watched.callers);
         tasks.append(&mut watched.take_latecomers());
@@ -315,8 +321,8 @@ impl Owner {
                 // Nobody would deliver the messages. The round has changed nothing, so the next owner runs it again.
                 (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
                     self.defer_tasks(tasks);
-                    if let DurableRequest::Write(Batch { speculation: Some(speculation), .. }) = commit {
-                        let request = DurableRequest::GiveBack(speculation.loan);
+                    if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
+                        let request = DurableRequest::GiveBack(read_set.loan);
                         return (notice, Some(Effect::Durable(call, self.group, request)));
                     }
                 }
@@ -365,7 +371,7 @@ impl Owner {
     }
 
     /// Enforces the time limits. Returns a notice if a script is busy.
-    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
+    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<ScriptNotice> {
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
             let has_stopped_script = round.control.stop(TOO_SLOW);
@@ -394,7 +400,12 @@ impl Owner {
                 task => self.queue.push_back((arrived, task)),
             }
         }
-        Some(Notice { busy: Some(busy_error(script.function.is_some())), node: node.0, call, ..Notice::default() })
+        Some(ScriptNotice {
+            busy: Some(busy_error(script.function.is_some())),
+            node: node.0,
+            call,
+            ..ScriptNotice::default()
+        })
     }
 
     pub(crate) fn flush_scripts(&mut self) {
@@ -567,7 +578,7 @@ const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
 /// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
 /// `SCRIPT KILL` that waited so long would time out at its own member.
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
-/// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
+/// The commit must follow within [`ReadSet::AGE_MS_MAX`](crate::ReadSet::AGE_MS_MAX).
 const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
 const TOO_SLOW: Error = Error::new("LIMIT a script in a durable database may run for 30 s; nothing was changed");
 const CONTENDED: &str = "TRYAGAIN other clients keep interrupting this script; nothing was changed";

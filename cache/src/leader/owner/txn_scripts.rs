@@ -1,8 +1,8 @@
 //! Runs the scripts of a transaction across stores or groups, before the leader proposes it.
 //!
-//! The transaction's durable steps become the only job of a *round*, which runs on another thread in a trial on the
-//! replica's keyspace (`scripting/`). Unlike other rounds, it has no log entry of its own and no receipt: its outcome goes
-//! into the transaction (`store/txn/scripts.rs`), which the log applies at most once.
+//! The transaction's durable steps become the only job of a *round*, which runs on another thread speculatively on the
+//! replica's keyspace (`scripting/`). Unlike other rounds, it has no log entry of its own and no receipt: its outcome
+//! goes into the transaction (`store/txn/scripts.rs`), which the log applies at most once.
 //!
 //! ```text
 //! Task::Scripts ─ no round is in the way ─▶ running ─ Effect::Prepared ─▶ returned ─ Input::Proposed ─▶ done
@@ -18,7 +18,7 @@ use super::transfer::Stage;
 use crate::messages::{Context, DurableRequest, Job, Reading, Status, TICK, TxnId};
 use crate::scripting::runtime::Control;
 use crate::scripting::{Task, Workspace};
-use crate::store::txn::{TrialRun, Txn};
+use crate::store::txn::{SpeculativeResult, Txn};
 use crate::{Class, Error};
 
 /// The transaction that has the owner's next durable round, or has had the last.
@@ -89,7 +89,7 @@ impl Owner {
             is_transaction: true,
             ..Context::default()
         };
-        let job = Job { batch: txn.trial_batch(), context: Some(Box::new(context)), ..Job::default() };
+        let job = Job { batch: txn.speculative_batch(), context: Some(Box::new(context)), ..Job::default() };
         self.scripts.gathered.push(Task { arrived: time.now, node: self.node, job, ..Task::default() });
         let stopwatch = Stopwatch { read_at: time.now, total: Nanos::ZERO };
         self.scripts.txn = Some(ScriptedTxn::Running { id, txn: Box::new(txn), stopwatch });
@@ -115,7 +115,7 @@ impl Owner {
             Status::Refused => Err(&*reply.bytes),
             _ => Ok((0..reply.ends.len()).map_while(|index| reply.part(index)).collect()),
         };
-        Effect::Prepared(id, txn.with_outcome(TrialRun { writes, replies, publications }))
+        Effect::Prepared(id, txn.with_outcome(SpeculativeResult { writes, replies, publications }))
     }
 
     /// Notes that the store has a transaction with scripts back, so that the next durable round may begin.

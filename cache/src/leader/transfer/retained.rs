@@ -10,11 +10,11 @@
 //! handover ──────┼─▶ retained ┼─ another member is: they are offered to it
 //! file ──────────┘            └─ this member stops: file
 //! ```
-//! 1. Every owner logs a *claim* before it serves, and the log numbers the claims.
+//! 1. Every owner logs a registration before it serves, and the log numbers the registrations.
 //! 2. An owner inherits only from the last owner that has served, so the values are the newest. That is the owner just
 //!    before it, unless the values themselves list the terms of all owners in between as *unserved*. Only the member
 //!    that led a term lists it, because only it knows that it has not served.
-//! 3. Classes change between the claim and the first command, when the owner knows which memory databases are empty.
+//! 3. Classes change between the registration and the first command, when the owner knows which memory databases are empty.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -26,7 +26,7 @@ use super::{STALL_TIMEOUT, Succession, Transfers};
 use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
 use crate::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
-use crate::model::partition::{Claim, Reclassify, Step, StepResult};
+use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
 /// Retained values on their way to this member.
@@ -58,7 +58,7 @@ pub(super) struct Start {
     complete_by: Nanos,
 }
 
-/// What a starting owner does next, after its claim.
+/// What a starting owner does next, after its registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
     /// Wait for the values of the previous owner.
@@ -132,7 +132,8 @@ impl Transfers {
         router.note_unanswered(group);
         let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
-        // The claim of a starting owner may be in the log. Its number must not keep the next owner from these values.
+        // The registration of a starting owner may be in the log. Its number must not keep the next owner from these
+        // values.
         if let (Some(owner), Some(retained)) = (&owner, &mut succession.retained)
             && owner.transfer.stage == Stage::Starting
         {
@@ -150,7 +151,8 @@ impl Transfers {
         succession.imported_at = None;
     }
 
-    /// Takes the next step of a starting owner: its claim, the wait for values, the classes, and the start of service.
+    /// Takes the next step of a starting owner: its registration, the wait for values, the classes, and the start of
+    /// service.
     pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) {
         let GroupState { owner: Some(owner), downlinks, epoch, ownership, .. } = &mut router.by_group[group] else {
             return;
@@ -166,19 +168,20 @@ impl Transfers {
 
         let Some(owner_number) = owner.transfer.owner_number else {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
-            // The first claim in group 0 decides which databases of a new cluster are in the memory class.
+            // The first registration in group 0 decides which databases of a new cluster are in the memory class.
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
-            let claim = Claim { epoch: *epoch, memory_databases };
+            let registration = OwnerRegistration { epoch: *epoch, memory_databases };
             debug!(
                 node = router.settings.node.0,
                 group = group.0,
                 epoch,
-                "logging a claim, because a new cache owner needs its number"
+                "logging a registration, because a new cache owner needs its number"
             );
-            return self.take_start_step(router, group, Step::Claim(claim));
+            return self.take_start_step(router, group, Step::RegisterOwner(registration));
         };
 
-        // The result of the claim can arrive before the list of owners that includes it. Owner 1 needs no such list.
+        // The result of the registration can arrive before the list of owners that includes it. Owner 1 needs no such
+        // list.
         if owner_number > 1 && ownership.owner_number < owner_number {
             return;
         }

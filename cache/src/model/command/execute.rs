@@ -62,8 +62,8 @@ impl Keyspace {
             return Outcome::Done;
         }
 
-        if self.wants_notices() && call.command.is_write() {
-            self.begin_notices(event_of(call.command));
+        if self.wants_notifications() && call.command.is_write() {
+            self.begin_notifications(event_of(call.command));
         }
         // Keys that came from disk or from another keyspace have no time of last use, so `OBJECT IDLETIME` counts from
         // the first command after that. This has nothing to do with loading bound keys.

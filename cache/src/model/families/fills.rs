@@ -9,7 +9,7 @@ use super::expiry::TimeUnit;
 use super::{Args, Context};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
-use crate::model::fill::{Claim, FillToken};
+use crate::model::fill::{FillLease, FillToken};
 use crate::model::resp::Writer;
 
 /// `FILL.GET key lease-ms wait-ms` replies with a value and a token. At most one of them is not null.
@@ -23,16 +23,16 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
         cx.out.bulk(value);
         return cx.reply(Writer::null);
     }
-    match cx.db.claim_fill(key, lease_ms) {
-        Claim::Granted(token) => cx.reply(|out| {
+    match cx.db.acquire_fill(key, lease_ms) {
+        FillLease::Granted(token) => cx.reply(|out| {
             out.array(2);
             out.null();
             out.bulk(format!("{:016x}", token.0).as_bytes());
         }),
         // Another client has the token. A timeout of 0 would wait without a limit, so `wait-ms` 0 does not block.
-        Claim::Taken { .. } => cx.block_or((wait_ms > 0).then_some(wait_ms), Writer::null_array),
+        FillLease::Taken { .. } => cx.block_or((wait_ms > 0).then_some(wait_ms), Writer::null_array),
         // There is no room for another token.
-        Claim::Full => cx.reply(Writer::null_array),
+        FillLease::Full => cx.reply(Writer::null_array),
     }
 }
 

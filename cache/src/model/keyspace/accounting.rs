@@ -71,7 +71,7 @@ pub(super) struct Accounting {
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) outflow: Option<Box<Outflow>>,
-    /// Set during a trial, whose changes are taken back. The journal and the lists of keys are set aside then.
+    /// Set during a speculation, whose changes are taken back. The journal and the lists of keys are set aside then.
     pub(super) undo: Option<Undo>,
 }
 
@@ -268,7 +268,7 @@ impl Accounting {
         }
     }
 
-    /// Takes an entry that was deleted. A trial keeps it, to put it back.
+    /// Takes an entry that was deleted. A speculation keeps it, to put it back.
     pub(super) fn dispose(&mut self, db: u8, mut entry: Entry) {
         match &mut self.undo {
             Some(undo) => undo.removed(db, entry),

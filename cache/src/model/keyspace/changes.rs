@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::Notice;
+use super::Notification;
 
 /// The keys that have changed since the last report.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub struct ChangedKeys {
     /// The tracker of the client that wrote the keys, if it has one.
     pub(crate) by: Option<u64>,
     /// The keyspace notifications, if the keys are in replicated databases.
-    pub(crate) notices: Vec<Notice>,
+    pub(crate) notifications: Vec<Notification>,
     /// The memory of `keys`.
     pub(super) bytes: usize,
 }

@@ -251,7 +251,7 @@ impl Entry {
                 let deadline = boxed.label.deadline();
                 Self::with_value(key, boxed.value, id, deadline)
             }
-            // The end of a trial renames a key back, and the entry must then agree with its rows again.
+            // The end of a speculation renames a key back, and the entry must then agree with its rows again.
             _ if self.is_split() => {
                 let value = Value::String(self.string().unwrap_or_default().to_vec().into());
                 Self::with_value(key, value, SPLIT, self.deadline())

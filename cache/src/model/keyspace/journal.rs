@@ -93,9 +93,9 @@ impl Journal {
             }
             return;
         }
-        let (place, earlier) = self.claim_key_row(db, entry);
+        let (place, earlier) = self.reserve_key_row(db, entry);
         let value = exists.then(|| self.encode_record(entry, earlier));
-        self.key_rows.get_mut(place).expect("the row was claimed").1 = value;
+        self.key_rows.get_mut(place).expect("the row was reserved").1 = value;
     }
 
     /// Brings the rows of the keys with these hashes into the processor's caches. A lookup misses them three times, and
@@ -181,7 +181,7 @@ impl Journal {
     }
 
     /// Finds or adds the row of the entry's key. Returns its place, and takes the value that it had.
-    fn claim_key_row(&mut self, db: u8, entry: &Entry) -> (usize, Option<BytesMut>) {
+    fn reserve_key_row(&mut self, db: u8, entry: &Entry) -> (usize, Option<BytesMut>) {
         let end = self.key_rows.len();
         let place = self.places.entry(entry.hash() ^ u32::from(db)).or_insert(end as u32);
         if let Some((key, value)) = self.key_rows.get_mut(*place as usize)

@@ -82,7 +82,7 @@ impl Keyspace {
         self.unload(&key, now_ms);
         if let Some(value) = value {
             // This is no client's write, so it must not send the keyspace notification of the last command.
-            self.notices.current = None;
+            self.notifications.current = None;
             self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
         }
         // This comes last, because the write above marks the key as not loaded (invariant 1).

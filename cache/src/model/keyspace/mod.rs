@@ -60,14 +60,14 @@ pub(crate) use fragments::FRAGMENT_BYTES_MIN;
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
 pub use notifications::EventClasses;
-use notifications::Notices;
-pub(crate) use notifications::{Event, Notice};
+use notifications::Notifications;
+pub(crate) use notifications::{Event, Notification};
 use outflow::Outflow;
 pub(crate) use record::is_long;
 pub(crate) use saved::{Figures, RowLoader};
 pub(crate) use share::Intake;
 use share::Share;
-pub(crate) use speculation::Trial;
+pub(crate) use speculation::Speculation;
 pub(crate) use view::{LiveHash, View};
 
 use crate::model::classes::{Classes, DATABASES, TABLES};
@@ -95,7 +95,7 @@ pub struct Keyspace {
     /// The class of each database. Only those of this keyspace's own class have keys.
     pub(crate) classes: Classes,
     hasher: Hasher,
-    notices: Notices,
+    notifications: Notifications,
     /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
     pub(crate) stream_node_entries: u32,
     /// [`DURABLE_STRING_BYTES_MAX`], or less while a command from the log of an earlier release runs.
@@ -198,7 +198,7 @@ impl Keyspace {
             share: Share::default(),
             classes: Classes::default(),
             hasher: Hasher(seed),
-            notices: Notices::default(),
+            notifications: Notifications::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
             durable_string_bytes_max: DURABLE_STRING_BYTES_MAX,
             has_blocked: false,
@@ -590,9 +590,9 @@ impl Keyspace {
         self.is_durable() || self.accounting.lazy_free.is_some()
     }
 
-    /// Whether this is a replica. Only a replica has trials, and its journal is set aside during one.
+    /// Whether this is a replica. Only a replica has speculations, and its journal is set aside during one.
     fn is_durable(&self) -> bool {
-        self.accounting.journal.is_some() || self.is_on_trial()
+        self.accounting.journal.is_some() || self.is_speculating()
     }
 
     /// Whether `FLUSHDB` takes the whole table out, to be freed later.

@@ -1,5 +1,5 @@
-//! Collects Redis' keyspace notifications, here called *notices*. They never influence what a command does. The server
-//! takes them with `take_notices` and publishes them. A *class* here is a letter of `notify-keyspace-events`.
+//! Collects Redis' keyspace notifications. They never influence what a command does. The server
+//! takes them with `take_notifications` and publishes them. A *class* here is a letter of `notify-keyspace-events`.
 //!
 //! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
 //! events names them itself.
@@ -19,7 +19,7 @@ pub struct EventClasses(u16);
 
 /// One keyspace notification: an event on a key.
 #[derive(Debug)]
-pub(crate) struct Notice {
+pub(crate) struct Notification {
     /// An [`Event`]. Its name is owned if it comes from the log.
     pub(crate) event: (char, Cow<'static, str>),
     pub(crate) db: u8,
@@ -30,10 +30,10 @@ pub(crate) struct Notice {
 pub(crate) type Event = (char, &'static str);
 
 #[derive(Debug, Default)]
-pub(super) struct Notices {
+pub(super) struct Notifications {
     /// The classes to collect.
     pub(super) wanted: EventClasses,
-    list: Vec<Notice>,
+    list: Vec<Notification>,
     /// The memory of `list`.
     bytes: usize,
     /// The event of the running command. A change of a value is reported as this.
@@ -54,57 +54,61 @@ impl EventClasses {
 impl Keyspace {
     /// Sets the classes to collect. Without `K` or `E` nothing is published, so nothing is collected.
     pub(crate) fn report_events(&mut self, wanted: EventClasses) {
-        self.notices.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
+        self.notifications.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
     }
 
     pub(crate) fn reported_events(&self) -> EventClasses {
-        self.notices.wanted
+        self.notifications.wanted
     }
 
     #[inline]
-    pub(crate) fn has_notices(&self) -> bool {
-        !self.notices.list.is_empty()
+    pub(crate) fn has_notifications(&self) -> bool {
+        !self.notifications.list.is_empty()
     }
 
-    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
-        self.notices.bytes = 0;
-        std::mem::take(&mut self.notices.list)
+    pub(crate) fn take_notifications(&mut self) -> Vec<Notification> {
+        self.notifications.bytes = 0;
+        std::mem::take(&mut self.notifications.list)
     }
 
     /// Names the event that the following changes of values are reported as.
-    pub(crate) fn begin_notices(&mut self, event: Option<Event>) {
-        self.notices.current = event;
+    pub(crate) fn begin_notifications(&mut self, event: Option<Event>) {
+        self.notifications.current = event;
     }
 
     #[inline]
-    pub(crate) fn wants_notices(&self) -> bool {
-        self.notices.wanted.0 != 0
+    pub(crate) fn wants_notifications(&self) -> bool {
+        self.notifications.wanted.0 != 0
     }
 
     #[inline]
     pub(super) fn notify(&mut self, event: Event, db: u8, key: &[u8]) {
-        if self.wants_notices() {
-            self.add_notice(event, db, key);
+        if self.wants_notifications() {
+            self.add_notification(event, db, key);
         }
     }
 
     #[inline(never)]
-    fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
+    fn add_notification(&mut self, event: Event, db: u8, key: &[u8]) {
         // Databases from `DATABASES` on are internal, and clients must not see their keys.
-        if db < DATABASES && self.notices.wanted.has(event.0) {
-            self.push_notice(Notice { event: (event.0, event.1.into()), db, key: Bytes::copy_from_slice(key) });
+        if db < DATABASES && self.notifications.wanted.has(event.0) {
+            self.push_notification(Notification {
+                event: (event.0, event.1.into()),
+                db,
+                key: Bytes::copy_from_slice(key),
+            });
         }
         // `BITFIELD` writes several times, but has one event.
         if event.1 == "setbit" {
-            self.notices.current = None;
+            self.notifications.current = None;
         }
     }
 
-    /// Adds a notice whatever its class, or drops it if the list is full.
-    pub(crate) fn push_notice(&mut self, notice: Notice) {
-        if self.notices.bytes < BYTES_MAX {
-            self.notices.bytes += notice.key.len() + size_of::<Notice>();
-            self.notices.list.push(notice);
+    /// Adds a notification whatever its class, or drops it if the list is full.
+    pub(crate) fn push_notification(&mut self, notification: Notification) {
+        if self.notifications.bytes < BYTES_MAX {
+            self.notifications.bytes += notification.key.len() + size_of::<Notification>();
+            self.notifications.list.push(notification);
         }
     }
 }
@@ -128,7 +132,7 @@ impl fmt::Display for EventClasses {
 const LETTERS: &str = "g$lshzxetdnKEm";
 /// What `A` stands for.
 const ALL: &str = "g$lshzxetd";
-/// The limit on the notices of one command, script or log entry. Further ones are dropped.
+/// The limit on the notifications of one command, script or log entry. Further ones are dropped.
 const BYTES_MAX: usize = 8 << 20;
 
 #[cfg(test)]
@@ -136,12 +140,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notices_that_nobody_takes_do_not_pile_up() {
+    fn notifications_that_nobody_takes_do_not_pile_up() {
         let mut keyspace = Keyspace::new(1);
         keyspace.report_events("EA".parse().unwrap());
         for _ in 0..2 {
             (0..20).for_each(|_| keyspace.notify(('g', "del"), 0, &vec![0; 1 << 20]));
-            assert_eq!(keyspace.take_notices().len(), 8);
+            assert_eq!(keyspace.take_notifications().len(), 8);
         }
     }
 }

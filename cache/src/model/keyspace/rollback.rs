@@ -1,6 +1,7 @@
-//! Reverts the steps of an undo log (`undo.rs`) at the end of a *trial*, in which commands run only to be taken back.
+//! Reverts the steps of an undo log (`undo.rs`) at the end of speculative execution, in which commands run only to be
+//! taken back.
 //!
-//! `FLUSHDB` and `SWAPDB` on trial are here too, because they move whole tables just as their reversal does.
+//! `FLUSHDB` and `SWAPDB` under speculation are here too, because they move whole tables just as their reversal does.
 
 use std::mem;
 use std::sync::Arc;
@@ -37,14 +38,14 @@ impl Keyspace {
         }
     }
 
-    /// Empties a database in a trial, in constant time. It must have no keys of other groups.
-    pub(super) fn clear_on_trial(&mut self, db: u8) {
+    /// Empties a database speculatively, in constant time. It must have no keys of other groups.
+    pub(super) fn clear_speculatively(&mut self, db: u8) {
         let database = self.replace_database(db, Database::empty());
         self.note_whole_change(Step::Cleared(db, Box::new(database)));
     }
 
-    /// Exchanges two databases in a trial, in constant time. They must have no keys of other groups.
-    pub(super) fn swap_on_trial(&mut self, first: u8, second: u8) {
+    /// Exchanges two databases speculatively, in constant time. They must have no keys of other groups.
+    pub(super) fn swap_speculatively(&mut self, first: u8, second: u8) {
         self.swap_databases(first, second);
         self.note_whole_change(Step::Swapped(first, second));
     }
@@ -52,7 +53,7 @@ impl Keyspace {
     fn note_whole_change(&mut self, step: Step) {
         // No entry gets a new version, but the command must count as a change.
         self.accounting.next_number();
-        self.accounting.undo.as_mut().expect("a trial has an undo log").push(step);
+        self.accounting.undo.as_mut().expect("a speculation has an undo log").push(step);
     }
 
     fn swap_databases(&mut self, first: u8, second: u8) {

@@ -1,11 +1,11 @@
-//! A *trial*: commands run on a durable keyspace, and all that they have done is then undone.
+//! Speculative execution: commands run on a durable keyspace, and all that they have done is then undone.
 //!
 //! The *durable* databases change only through the log. A script must still see its own writes before they are logged,
-//! so it runs in a trial on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else that
-//! a command would change, or would report its changes to.
+//! so it runs speculatively on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else
+//! that a command would change, or would report its changes to.
 //!
 //! 1. A command has the same reply, and the same effect on keys and values, as in a log entry.
-//! 2. After the trial, the keyspace equals one that has had none. Only `TOUCH` still counts as a use of its key.
+//! 2. After the speculation, the keyspace equals one that has had none. Only `TOUCH` still counts as a use of its key.
 //! 3. Beginning takes constant time. Ending takes about as long as the writes did.
 
 use std::mem;
@@ -13,23 +13,23 @@ use std::mem;
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::journal::Journal;
-use super::notifications::Notices;
+use super::notifications::Notifications;
 use super::outflow::Outflow;
 use super::ready::ReadyKeys;
 use super::undo::Undo;
 use super::{Keyspace, STREAM_NODE_ENTRIES, Stats};
 use crate::model::hash::Rng;
 
-/// What a keyspace has set aside for the time of a trial.
+/// What a keyspace has set aside for the time of a speculation.
 #[derive(Debug)]
-#[must_use = "the keyspace has no journal until the trial is ended"]
-pub(crate) struct Trial {
+#[must_use = "the keyspace has no journal until the speculation is ended"]
+pub(crate) struct Speculation {
     journal: Option<Journal>,
     changes: Option<ChangedKeys>,
     ready: Option<ReadyKeys>,
     outflow: Option<Box<Outflow>>,
     holes: Holes,
-    notices: Notices,
+    notifications: Notifications,
     counter: u64,
     counters: Stats,
     rng: Rng,
@@ -40,19 +40,19 @@ pub(crate) struct Trial {
 }
 
 impl Keyspace {
-    /// Begins a trial. Only commands may run until [`Self::end_trial`].
-    pub(crate) fn begin_trial(&mut self) -> Trial {
-        assert!(!self.is_on_trial(), "trials do not nest");
+    /// Begins a speculation. Only commands may run until [`Self::end_speculation`].
+    pub(crate) fn begin_speculation(&mut self) -> Speculation {
+        assert!(!self.is_speculating(), "speculations do not nest");
         self.no_touch = true;
         let accounting = &mut self.accounting;
         accounting.undo = Some(Undo::default());
-        Trial {
+        Speculation {
             journal: accounting.journal.take(),
             changes: accounting.changes.take(),
             ready: accounting.ready.take(),
             outflow: accounting.outflow.take(),
             holes: mem::take(&mut accounting.holes),
-            notices: mem::take(&mut self.notices),
+            notifications: mem::take(&mut self.notifications),
             counter: accounting.counter,
             counters: self.counters,
             rng: self.rng,
@@ -64,29 +64,29 @@ impl Keyspace {
         }
     }
 
-    /// Undoes everything since [`Self::begin_trial`].
-    pub(crate) fn end_trial(&mut self, trial: Trial) {
-        let undo = self.accounting.undo.take().expect("a trial has an undo log");
+    /// Undoes everything since [`Self::begin_speculation`].
+    pub(crate) fn end_speculation(&mut self, speculation: Speculation) {
+        let undo = self.accounting.undo.take().expect("a speculation has an undo log");
         self.roll_back(undo);
 
         self.no_touch = false;
-        self.accounting.journal = trial.journal;
-        self.accounting.changes = trial.changes;
-        self.accounting.ready = trial.ready;
-        self.accounting.outflow = trial.outflow;
-        self.accounting.holes = trial.holes;
-        self.notices = trial.notices;
-        self.accounting.counter = trial.counter;
-        self.counters = trial.counters;
-        self.rng = trial.rng;
-        self.loaded_at_ms = trial.loaded_at_ms;
-        self.bytes_max = trial.bytes_max;
-        self.stream_node_entries = trial.stream_node_entries;
-        self.has_blocked = trial.has_blocked;
+        self.accounting.journal = speculation.journal;
+        self.accounting.changes = speculation.changes;
+        self.accounting.ready = speculation.ready;
+        self.accounting.outflow = speculation.outflow;
+        self.accounting.holes = speculation.holes;
+        self.notifications = speculation.notifications;
+        self.accounting.counter = speculation.counter;
+        self.counters = speculation.counters;
+        self.rng = speculation.rng;
+        self.loaded_at_ms = speculation.loaded_at_ms;
+        self.bytes_max = speculation.bytes_max;
+        self.stream_node_entries = speculation.stream_node_entries;
+        self.has_blocked = speculation.has_blocked;
     }
 
-    /// About the memory that the trial has added to the keys and to its undo log. Deletions do not lower it.
-    pub(crate) fn trial_bytes(&self) -> u64 {
+    /// About the memory that the speculation has added to the keys and to its undo log. Deletions do not lower it.
+    pub(crate) fn speculation_bytes(&self) -> u64 {
         self.accounting.undo.as_ref().map_or(0, Undo::bytes)
     }
 
@@ -95,7 +95,7 @@ impl Keyspace {
         (self.accounting.counter, self.accounting.bytes)
     }
 
-    pub(super) const fn is_on_trial(&self) -> bool {
+    pub(super) const fn is_speculating(&self) -> bool {
         self.accounting.undo.is_some()
     }
 }

@@ -1,4 +1,4 @@
-//! The undo log of a *trial*, in which commands run on a keyspace only to be taken back (`speculation.rs`).
+//! The undo log of speculative execution, in which commands run on a keyspace only to be taken back (`speculation.rs`).
 //!
 //! The keyspace and its views add a step for each change, and `rollback.rs` reverts the steps, last first. A step
 //! costs what the change has touched:
@@ -26,7 +26,7 @@ use crate::model::value::Row;
 #[derive(Debug, Default)]
 pub(super) struct Undo {
     steps: Vec<Step>,
-    /// The memory that the trial has allocated, in the keyspace and here.
+    /// The memory that the speculation has allocated, in the keyspace and here.
     bytes: u64,
     /// Whether the next entry that is inserted has the value of a renamed one, and so takes no new memory.
     is_renaming: bool,

@@ -19,7 +19,7 @@ use super::undo::Before;
 use super::{Access, Event, Keyspace};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
-use crate::model::fill::{Claim, FillToken};
+use crate::model::fill::{FillLease, FillToken};
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Place, Table};
 use crate::model::value::{Edit, Field, Hash, Value, Variant};
@@ -115,7 +115,7 @@ impl View<'_> {
 
     /// Names the event that the following changes are reported as.
     pub(crate) fn report_as(&mut self, event: Event) {
-        self.keyspace.notices.current = Some(event);
+        self.keyspace.notifications.current = Some(event);
     }
 
     #[inline]
@@ -190,7 +190,7 @@ impl View<'_> {
         }
         // The group that serves a stray sends its notifications.
         let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
-        let command_event = mem::replace(&mut self.keyspace.notices.current, event);
+        let command_event = mem::replace(&mut self.keyspace.notifications.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
 
         let removed = self.edit::<Hash, _>(key, |hash| {
@@ -200,7 +200,7 @@ impl View<'_> {
         });
         debug_assert!(removed.is_ok(), "only a hash has fields");
 
-        self.keyspace.notices.current = command_event;
+        self.keyspace.notifications.current = command_event;
         self.counts_uses = counted_uses;
         self.keyspace.accounting.note_no_writer();
     }
@@ -249,7 +249,7 @@ impl View<'_> {
         self.notify_change(key.name, found.is_err());
         match found {
             // The old entry moves into the undo log, so it cannot be overwritten in place.
-            Ok(_) if self.keyspace.is_on_trial() => {
+            Ok(_) if self.keyspace.is_speculating() => {
                 self.keyspace.replace(self.number, Entry::with_string(key, string, deadline));
             }
             Ok(place) => {
@@ -414,12 +414,12 @@ impl View<'_> {
         let existed = old.is_some();
 
         // `edit` would report a new key even if it replaces one, so the notifications are sent below.
-        let wanted = mem::take(&mut self.keyspace.notices.wanted);
+        let wanted = mem::take(&mut self.keyspace.notifications.wanted);
         let len = self.edit(key, |collection| {
             fill(collection);
             collection.len()
         });
-        self.keyspace.notices.wanted = wanted;
+        self.keyspace.notifications.wanted = wanted;
         match len {
             Ok(1..) => self.notify_change(key, !existed),
             _ if existed => self.notify(DELETED, key),
@@ -482,8 +482,8 @@ impl View<'_> {
     /// Deletes all keys. O(keys), unless the database is [cleared lazily](Keyspace::clears_lazily).
     pub(crate) fn clear(&mut self) {
         let db = self.number;
-        if self.keyspace.is_on_trial() && self.keyspace.share.strays_from.is_none() {
-            return self.keyspace.clear_on_trial(db);
+        if self.keyspace.is_speculating() && self.keyspace.share.strays_from.is_none() {
+            return self.keyspace.clear_speculatively(db);
         }
         if self.keyspace.clears_lazily(db) {
             return self.clear_lazily();
@@ -494,9 +494,9 @@ impl View<'_> {
     /// Exchanges the keys with those of another database. O(keys) in both.
     pub(crate) fn swap_with(&mut self, other: u8) {
         let this = self.number;
-        // A trial has no strays to leave in place: its caller refuses `SWAPDB` unless the group has all slots.
-        if self.keyspace.is_on_trial() {
-            return self.keyspace.swap_on_trial(this, other);
+        // A speculation has no strays to leave in place: its caller refuses `SWAPDB` unless the group has all slots.
+        if self.keyspace.is_speculating() {
+            return self.keyspace.swap_speculatively(this, other);
         }
         let mut moved = Vec::new();
         self.drain(|_, entry| moved.push((other, entry)));
@@ -525,13 +525,13 @@ impl View<'_> {
     /// Reports a write as the running command's event, after `new` if it has created the key.
     #[inline]
     fn notify_change(&mut self, key: &[u8], is_new: bool) {
-        if !self.keyspace.wants_notices() {
+        if !self.keyspace.wants_notifications() {
             return;
         }
         if is_new {
             self.notify(CREATED, key);
         }
-        if let Some(event) = self.keyspace.notices.current {
+        if let Some(event) = self.keyspace.notifications.current {
             self.notify(event, key);
         }
     }
@@ -593,8 +593,8 @@ impl View<'_> {
     }
 
     /// Asks for the key's fill token, which ends by itself after `lease_ms`.
-    pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
-        self.keyspace.accounting.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
+    pub(crate) fn acquire_fill(&mut self, key: &[u8], lease_ms: u64) -> FillLease {
+        self.keyspace.accounting.loading.fills.acquire(&fill_key(self.number, key), self.now_ms, lease_ms)
     }
 
     /// Ends the token and wakes the clients that wait for it. Returns false if it had ended already.

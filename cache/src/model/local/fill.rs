@@ -16,7 +16,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use super::Cache;
-use crate::{Claim, FillToken};
+use crate::{FillLease, FillToken};
 
 /// The result of [`Cache::lookup`].
 #[derive(Debug)]
@@ -134,16 +134,16 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         let clock = &self.options.clock;
         let found = self.with_stripe(hash, |stripe| match stripe.get(hash, key, clock) {
             Some(value) => Ok(value.clone()),
-            None => Err(stripe.claim(hash, clock(), self.options.fill_lease_ms, waker)),
+            None => Err(stripe.acquire(hash, clock(), self.options.fill_lease_ms, waker)),
         });
         let token = match found {
             Ok(value) => return Lookup::Hit(value),
-            Err(Claim::Taken { until_ms }) => {
+            Err(FillLease::Taken { until_ms }) => {
                 return Lookup::Loading(Duration::from_millis(until_ms.saturating_sub(clock())));
             }
-            Err(Claim::Granted(token)) => Some(token),
+            Err(FillLease::Granted(token)) => Some(token),
             // The table of tokens is full. The caller loads all the same, but its value is not stored.
-            Err(Claim::Full) => None,
+            Err(FillLease::Full) => None,
         };
         Lookup::Miss(Fill { lease: Lease { cache: self, hash, token }, key: key.to_owned() })
     }

@@ -18,7 +18,7 @@ use super::Stats;
 use crate::model::deadlines::{ABSOLUTE, Deadlines, Expiring};
 use crate::model::s3fifo::{S3Fifo, Usage, Weighted};
 use crate::model::table::{Item, Place, Table};
-use crate::{Claim, FillToken, Fills};
+use crate::{FillLease, FillToken, Fills};
 
 pub(super) struct Stripe<K, V> {
     /// The queues and the deadlines can span several tables. Here they have one, number 0.
@@ -145,17 +145,17 @@ impl<K, V> Stripe<K, V> {
     }
 
     /// Asks for the key's fill token. If another caller has it, `waker` becomes ready when it ends.
-    pub(super) fn claim(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> Claim {
+    pub(super) fn acquire(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> FillLease {
         self.expire_fills(now_ms);
-        let claim = self.fills.claim(&hash.to_le_bytes(), now_ms, lease_ms);
-        if let (Claim::Taken { .. }, Some(waker)) = (claim, waker) {
+        let lease = self.fills.acquire(&hash.to_le_bytes(), now_ms, lease_ms);
+        if let (FillLease::Taken { .. }, Some(waker)) = (lease, waker) {
             let waiters = self.waiters.entry(hash).or_default();
             // A task that polls again must not add another waker.
             if !waiters.last().is_some_and(|last| last.will_wake(waker)) {
                 waiters.push(waker.clone());
             }
         }
-        claim
+        lease
     }
 
     /// Ends the token, and returns whether it was live.

@@ -67,8 +67,8 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// Numbers the owner of the term `epoch`. A claim that is repeated in the same term gets the same number.
-    pub(crate) fn claim(&mut self, epoch: u64) -> u64 {
+    /// Numbers the owner of the term `epoch`. A registration that is repeated in the same term gets the same number.
+    pub(crate) fn register_owner(&mut self, epoch: u64) -> u64 {
         if self.epochs.first() != Some(&epoch) {
             self.epochs.insert(0, epoch);
             self.epochs.truncate(OWNERS_REMEMBERED);

@@ -30,4 +30,4 @@ mod step;
 pub use layout::{Layout, Ownership, Phase};
 pub(crate) use map::SlotSet;
 pub use map::{GROUPS_MAX, SlotMap, Span};
-pub use step::{Chunk, Claim, Export, Import, Reclassify, Step, StepResult};
+pub use step::{Chunk, Export, Import, OwnerRegistration, Reclassify, Step, StepResult};

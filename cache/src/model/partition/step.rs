@@ -37,7 +37,7 @@ pub enum Step {
     Sweep(u64),
     /// Announces an owner of the memory class, before it serves. The log gives each owner the next *owner number*.
     #[prost(message, tag = "7")]
-    Claim(Claim),
+    RegisterOwner(OwnerRegistration),
     /// In group 0, before an owner serves: changes the class of databases that have no keys.
     #[prost(message, tag = "8")]
     Reclassify(Reclassify),
@@ -71,9 +71,9 @@ pub struct Import {
     pub is_urgent: bool,
 }
 
-/// The argument of [`Step::Claim`].
+/// The argument of [`Step::RegisterOwner`].
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Claim {
+pub struct OwnerRegistration {
     /// The term of the new owner.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
@@ -131,7 +131,7 @@ pub enum StepResult {
     Refused,
     /// Answers [`Step::Export`].
     Chunk(Chunk),
-    /// Answers [`Step::Claim`] with the number of this owner.
+    /// Answers [`Step::RegisterOwner`] with the number of this owner.
     OwnerNumber(u64),
 }
 

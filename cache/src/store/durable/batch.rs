@@ -67,7 +67,7 @@ pub struct Batch {
     pub tracker: Option<u64>,
     /// Set if scripts have made the batch.
     #[prost(message, optional, boxed, tag = "40")]
-    pub speculation: Option<Box<Speculation>>,
+    pub read_set: Option<Box<ReadSet>>,
     /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 stands for all
     /// slots.
     #[prost(fixed64, tag = "15")]
@@ -90,7 +90,7 @@ impl Batch {
     /// the functions and the outcome of each connection's last script.
     pub(crate) fn database(&self, number: i64) -> Option<u8> {
         let db = u8::try_from(number).ok();
-        match self.speculation {
+        match self.read_set {
             None => db.filter(|db| *db < DATABASES),
             Some(_) => db.filter(|db| *db < TABLES),
         }
@@ -101,7 +101,7 @@ impl Batch {
         if self.memory_databases.is_some() && self.classes() != keyspace.classes {
             return false;
         }
-        let slots_of_scripts = self.speculation.as_ref().and_then(|speculation| speculation.slots_digest);
+        let slots_of_scripts = self.read_set.as_ref().and_then(|read_set| read_set.slots_digest);
         if slots_of_scripts.is_some_and(|digest| digest != keyspace.slots().digest()) {
             return false;
         }
@@ -120,7 +120,7 @@ impl Batch {
                 }
                 // These need no check. In a script, a command on all keys covers only this group, and the hidden
                 // databases belong to no slot.
-                Ok(command) if self.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
+                Ok(command) if self.read_set.is_some() && (command.spans_slots() || db >= DATABASES) => {}
                 Ok(command) if !keyspace.serves_command(command, &args, self.slots_digest) => return false,
                 _ => {}
             }
@@ -132,7 +132,7 @@ impl Batch {
 
     /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.
     pub(super) fn watched_and_read_keys(&self) -> impl Iterator<Item = &Watch> {
-        let of_scripts = self.speculation.iter().flat_map(|scripts| &scripts.reads);
+        let of_scripts = self.read_set.iter().flat_map(|scripts| &scripts.reads);
         of_scripts.chain(&self.watches).chain(self.sections.iter().flat_map(|section| &section.watches))
     }
 }
@@ -160,11 +160,11 @@ impl Default for RequestLimit {
     }
 }
 
-/// The part of a [`Batch`] that the member running scripts adds.
+/// What scripts observed during their speculative execution: keys, time and random seed.
 ///
-/// Such a batch *commits* the writes of scripts, if the keys that they have read are unchanged.
+/// A [`Batch`] with a read set commits the scripts' writes only if those keys are unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Speculation {
+pub struct ReadSet {
     /// The time at which the scripts see the keys, on the log's clock of elapsed time.
     #[prost(uint64, tag = "1")]
     pub now_ms: u64,
@@ -180,7 +180,8 @@ pub struct Speculation {
     /// If set, the replica's hash seed must still have this value. It changes with the first entry.
     #[prost(fixed64, optional, tag = "5")]
     pub hash_seed: Option<u64>,
-    /// The number of the [`Loan`](crate::Loan) on which the scripts ran. It has a meaning only at the replica that lent.
+    /// The number of the [`Loan`](crate::Loan) on which the scripts ran. It has a meaning only at the replica that
+    /// lent.
     #[prost(uint64, tag = "6")]
     pub loan: u64,
     /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.

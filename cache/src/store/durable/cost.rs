@@ -1,9 +1,9 @@
 //! Estimates how long work on a keyspace will take, before it starts.
 //!
-//! Replicas apply commands one after the other, so a long one holds up the log. `execution.rs` asks for an estimate before
-//! each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A *row* is
-//! the saved form of a key or an element, and a *flush* writes the changed rows to disk. The first change in place
-//! *splits* a long string into many small rows (`model/keyspace/fragments.rs`).
+//! Replicas apply commands one after the other, so a long one holds up the log. `execution.rs` asks for an estimate
+//! before each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A
+//! *row* is the saved form of a key or an element, and a *flush* writes the changed rows to disk. The first change in
+//! place *splits* a long string into many small rows (`model/keyspace/fragments.rs`).
 //!
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
@@ -474,7 +474,7 @@ impl<'a> Estimate<'a> {
         let len = operand.size.len;
         let in_range = || index_range(self.number(2), self.number(3), len as usize).len() as u64;
         let found = |count: Option<usize>| count.map_or(len, |count| operand.with_added(count));
-        // Only the estimate of a removal depends on this setting, and `Run` sets it before it uses one.
+        // Only the estimate of a removal depends on this setting, and `BatchExecution` sets it before it uses one.
         let node_entries = self.keyspace.stream_node_entries as usize;
         let in_stream = |stream| operand.with_added(streams::touched(command.kind(), args, stream, node_entries));
         operand.size.part(match (command.name, operand.value) {

@@ -5,7 +5,7 @@
 //! keys that the batch needs into a temporary replica, and runs the batch there.
 //!
 //! ```text
-//! logged read ─ too long ─▶ Run::finish ─ the next flush ─▶ Checkpoint::read: load the keys, run ─▶ replies
+//! logged read ─ too long ─▶ BatchExecution::finish ─ the next flush ─▶ Checkpoint::read: load the keys, run ─▶ replies
 //! ```
 //! The rows are the state after the read's own entry or a later one, and the read runs at that entry's time. It is
 //! therefore linearizable, and sees only what the log has expired.
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::steps::STATE;
-use super::{Batch, Budget, Durable, Loader, LockedKeys, Replies, Run, Stamp};
+use super::{Batch, BatchExecution, Budget, Durable, Loader, LockedKeys, Replies, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
 use crate::model::keyspace::{Figures, Watch, key_row};
@@ -55,7 +55,8 @@ impl Durable {
 }
 
 impl Checkpoint {
-    /// Runs a batch that [`Run::finish`] has returned. It takes time and memory in proportion to the keys that it uses.
+    /// Runs a batch that [`BatchExecution::finish`] has returned. It takes time and memory in proportion to the keys
+    /// that it uses.
     ///
     /// # Errors
     /// If the rows are malformed, or are not those of this checkpoint.
@@ -71,10 +72,10 @@ impl Checkpoint {
         replica.keyspace.adopt_figures(&self.figures);
         let now_ms = replica.clock_ms();
         let replies_wanted = true;
-        let mut run = Run::new(batch, Stamp { now_ms, seed }, replies_wanted);
-        run.begin(&mut replica.keyspace, &self.locked_keys, now_ms);
-        run.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
-        Ok(run.into_replies())
+        let mut execution = BatchExecution::new(batch, Stamp { now_ms, seed }, replies_wanted);
+        execution.begin(&mut replica.keyspace, &self.locked_keys, now_ms);
+        execution.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
+        Ok(execution.into_replies())
     }
 }
 

@@ -1,12 +1,12 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
 //! A *batch* is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the *commit* of Lua scripts,
-//! which has the writes that they made in a trial. Work is estimated in `cost.rs`, and has two bounds. The
+//! which has the writes that they made speculatively. Work is estimated in `cost.rs`, and has two bounds. The
 //! *budget* is local, and says how much fits into one *turn* of the member's loop. The *limit on work* is replicated,
 //! and says how long one entry may hold up the log.
 //!
-//! [`Durable`](super::Durable) calls [`Run::begin`] once, and then [`Run::proceed`] until it returns true. Where a run
-//! pauses depends on the caller. What it does to the keyspace does not.
+//! [`Durable`](super::Durable) calls [`BatchExecution::begin`] once, and then [`BatchExecution::proceed`] until it
+//! returns true. Where a run pauses depends on the caller. What it does to the keyspace does not.
 //!
 //! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
 //!
@@ -17,9 +17,9 @@
 //!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
 //!   or its client is exempt.
 //! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
-//! - The commit of scripts was checked in their trial: see `scripting/draft.rs`.
+//! - The commit of scripts was checked in their speculation: see `scripting/draft.rs`.
 //!
-//! The part of a batch that scripts have added is its `speculation`. A *long read* is a batch that only reads, and
+//! The part of a batch that scripts have added is its `read_set`. A *long read* is a batch that only reads, and
 //! takes too long for a turn.
 
 use std::mem;
@@ -40,7 +40,7 @@ use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
 /// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
 #[derive(Debug)]
-pub struct Run {
+pub struct BatchExecution {
     /// The batch, with only the commands that have not run yet.
     pub(super) batch: Batch,
     pub(super) stamp: Stamp,
@@ -106,10 +106,10 @@ impl SpareWork {
     }
 }
 
-impl Run {
+impl BatchExecution {
     /// Prepares to run a batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
-        let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
+        let seed = batch.read_set.as_ref().map_or(stamp.seed, |read_set| read_set.seed);
         let selected = batch.database(batch.db.into());
         let seeds = command_seeds(seed);
         let replies = Replies::default();
@@ -179,7 +179,7 @@ impl Run {
         keyspace.set_limit(bytes_max, Policy::default());
         self.has_begun = true;
 
-        if self.kind == Kind::Checked && self.batch.speculation.is_some() {
+        if self.kind == Kind::Checked && self.batch.read_set.is_some() {
             self.kind = Kind::Unlimited;
         } else if self.kind == Kind::Checked {
             self.set_limit(keyspace.work_max);
@@ -189,7 +189,7 @@ impl Run {
         } else if !self.batch.sections.is_empty() {
             let sections = Box::new(Sections::take_from(&mut self.batch));
             self.begin_section(keyspace, sections);
-        } else if self.batch.speculation.is_none() {
+        } else if self.batch.read_set.is_none() {
             self.choose_kind(keyspace);
         }
     }
@@ -202,8 +202,7 @@ impl Run {
         if let Some(end) = self.reason_to_discard(keyspace) {
             return Some(end);
         }
-        let is_stale =
-            batch.speculation.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
+        let is_stale = batch.read_set.as_ref().is_some_and(|it| !it.is_valid(keyspace, before_ms, self.stamp.now_ms));
         is_stale.then_some(End::WatchFailed)
     }
 
@@ -410,7 +409,7 @@ impl Run {
 
     /// Whether a batch without writes has large replies to many commands. Only one replica runs such a batch.
     fn has_read_enough(&self) -> bool {
-        let is_read = self.kind == Kind::Unlimited && self.batch.speculation.is_none();
+        let is_read = self.kind == Kind::Unlimited && self.batch.read_set.is_none();
         is_read && self.replies.total_bytes() > READ_REPLY_BYTES && self.replies.ends.len() >= SHORT_PIPELINE_COMMANDS
     }
 
@@ -522,7 +521,7 @@ impl Run {
         if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
         }
-        if !self.replies_wanted || self.batch.speculation.is_some() {
+        if !self.replies_wanted || self.batch.read_set.is_some() {
             self.replies.bytes.clear();
         } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.
@@ -539,7 +538,7 @@ impl Run {
     }
 
     fn now_ms(&self) -> u64 {
-        self.batch.speculation.as_ref().map_or(self.stamp.now_ms, |speculation| speculation.now_ms)
+        self.batch.read_set.as_ref().map_or(self.stamp.now_ms, |read_set| read_set.now_ms)
     }
 
     /// Whether the batch is a pipeline that has answered a command. Its sender then sends the rest again.

@@ -1,17 +1,17 @@
 //! Lends a replica's keyspace to the thread that runs Lua scripts.
 //!
-//! Scripts run in a *trial*: on the keyspace itself, with an undo log. Their write commands are then logged as a
+//! Scripts run speculatively: on the keyspace itself, with an undo log. Their write commands are then logged as a
 //! *commit* (`scripting/draft.rs`), which every replica applies, including this one.
 //!
 //! ```text
-//! replica ─ lend ─▶ on trial ─ end_trial ─▶ undone ─ reclaim ─▶ replica
-//!                      └───────── reclaim: a *recall* ──────────────▲
+//! replica ─ lend ─▶ speculating ─ end_speculation ─▶ undone ─ reclaim ─▶ replica
+//!                      └────────────── reclaim: a *recall* ──────────────────▲
 //! ```
 //! The keyspace lies in a slot that both threads share, and the borrower locks it for one command at a time.
 //!
 //! 1. The replica can take the keyspace back at any time. It waits for at most one command, and for the undo. If that
 //!    may take long, `Durable::recall` lets another thread do the waiting.
-//! 2. The keyspace always comes back as it was lent. The replica never sees a write of the trial.
+//! 2. The keyspace always comes back as it was lent. The replica never sees a write of the speculation.
 //! 3. After a recall, the borrower can run no further command.
 //!
 //! `engine/gate.rs` decides when to lend, and keeps recalls rare.
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, mem};
 
 use super::{Batch, Durable, LockedKeys};
-use crate::model::keyspace::{Keyspace, Stats, Trial};
+use crate::model::keyspace::{Keyspace, Speculation, Stats};
 
 /// The right to run commands on a replica's keyspace, until the replica takes it back. Clones are the same loan.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ struct Shared {
     number: u64,
     /// The time of the last applied entry.
     clock_ms: u64,
-    /// The digest of the keyspace, which has none during the trial.
+    /// The digest of the keyspace, which has none during the speculation.
     digest: u64,
     locked_keys: LockedKeys,
     /// Set before the replica asks for the lock. A borrower that runs one command after the other would otherwise win
@@ -45,7 +45,7 @@ struct Shared {
 struct Slot {
     keyspace: Box<Keyspace>,
     /// `None` once it is undone.
-    trial: Option<Trial>,
+    speculation: Option<Speculation>,
 }
 
 /// What a replica keeps while its keyspace is lent: the loan, and the figures that it must still be able to report.
@@ -69,14 +69,14 @@ impl Durable {
 
         let mut keyspace = self.stand_in.take().unwrap_or_else(|| Box::new(Keyspace::new(0)));
         mem::swap(&mut self.keyspace, &mut keyspace);
-        let trial = Some(keyspace.begin_trial());
+        let speculation = Some(keyspace.begin_speculation());
         let loan = Loan(Arc::new(Shared {
             number,
             clock_ms: self.clock_ms(),
             digest,
             locked_keys: self.locked_keys.clone(),
             is_recalled: AtomicBool::new(false),
-            slot: Mutex::new(Some(Slot { keyspace, trial })),
+            slot: Mutex::new(Some(Slot { keyspace, speculation })),
         }));
         self.lent = Some(Box::new(Lent { loan: loan.clone(), change_count, stats }));
         loan
@@ -90,17 +90,17 @@ impl Durable {
         let Some(lent) = self.lent.take() else { return };
         lent.loan.0.is_recalled.store(true, Relaxed);
         let mut slot = lent.loan.lock().take().expect("only the replica empties the slot");
-        slot.end_trial();
+        slot.end_speculation();
         mem::swap(&mut self.keyspace, &mut slot.keyspace);
         self.stand_in = Some(slot.keyspace);
     }
 
     /// Stops the borrower at its next command, without waiting. Returns the loan if [`Self::reclaim`] could take long
-    /// now. It is quick once [`Loan::end_trial`] has returned.
+    /// now. It is quick once [`Loan::end_speculation`] has returned.
     pub(crate) fn recall(&self) -> Option<Loan> {
         let loan = &self.lent.as_ref()?.loan;
         loan.0.is_recalled.store(true, Relaxed);
-        let is_short = |slot: &Slot| slot.keyspace.trial_bytes() <= SHORT_TRIAL_BYTES;
+        let is_short = |slot: &Slot| slot.keyspace.speculation_bytes() <= SHORT_SPECULATION_BYTES;
         // If the slot is locked, the borrower is in a command of unknown length.
         let is_quick = loan.0.slot.try_lock().is_ok_and(|slot| slot.as_ref().is_none_or(is_short));
         (!is_quick).then(|| loan.clone())
@@ -129,30 +129,30 @@ impl Loan {
         self.0.clock_ms
     }
 
-    /// Calls `work` with the keyspace, or returns `None` if the trial is over. The replica may be waiting meanwhile, so
-    /// `work` must be short.
+    /// Calls `work` with the keyspace, or returns `None` if the speculation is over. The replica may be waiting
+    /// meanwhile, so `work` must be short.
     pub(crate) fn with<R>(&self, work: impl FnOnce(&mut Keyspace) -> R) -> Option<R> {
         if self.0.is_recalled.load(Relaxed) {
             return None;
         }
-        self.lock().as_mut().filter(|slot| slot.trial.is_some()).map(|slot| work(&mut slot.keyspace))
+        self.lock().as_mut().filter(|slot| slot.speculation.is_some()).map(|slot| work(&mut slot.keyspace))
     }
 
-    /// Undoes the trial on the caller's thread, so that the replica need not.
-    pub(crate) fn end_trial(&self) {
+    /// Undoes the speculation on the caller's thread, so that the replica need not.
+    pub(crate) fn end_speculation(&self) {
         if let Some(slot) = &mut *self.lock() {
-            slot.end_trial();
+            slot.end_speculation();
         }
     }
 
     /// Whether a commit without commands or watches would succeed right now, and without moving the log's clock. Call
-    /// it after [`Self::end_trial`]. It is false once the replica has the keyspace again.
+    /// it after [`Self::end_speculation`]. It is false once the replica has the keyspace again.
     pub(crate) fn confirms(&self, commit: &Batch) -> bool {
         let Shared { clock_ms, locked_keys, .. } = &*self.0;
         self.lock().as_ref().is_some_and(|Slot { keyspace, .. }| {
             commit.belongs_to(keyspace)
                 && !locked_keys.blocks(commit)
-                && commit.speculation.as_ref().is_some_and(|basis| basis.is_valid(keyspace, *clock_ms, *clock_ms))
+                && commit.read_set.as_ref().is_some_and(|read_set| read_set.is_valid(keyspace, *clock_ms, *clock_ms))
         })
     }
 
@@ -162,9 +162,9 @@ impl Loan {
 }
 
 impl Slot {
-    fn end_trial(&mut self) {
-        if let Some(trial) = self.trial.take() {
-            self.keyspace.end_trial(trial);
+    fn end_speculation(&mut self) {
+        if let Some(speculation) = self.speculation.take() {
+            self.keyspace.end_speculation(speculation);
         }
     }
 }
@@ -183,5 +183,5 @@ impl fmt::Debug for Loan {
     }
 }
 
-/// A trial of this size takes a few milliseconds to undo.
-const SHORT_TRIAL_BYTES: u64 = 256 << 10;
+/// A speculation of this size takes a few milliseconds to undo.
+const SHORT_SPECULATION_BYTES: u64 = 256 << 10;

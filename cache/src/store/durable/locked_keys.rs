@@ -76,8 +76,8 @@ impl Batch {
     /// Whether the batch can use keys that it does not name. Such a batch waits until the group has no lock at all.
     /// O(commands).
     pub(crate) fn reaches_any_key(&self) -> bool {
-        // A commit of Lua scripts has a `speculation`. With a digest it depends on all keys.
-        self.speculation.as_ref().is_some_and(|speculation| speculation.digest.is_some())
+        // A commit of Lua scripts has a `read_set`. With a digest it depends on all keys.
+        self.read_set.as_ref().is_some_and(|read_set| read_set.digest.is_some())
             || self.any(|command, args| command.reaches_any_key(args) || command.name.ends_with("keysinslot"))
     }
 }

@@ -15,7 +15,8 @@
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
-//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and `scripting/draft.rs`.
+//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and
+//! `scripting/draft.rs`.
 //!
 //! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the *rows* that it hands out:
 //! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
@@ -30,13 +31,13 @@ mod read_set;
 mod sections;
 mod steps;
 
-pub use batch::{Batch, End, Eviction, Replies, RequestLimit, Speculation};
+pub use batch::{Batch, End, Eviction, ReadSet, Replies, RequestLimit};
 use bytes::Bytes;
 pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
-pub use execution::Run;
+pub use execution::BatchExecution;
 pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow, command_seeds};
 use loan::Lent;
 pub use loan::Loan;
@@ -109,28 +110,28 @@ impl Durable {
 
     /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
-        let mut run = Run::new(batch.clone(), stamp, replies_wanted);
-        self.resume(&mut run, &mut { Budget::UNLIMITED });
-        run.into_replies()
+        let mut execution = BatchExecution::new(batch.clone(), stamp, replies_wanted);
+        self.resume(&mut execution, &mut { Budget::UNLIMITED });
+        execution.into_replies()
     }
 
     /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may
     /// use the replica until a later call has returned true.
-    pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
+    pub fn resume(&mut self, execution: &mut BatchExecution, budget: &mut Budget) -> bool {
         self.reclaim();
-        if !run.has_begun {
-            let expiry_ms = self.locked_keys.expiry_limit(run.stamp.now_ms);
-            if !budget.spend(|| self.expiry_cost(expiry_ms, EXPIRED_PER_BATCH) + run.batch.cost()) {
+        if !execution.has_begun {
+            let expiry_ms = self.locked_keys.expiry_limit(execution.stamp.now_ms);
+            if !budget.spend(|| self.expiry_cost(expiry_ms, EXPIRED_PER_BATCH) + execution.batch.cost()) {
                 return false;
             }
 
             let before_ms = self.clock_ms();
             // Scripts run a little before the entry's time, and may need a key that has expired since.
-            let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
-            self.advance(run.stamp).expire(expiry_ms, keys_max);
-            run.begin(&mut self.keyspace, &self.locked_keys, before_ms);
+            let keys_max = if execution.batch.read_set.is_some() { 0 } else { EXPIRED_PER_BATCH };
+            self.advance(execution.stamp).expire(expiry_ms, keys_max);
+            execution.begin(&mut self.keyspace, &self.locked_keys, before_ms);
         }
-        run.proceed(&mut self.keyspace, budget)
+        execution.proceed(&mut self.keyspace, budget)
     }
 
     /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches or sections, it
@@ -152,24 +153,24 @@ impl Durable {
         if !batch.belongs_to(&self.keyspace) || self.locked_keys.blocks(batch) {
             return Some(Replies { end: End::TurnedAway, ..Replies::default() });
         }
-        if let Some(speculation) = &batch.speculation {
+        if let Some(read_set) = &batch.read_set {
             // A commit that fails here may still succeed in the log, whose clock then catches up with the scripts'.
-            return speculation.is_valid(&self.keyspace, self.clock_ms(), self.clock_ms()).then(Replies::default);
+            return read_set.is_valid(&self.keyspace, self.clock_ms(), self.clock_ms()).then(Replies::default);
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         // While the commands run, the keyspace records here the deadline of keys that they treat as expired.
         self.keyspace.hidden_deadline.set(None);
         let replies_wanted = true;
-        let mut run = Run::new(batch.clone(), stamp, replies_wanted).on_this_replica(&self.keyspace);
-        let is_complete = run.proceed(&mut self.keyspace, budget);
+        let mut execution = BatchExecution::new(batch.clone(), stamp, replies_wanted).on_this_replica(&self.keyspace);
+        let is_complete = execution.proceed(&mut self.keyspace, budget);
         // The budget has run out. A pipeline may return the replies so far, and its sender then sends the rest again.
-        if !is_complete && !run.may_end_early() {
+        if !is_complete && !execution.may_end_early() {
             return None;
         }
 
         // Rule 3: the replies must not hide a key that is still alive by the log's clock.
         let is_ahead_of_log = self.keyspace.hidden_deadline.get().is_some_and(|deadline| deadline >= self.clock_ms());
-        if is_ahead_of_log { None } else { Some(run.into_replies()) }
+        if is_ahead_of_log { None } else { Some(execution.into_replies()) }
     }
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
@@ -292,8 +293,8 @@ impl Durable {
     /// Returns the keys that have changed since the last call. `by` is the [`Batch::tracker`] of the entry, if any.
     pub fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
         let mut changes = self.keyspace.take_changes(by);
-        if self.keyspace.has_notices() {
-            changes.get_or_insert_default().notices = self.keyspace.take_notices();
+        if self.keyspace.has_notifications() {
+            changes.get_or_insert_default().notifications = self.keyspace.take_notifications();
         }
         changes
     }
@@ -406,7 +407,7 @@ impl Batch {
     /// Whether a full disk is a reason to refuse the batch. *Receipts*, which record the outcome of each connection's
     /// last script, are bounded and do not count. O(commands), unless [`Self::flags`] is set.
     pub fn adds_data(&self) -> bool {
-        if self.speculation.is_none() || self.flags.is_some() {
+        if self.read_set.is_none() || self.flags.is_some() {
             return self.has(Flags::DENYOOM);
         }
         let mut is_receipt = false;
@@ -421,7 +422,7 @@ impl Batch {
     /// Returns the sender's memory limit, which is 0 if it has none. Returns `None` for a read, which does not state
     /// it.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
-        let bytes_max = self.speculation.as_ref().map_or(self.bytes_max, |speculation| speculation.bytes_max);
+        let bytes_max = self.read_set.as_ref().map_or(self.bytes_max, |read_set| read_set.bytes_max);
         (bytes_max > 0 || self.has(Flags::WRITE)).then_some(bytes_max)
     }
 
@@ -440,7 +441,7 @@ impl Batch {
 
     /// Estimates the work before the first command: parsing, and checking the watches and what scripts have read.
     fn cost(&self) -> u64 {
-        let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost());
+        let scripts = self.read_set.as_ref().map_or(0, |read_set| read_set.cost());
         scripts + self.parsing_cost()
     }
 

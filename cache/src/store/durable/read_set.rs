@@ -1,23 +1,22 @@
-//! The replica's side of durable scripts: it accepts their writes if what they have read is unchanged.
+//! Validates the read set of durable scripts.
 //!
-//! Lua does not behave alike on all members, so no replica runs it. The group's leader runs scripts in a trial on its
-//! own keyspace (`loan.rs`), and logs the write commands that they have called as one *commit*. A `Speculation` is the
-//! part of the commit that states what the scripts have read. `execution.rs` checks it with `is_valid`, and then runs the
-//! commands. This is optimistic concurrency control (Kung and Robinson, 1981):
+//! Lua is not deterministic across members, so replicas never run it. The leader executes scripts speculatively and
+//! replicates their writes with a [`ReadSet`]. Replicas validate it before they apply the writes. This is optimistic
+//! concurrency control (Kung and Robinson, 1981):
 //!
 //! 1. The commands run only if every key that the scripts have used is unchanged. Otherwise none of them runs.
-//! 2. They run with the scripts' time and seed, so they do to the replica exactly what they did in the trial.
+//! 2. They run with the scripts' time and seed, so they do to the replica exactly what they did in the speculation.
 //! 3. The scripts' time is not the log's. If one of the keys expires between the two, it counts as changed.
 //!
 //! The leader logs nothing between the loan and the commit, so the check rarely fails. Safety rests on it all the same:
 //! a leader can be replaced at any time.
 
-use super::Speculation;
+use super::ReadSet;
 use super::cost::LOOKUP;
 use crate::model::classes::TABLES;
 use crate::model::keyspace::{Entry, Keyspace, Watch};
 
-impl Speculation {
+impl ReadSet {
     /// A commit is refused this long after [`Self::now_ms`].
     pub(crate) const AGE_MS_MAX: u64 = 60_000;
 

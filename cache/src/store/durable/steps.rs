@@ -13,8 +13,8 @@
 //! deleted yet.
 //!
 //! The keyspace has the progress of a move in its `share`: the position of the sweep, and the `intake`, which is the
-//! stream being imported. A new owner logs a *claim*, which gives it the next number. A layout's `home` is the group
-//! whose log has it.
+//! stream being imported. A new owner logs a registration, which gives it the next number. A layout's `home` is the
+//! group whose log has it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,7 +24,9 @@ use super::{Durable, Stamp};
 use crate::model::classes::Classes;
 use crate::model::error::FormatError;
 use crate::model::keyspace::Intake;
-use crate::model::partition::{Claim, Export, Import, Layout, Ownership, Phase, Reclassify, Step, StepResult};
+use crate::model::partition::{
+    Export, Import, Layout, OwnerRegistration, Ownership, Phase, Reclassify, Step, StepResult,
+};
 
 /// The contents of the rows, as they were last taken or loaded. Only what differs from them is written.
 #[derive(Debug, Default)]
@@ -74,8 +76,8 @@ impl Durable {
         if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
             return StepResult::Again;
         }
-        if let Step::Claim(claim) = &step {
-            self.choose_classes(claim.memory_databases);
+        if let Step::RegisterOwner(registration) = &step {
+            self.choose_classes(registration.memory_databases);
         }
         let goal = &mut self.ownership.goal;
         match step {
@@ -89,7 +91,9 @@ impl Durable {
             Step::Import(import) => return self.import(&import),
             Step::Sweep(move_number) => return self.sweep(move_number),
             Step::Reclassify(change) => self.reclassify(&change),
-            Step::Claim(Claim { epoch, .. }) => return StepResult::OwnerNumber(self.ownership.claim(epoch)),
+            Step::RegisterOwner(OwnerRegistration { epoch, .. }) => {
+                return StepResult::OwnerNumber(self.ownership.register_owner(epoch));
+            }
         }
         StepResult::Done
     }

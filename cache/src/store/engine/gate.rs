@@ -220,7 +220,7 @@ impl CacheStore {
             if cx.now.since(since) > PATIENCE_MAX {
                 match &mut op {
                     Op::Txn(txn) => txn.mark_stale(),
-                    Op::Batch(batch) if batch.speculation.is_none() => batch.is_stale = true,
+                    Op::Batch(batch) if batch.read_set.is_none() => batch.is_stale = true,
                     _ => {}
                 }
             }

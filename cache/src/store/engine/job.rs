@@ -18,7 +18,7 @@ use super::long_read::Reading;
 use super::{CacheReply, CacheStore, Input, TABLE};
 use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
-use crate::store::durable::{Durable, Run, Stamp};
+use crate::store::durable::{BatchExecution, Durable, Stamp};
 use crate::store::txn::Commit;
 use crate::{Budget, Eviction, Loan, Replies};
 
@@ -27,7 +27,7 @@ use crate::{Budget, Eviction, Loan, Replies};
 /// `Expire` has the most keys to remove, and a `Step` changes slots or their owners.
 #[derive(Debug)]
 pub(super) enum Work {
-    Batch(Box<Run>),
+    Batch(Box<BatchExecution>),
     Txn(Box<Commit>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
@@ -69,7 +69,7 @@ pub(super) struct OffloadedKeyspace {
 /// An operation that has finished.
 #[derive(Debug)]
 pub(super) enum Applied {
-    Batch(Box<Run>),
+    Batch(Box<BatchExecution>),
     Txn(Box<Commit>),
     Other(CacheReply),
 }
@@ -95,7 +95,7 @@ impl Job {
             Self::Read(reading) => JobResult::Read(reading.read.ticket, reading.run()),
             Self::Free(garbage) => JobResult::Freed(garbage.free()),
             Self::Undo(loan) => {
-                loan.end_trial();
+                loan.end_speculation();
                 JobResult::Undone(loan.number())
             }
         };
@@ -107,7 +107,7 @@ impl Job {
 pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &mut Budget) -> Option<Applied> {
     // Batches and transactions run here, in pieces. The others cannot pause, so they pay first and run below.
     let is_covered = match work.as_mut()? {
-        Work::Batch(run) => durable.resume(run, budget),
+        Work::Batch(execution) => durable.resume(execution, budget),
         Work::Txn(commit) => durable.resume_commit(commit, budget),
         Work::Step { step, stamp, .. } => budget.spend(|| durable.step_cost(step, *stamp)),
         Work::Expire(keys_max, stamp) => budget.spend(|| durable.expiry_cost(stamp.now_ms, *keys_max)),
@@ -119,7 +119,7 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
     }
 
     Some(match work.take()? {
-        Work::Batch(run) => Applied::Batch(run),
+        Work::Batch(execution) => Applied::Batch(execution),
         Work::Txn(commit) => Applied::Txn(commit),
         Work::Step { step, stamp, result_wanted } => {
             Applied::Other(CacheReply::Step(durable.step(step, stamp, result_wanted)))

@@ -60,7 +60,7 @@ use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
-use crate::store::durable::{Durable, Loader, Run, Stamp};
+use crate::store::durable::{BatchExecution, Durable, Loader, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
 use background::Background;
@@ -74,7 +74,7 @@ use long_read::LongRead;
 use messages::Request;
 pub use messages::{CacheReply, Event, Input, Limits, Query, Report};
 pub use op::{Finish, Op};
-use prepared::{PreparedLocks, Unclaimed};
+use prepared::{PreparedLocks, Uncollected};
 pub use rights::rules_of;
 use sweeper::Sweeper;
 
@@ -93,7 +93,7 @@ pub struct CacheStore {
     /// Whether a request at this member has met a locked key since the last release.
     has_turned_away: bool,
     /// Set while a commit runs whose results the coordinator will ask for later.
-    keeps_results: Option<Unclaimed>,
+    keeps_results: Option<Uncollected>,
     /// In group 0: the newest *layout*, a slot map with a version, in this member's other replicas.
     other_layout: Layout,
     /// The slots and owners as this member's service last heard them.
@@ -297,8 +297,9 @@ impl Engine for CacheStore {
                     self.has_turned_away = true;
                     self.wake_turned_away(cx);
                 }
-                let run = Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget);
-                Work::Batch(Box::new(run))
+                let execution =
+                    BatchExecution::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget);
+                Work::Batch(Box::new(execution))
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, origin.ticket.is_some()))),
@@ -486,7 +487,7 @@ impl CacheStore {
         };
         let answer = match applied {
             None => return Step::Paused,
-            Some(Applied::Batch(run)) => self.finish_batch(cx, *run),
+            Some(Applied::Batch(execution)) => self.finish_batch(cx, *execution),
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
                 let publications = commit.publications();
@@ -494,8 +495,8 @@ impl CacheStore {
                     cx.emit(Event::Published(publications));
                 }
                 let results = commit.finish();
-                if let Some(unclaimed) = self.keeps_results.take() {
-                    self.prepared.keep_results(unclaimed, &results);
+                if let Some(uncollected) = self.keeps_results.take() {
+                    self.prepared.keep_results(uncollected, &results);
                 }
                 Some(CacheReply::Txn(results))
             }
@@ -519,9 +520,9 @@ impl CacheStore {
     }
 
     /// Returns the answer to a batch, or `None` for a long read, which is answered later.
-    fn finish_batch(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
-        self.note_work(cx.now, run.work());
-        match run.finish() {
+    fn finish_batch(&mut self, cx: &mut Context<Self>, execution: BatchExecution) -> Option<CacheReply> {
+        self.note_work(cx.now, execution.work());
+        match execution.finish() {
             Ok(replies) => Some(self.answer_with(replies)),
             // No error: the batch is a long read and has not run. Only the member whose client waits runs it.
             Err(batch) => {
@@ -584,7 +585,8 @@ impl CacheStore {
 
     /// Whether the batch confirms the reads of scripts, and needs no look at their keys.
     fn is_vouched_for(&self, batch: &Batch) -> bool {
-        batch.commands.is_empty() && batch.speculation.as_ref().is_some_and(|basis| self.gate.vouches_for(basis.loan))
+        batch.commands.is_empty()
+            && batch.read_set.as_ref().is_some_and(|read_set| self.gate.vouches_for(read_set.loan))
     }
 
     /// Runs a read without the log. It may use a whole budget, however little is left of this turn's.

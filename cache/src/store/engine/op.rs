@@ -125,7 +125,7 @@ impl Operation for Op {
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
             // full disk must not refuse them.
-            Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
+            Self::Step(Step::RegisterOwner(_) | Step::Reclassify(_)) => Weight::Essential,
             // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,
@@ -137,7 +137,7 @@ impl Op {
     /// For a commit of scripts, the number of the loan on which they ran.
     pub(super) fn loan(&self) -> Option<u64> {
         let Self::Batch(batch) = self else { return None };
-        batch.speculation.as_ref().map(|speculation| speculation.loan)
+        batch.read_set.as_ref().map(|read_set| read_set.loan)
     }
 
     /// Whether the owner must evaluate memory-class keys, or run scripts, before the operation is proposed.

@@ -98,7 +98,7 @@ impl SlotShares {
         for (group, _) in all.optimistic.wanted() {
             all.shares.entry(group).or_insert_with(blank);
         }
-        // Only the groups that have got a script need a trial.
+        // Only the groups that have got a script need speculative execution.
         for share in all.shares.values_mut() {
             let scripts = share.scripts.take();
             share.allow_scripts(scripts);

@@ -40,11 +40,11 @@ pub(super) struct PreparedLocks {
     digest: u64,
     /// The ids whose rows must be written or deleted.
     changed: BTreeSet<u64>,
-    /// The transactions whose coordinator runs on this member. Like `unclaimed`, this is not replicated.
+    /// The transactions whose coordinator runs on this member. Like `uncollected`, this is not replicated.
     own: BTreeSet<u64>,
     /// The results of own transactions that recovery has committed before their coordinator, each with the time of its
     /// vote.
-    unclaimed: BTreeMap<u64, (u64, Vec<StepResult>)>,
+    uncollected: BTreeMap<u64, (u64, Vec<StepResult>)>,
 }
 
 /// A row of [`TABLE`], under the transaction's id. The row with the empty key has the last serial.
@@ -60,7 +60,7 @@ pub(super) struct Prepared {
 
 /// Identifies a commit whose results must wait for their coordinator.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unclaimed {
+pub(super) struct Uncollected {
     pub(super) id: u64,
     pub(super) voted_at_ms: u64,
 }
@@ -126,7 +126,7 @@ impl PreparedLocks {
             self.own.insert(id);
         }
         // Forget results that no coordinator will ask for any more.
-        self.unclaimed.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCLAIMED_MS_MAX);
+        self.uncollected.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCOLLECTED_MS_MAX);
         self.last_serial
     }
 
@@ -142,16 +142,16 @@ impl PreparedLocks {
 
     /// Keeps results for their coordinator. If there is no room they are dropped, and the coordinator reports that it
     /// does not know the outcome.
-    pub(super) fn keep_results(&mut self, Unclaimed { id, voted_at_ms }: Unclaimed, results: &[StepResult]) {
+    pub(super) fn keep_results(&mut self, Uncollected { id, voted_at_ms }: Uncollected, results: &[StepResult]) {
         let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();
-        let kept: usize = self.unclaimed.values().map(|(_, results)| size(results)).sum();
-        if kept + size(results) <= BYTES_MAX && self.unclaimed.len() < TRANSACTIONS_MAX {
-            self.unclaimed.insert(id, (voted_at_ms, results.to_vec()));
+        let kept: usize = self.uncollected.values().map(|(_, results)| size(results)).sum();
+        if kept + size(results) <= BYTES_MAX && self.uncollected.len() < TRANSACTIONS_MAX {
+            self.uncollected.insert(id, (voted_at_ms, results.to_vec()));
         }
     }
 
-    pub(super) fn claim_results(&mut self, id: u64) -> Option<Vec<StepResult>> {
-        Some(self.unclaimed.remove(&id)?.1)
+    pub(super) fn collect_results(&mut self, id: u64) -> Option<Vec<StepResult>> {
+        Some(self.uncollected.remove(&id)?.1)
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
@@ -214,4 +214,4 @@ pub(super) const TABLE: Table = Table(9);
 const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
 /// How long results wait for their coordinator. It is longer than a coordinator repeats its commit.
-const UNCLAIMED_MS_MAX: u64 = 30_000;
+const UNCOLLECTED_MS_MAX: u64 = 30_000;

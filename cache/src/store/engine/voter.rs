@@ -17,7 +17,7 @@ use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::job::Work;
 use super::op::Finish;
-use super::prepared::{Prepared, Unclaimed};
+use super::prepared::{Prepared, Uncollected};
 use super::{CacheReply, CacheStore, Event, Op, refusal};
 use crate::Class;
 use crate::model::partition::{self, GROUPS_MAX};
@@ -97,7 +97,7 @@ impl CacheStore {
             self.prepared.remove(self.durable.locked_keys_mut(), id)
         else {
             // The transaction has finished already. If recovery committed it, its results wait for the coordinator.
-            let results = if is_from_coordinator { self.prepared.claim_results(id) } else { None };
+            let results = if is_from_coordinator { self.prepared.collect_results(id) } else { None };
             return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
         };
 
@@ -111,7 +111,7 @@ impl CacheStore {
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
         // If recovery commits first, the coordinator's commit will find no transaction. Its client still wants the
         // results, so the replica on the coordinator's member keeps them.
-        self.keeps_results = (is_own && !is_from_coordinator).then_some(Unclaimed { id, voted_at_ms });
+        self.keeps_results = (is_own && !is_from_coordinator).then_some(Uncollected { id, voted_at_ms });
         self.tracker = txn.tracker;
         // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
@@ -126,7 +126,7 @@ impl CacheStore {
         match op {
             // Other batches wait at the leader until their keys are free (`lock_queue.rs`). Those of Lua scripts do
             // not.
-            Op::Batch(batch) if batch.speculation.is_some() => self.durable.locked_keys().blocks(batch),
+            Op::Batch(batch) if batch.read_set.is_some() => self.durable.locked_keys().blocks(batch),
             Op::Batch(batch) => batch.reaches_any_key(),
             Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),
             _ => false,

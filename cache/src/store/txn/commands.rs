@@ -214,8 +214,8 @@ impl Txn {
     /// Refuses the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
     /// compares does not hide such a mistake.
     pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
-        let without_trial = if self.scripts.is_some() { &[][..] } else { &self.success };
-        if without_trial.iter().chain(&self.failure).any(Step::is_script) {
+        let without_speculation = if self.scripts.is_some() { &[][..] } else { &self.success };
+        if without_speculation.iter().chain(&self.failure).any(Step::is_script) {
             return Err(TxnError::ScriptNotAllowed);
         }
         for step in self.all_steps().filter(|step| !step.is_publish()) {

@@ -16,7 +16,7 @@ use super::{StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
 use crate::model::publication::Publication;
-use crate::store::durable::{Budget, Durable, KEY, Replies, Run, Stamp, removal_cost};
+use crate::store::durable::{BatchExecution, Budget, Durable, KEY, Replies, Stamp, removal_cost};
 
 /// A checked branch on its way through [`Durable::resume_commit`].
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct Commit {
 /// The durable steps of a branch that has Redis commands.
 #[derive(Debug)]
 struct Commands {
-    run: Run,
+    execution: BatchExecution,
     /// For each step, the position of its reply. A step can take two commands, and a `SELECT` before them. Empty if
     /// the replies are in the entry, because the branch has scripts.
     positions: Vec<usize>,
@@ -49,14 +49,16 @@ impl Commit {
             Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
             None => txn.batch(succeeded),
         };
-        let commands =
-            batch.map(|(batch, positions)| Commands { run: Run::checked(batch, stamp, replies_wanted), positions });
+        let commands = batch.map(|(batch, positions)| Commands {
+            execution: BatchExecution::checked(batch, stamp, replies_wanted),
+            positions,
+        });
         Self { txn, succeeded, stamp, replies_wanted, commands, results: Vec::new() }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
     pub(crate) fn work(&self) -> u64 {
-        self.commands.as_ref().map_or(0, |commands| commands.run.work())
+        self.commands.as_ref().map_or(0, |commands| commands.execution.work())
     }
 
     /// Returns the messages that the branch publishes, in order.
@@ -71,10 +73,10 @@ impl Commit {
             return Vec::new();
         }
         let durable = match commands {
-            Some(Commands { run, positions }) => {
+            Some(Commands { execution, positions }) => {
                 let replies = match txn.script_outcome(succeeded) {
                     Some(outcome) => outcome.replies.clone(),
-                    None => replies_at(run.into_replies(), &positions),
+                    None => replies_at(execution.into_replies(), &positions),
                 };
                 let steps = txn.steps(succeeded, Class::Durable).zip(replies);
                 steps.map(|((_, step), reply)| step.result(reply)).collect()
@@ -137,7 +139,7 @@ impl Durable {
             }
         }
         if let Some(outcome) = txn.script_outcome(succeeded) {
-            // The leader's trial has checked the work of the scripts.
+            // The leader's speculation has checked the work of the scripts.
             if is_full && outcome.writes.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }
@@ -189,8 +191,8 @@ impl Durable {
             txn.writeback = None;
         }
 
-        if let Some(Commands { run, .. }) = commands {
-            return self.resume(run, budget);
+        if let Some(Commands { execution, .. }) = commands {
+            return self.resume(execution, budget);
         }
         if !budget.spend(|| self.replacement_cost(txn)) {
             return false;

@@ -31,7 +31,7 @@ pub(crate) use self::optimistic::Optimistic;
 pub use self::optimistic::{Copies, Writeback};
 use self::preview::Part;
 pub use self::scripts::Scripts;
-pub(crate) use self::scripts::TrialRun;
+pub(crate) use self::scripts::SpeculativeResult;
 use crate::model::acl::{Denial, Rules};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;

@@ -24,7 +24,7 @@ use triune_transport::GroupId;
 
 use super::{Step, StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes};
-use crate::model::keyspace::{Entry, Keyspace, Notice, Watch};
+use crate::model::keyspace::{Entry, Keyspace, Notification, Watch};
 use crate::model::partition::SlotMap;
 use crate::model::slot::slot;
 use crate::store::durable::{Durable, Stamp};
@@ -80,7 +80,7 @@ pub(super) struct Writes {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) packed: Bytes,
     #[prost(message, repeated, tag = "2")]
-    notices: Vec<LoggedNotice>,
+    notifications: Vec<LoggedNotification>,
     /// Whether a full group refuses them. As in Redis, that depends on the commands.
     #[prost(bool, tag = "3")]
     pub(super) adds_data: bool,
@@ -90,9 +90,9 @@ pub(super) struct Writes {
     error: Option<i32>,
 }
 
-/// A keyspace notification ([`Notice`]) in the form of the log.
+/// A keyspace notification ([`Notification`]) in the form of the log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct LoggedNotice {
+struct LoggedNotification {
     #[prost(uint32, tag = "1")]
     class: u32,
     #[prost(string, tag = "2")]
@@ -235,7 +235,7 @@ impl Optimistic {
 
         let too_large = |error| if error == TxnError::TooMuchWork { TxnError::CopiesTooLarge } else { error };
         let results = scratch.commit(&self.txn, succeeded, stamp).map_err(too_large)?;
-        let notices = scratch.take_changes(None).unwrap_or_default().notices;
+        let notifications = scratch.take_changes(None).unwrap_or_default().notifications;
         let keyspace = scratch.keyspace();
         before.retain(|(db, key), version| keyspace.value_version(*db, key, now_ms) != *version);
         let changed = || before.keys().map(|(db, key)| (*db, key));
@@ -247,9 +247,13 @@ impl Optimistic {
         for (group, writeback) in &mut self.writebacks {
             let is_own = |key: &Bytes| self.map.group_of(slot(key)) == *group;
             let packed = keyspace.pack_all(changed().filter(|(_, key)| is_own(key)), now_ms);
-            let notices = notices.iter().filter(|notice| is_own(&notice.key)).map(LoggedNotice::of).collect();
+            let notifications = notifications
+                .iter()
+                .filter(|notification| is_own(&notification.key))
+                .map(LoggedNotification::of)
+                .collect();
             let adds_data = adds_data && !packed.is_empty();
-            *writeback.writes_mut(succeeded) = Writes { packed, notices, adds_data, error: None };
+            *writeback.writes_mut(succeeded) = Writes { packed, notifications, adds_data, error: None };
         }
         Ok(results)
     }
@@ -313,15 +317,15 @@ impl Writes {
     pub(super) fn apply(&self, keyspace: &mut Keyspace) {
         // Every replica would stop at the same malformed byte, and the vote allows no refusal.
         let _ = keyspace.unpack(&self.packed);
-        for LoggedNotice { class, name, db, key } in self.notices.iter().cloned() {
+        for LoggedNotification { class, name, db, key } in self.notifications.iter().cloned() {
             let event = (char::from_u32(class).unwrap_or_default(), name.into());
-            keyspace.push_notice(Notice { event, db: db as u8, key });
+            keyspace.push_notification(Notification { event, db: db as u8, key });
         }
     }
 }
 
-impl LoggedNotice {
-    fn of(Notice { event: (class, name), db, key }: &Notice) -> Self {
+impl LoggedNotification {
+    fn of(Notification { event: (class, name), db, key }: &Notification) -> Self {
         Self { class: (*class).into(), name: name.to_string(), db: (*db).into(), key: key.clone() }
     }
 }

@@ -1,17 +1,17 @@
 //! Lua scripts among the steps of a transaction, and the messages that a transaction publishes.
 //!
-//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its *durable* steps, those
-//! on replicated databases, in a *trial*: on its own keyspace, with an undo log (`durable/loan.rs`). The entry then has
-//! the [`ScriptOutcome`], and the replicas repeat its writes in place of these steps.
+//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its *durable* steps,
+//! those on replicated databases, speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry
+//! then has the [`ScriptOutcome`], and the replicas repeat its writes in place of these steps.
 //!
 //! ```text
-//! leader:        Txn::trial_batch ─ the scripts run ─ Txn::with_outcome ─▶ log
+//! leader:        Txn::speculative_batch ─ the scripts run ─ Txn::with_outcome ─▶ log
 //! every member:  compares ─ Durable::check_scripts ─ the logged writes ─ Txn::publications
 //! ```
-//! 1. The outcome is used only if every key that the trial has used is unchanged. Otherwise the transaction is refused
+//! 1. The outcome is used only if every key that the speculation has used is unchanged. Otherwise the transaction is refused
 //!    in all stores, and its coordinator tries again.
 //! 2. Those keys count as the transaction's own, so a vote of two-phase commit locks them, declared or not.
-//! 3. The trial takes the success branch, whatever the compares say. If they fail, its outcome is dropped.
+//! 3. The speculation takes the success branch, whatever the compares say. If they fail, its outcome is dropped.
 //!
 //! Messages are in the entry too. Each member delivers them to its own subscribers when it applies that.
 
@@ -39,15 +39,16 @@ pub struct Scripts {
     /// See [`Self::unattended`].
     #[prost(bool, tag = "4")]
     pub(crate) is_unattended: bool,
-    /// `None` until the trial. It stays so if the leader could not make one.
+    /// `None` until the speculation. It stays so if the leader could not make one.
     #[prost(message, optional, tag = "5")]
     pub(crate) outcome: Option<ScriptOutcome>,
-    /// The number of the [`Loan`](crate::Loan) for the trial, or 0. It has a meaning only at the replica that lent.
+    /// The number of the [`Loan`](crate::Loan) for the speculation, or 0. It has a meaning only at the replica that
+    /// lent.
     #[prost(uint64, tag = "6")]
     pub(crate) loan: u64,
 }
 
-/// What the durable steps of the success branch have done in the leader's trial.
+/// What the durable steps of the success branch have done in the leader's speculation.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ScriptOutcome {
     /// The write commands, and the version of each key that was used.
@@ -64,9 +65,9 @@ pub(crate) struct ScriptOutcome {
     failure: Option<String>,
 }
 
-/// What the commands of a [`Txn::trial_batch`] have left.
+/// What the commands of a [`Txn::speculative_batch`] have left.
 #[derive(Debug)]
-pub(crate) struct TrialRun<'a> {
+pub(crate) struct SpeculativeResult<'a> {
     pub(crate) writes: Batch,
     /// The reply to each command of the batch, or the error that has ended it.
     pub(crate) replies: Result<Vec<&'a [u8]>, &'a [u8]>,
@@ -90,17 +91,17 @@ impl Txn {
         self.scripts = scripts.filter(|_| self.success.iter().any(Step::is_script));
     }
 
-    /// Returns the commands for the leader's trial, as the body of a `MULTI`.
-    pub(crate) fn trial_batch(&self) -> Batch {
-        let (batch, _) = self.batch_of(self.trial_steps());
+    /// Returns the commands for the leader's speculation, as the body of a `MULTI`.
+    pub(crate) fn speculative_batch(&self) -> Batch {
+        let (batch, _) = self.batch_of(self.speculative_steps());
         // The memory limit applies to the outcome. If a script met it, a passing lack of memory would be its failure.
         Batch { bytes_max: 0, tracker: self.tracker, memory_databases: self.memory_databases, ..batch }
     }
 
-    /// Records the leader's trial, and drops what only the trial needed.
-    pub(crate) fn with_outcome(mut self, trial: TrialRun<'_>) -> Self {
-        let loan = trial.writes.speculation.as_ref().map_or(0, |basis| basis.loan);
-        let outcome = Some(self.outcome_of(trial));
+    /// Records the leader's speculation, and drops what only the speculation needed.
+    pub(crate) fn with_outcome(mut self, speculation: SpeculativeResult<'_>) -> Self {
+        let loan = speculation.writes.read_set.as_ref().map_or(0, |read_set| read_set.loan);
+        let outcome = Some(self.outcome_of(speculation));
         self.scripts = Some(Box::new(Scripts { outcome, loan, ..Scripts::default() }));
         for step in &mut self.success {
             step.strip_script();
@@ -108,12 +109,13 @@ impl Txn {
         self
     }
 
-    /// Makes every replica refuse the transaction, as one whose trial has failed. Its coordinator then tries again.
+    /// Makes every replica refuse the transaction, as one whose speculation has failed. Its coordinator then tries
+    /// again.
     pub(crate) fn mark_stale(&mut self) {
         self.scripts = Some(Box::default());
     }
 
-    /// The loan of the keyspace that the trial has left open, if there was a trial.
+    /// The loan of the keyspace that the speculation has left open, if there was a speculation.
     pub(crate) fn loan(&self) -> Option<u64> {
         self.scripts.as_ref().filter(|scripts| scripts.outcome.is_some()).map(|scripts| scripts.loan)
     }
@@ -128,19 +130,19 @@ impl Txn {
         self.script_outcome(true)?.failure.as_deref()
     }
 
-    /// Whether the scripts add data. Before their trial, they are taken to.
+    /// Whether the scripts add data. Before their speculation, they are taken to.
     pub(super) fn scripts_add_data(&self) -> bool {
         self.scripts.is_some() && self.script_outcome(true).is_none_or(|outcome| outcome.writes.adds_data())
     }
 
-    /// Iterates over the keys that the trial has used, each with its database. Function libraries are left out.
+    /// Iterates over the keys that the speculation has used, each with its database. Function libraries are left out.
     pub(super) fn keys_of_scripts(&self) -> impl Iterator<Item = (u32, &Bytes)> {
-        let basis = self.script_outcome(true).and_then(|outcome| outcome.writes.speculation.as_deref());
-        let reads = basis.into_iter().flat_map(|basis| &basis.reads);
+        let read_set = self.script_outcome(true).and_then(|outcome| outcome.writes.read_set.as_deref());
+        let reads = read_set.into_iter().flat_map(|read_set| &read_set.reads);
         reads.filter(|read| read.db < DATABASES.into()).map(|read| (read.db, &read.key))
     }
 
-    /// Whether the trial depends on keys that it does not name, as with `KEYS`.
+    /// Whether the speculation depends on keys that it does not name, as with `KEYS`.
     pub(crate) fn scripts_reach_any_key(&self) -> bool {
         self.script_outcome(true).is_some_and(|outcome| outcome.writes.reaches_any_key())
     }
@@ -154,11 +156,11 @@ impl Txn {
     }
 
     /// The durable steps of the success branch. Its `PUBLISH` steps join them, so that all messages keep their order.
-    fn trial_steps(&self) -> impl Iterator<Item = &Step> + Clone {
+    fn speculative_steps(&self) -> impl Iterator<Item = &Step> + Clone {
         self.success.iter().filter(|step| step.is_publish() || self.in_class(step.db, Class::Durable).is_some())
     }
 
-    fn outcome_of(&self, TrialRun { writes, replies, publications }: TrialRun<'_>) -> ScriptOutcome {
+    fn outcome_of(&self, SpeculativeResult { writes, replies, publications }: SpeculativeResult<'_>) -> ScriptOutcome {
         let outcome = match replies.map_err(error_text).and_then(|all| self.replies_of_steps(&all)) {
             Ok(replies) => ScriptOutcome { writes, replies, publications, failure: None },
             // The versions stay. A script may have failed only because a key was locked, and still had its old value.
@@ -173,12 +175,13 @@ impl Txn {
         outcome
     }
 
-    /// Picks the reply of each durable step from those of the trial, or returns the error of an unattended script.
+    /// Picks the reply of each durable step from those of the speculation, or returns the error of an unattended
+    /// script.
     fn replies_of_steps(&self, all_replies: &[&[u8]]) -> Result<Vec<Bytes>, String> {
         let is_unattended = self.scripts.as_ref().is_some_and(|scripts| scripts.is_unattended);
-        let (_, positions) = self.batch_of(self.trial_steps());
+        let (_, positions) = self.batch_of(self.speculative_steps());
         let mut replies = Vec::new();
-        for (step, position) in self.trial_steps().zip(positions).filter(|(step, _)| !step.is_publish()) {
+        for (step, position) in self.speculative_steps().zip(positions).filter(|(step, _)| !step.is_publish()) {
             let reply = all_replies.get(position).copied().unwrap_or_default();
             match reply.strip_prefix(b"-") {
                 Some(error) if is_unattended && step.is_script() => return Err(error_text(error)),
@@ -217,13 +220,13 @@ impl Durable {
         let missing = if is_vote { TxnError::NotEvaluated } else { TxnError::Stale };
         let ScriptOutcome { writes, failure, .. } = scripts.outcome.as_ref().ok_or(missing)?;
         // Only an outcome that was too large lacks the versions.
-        if let Some(basis) = &writes.speculation {
+        if let Some(read_set) = &writes.read_set {
             if !writes.belongs_to(self.keyspace()) {
                 return Err(TxnError::OtherGroup);
             }
             // A vote removes the keys that have expired by its own time, so the scripts must not have seen one of them.
             let before_ms = if is_vote { now_ms } else { self.clock_ms() };
-            if !basis.is_valid(self.keyspace(), before_ms, now_ms) {
+            if !read_set.is_valid(self.keyspace(), before_ms, now_ms) {
                 return Err(TxnError::Stale);
             }
         }

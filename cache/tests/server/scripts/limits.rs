@@ -2,7 +2,7 @@
 
 use triune_cache::testing::RequestLimit;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input, Settings};
-use triune_cache::{Batch, Speculation};
+use triune_cache::{Batch, ReadSet};
 
 use super::{World, assert_has};
 
@@ -65,9 +65,9 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
     let known = world.connect(0, 9);
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
     // This stands for the receipts of many connections.
-    let speculation = Some(Box::new(Speculation { now_ms: world.cluster.now.as_millis(), ..Speculation::default() }));
+    let read_set = Some(Box::new(ReadSet { now_ms: world.cluster.now.as_millis(), ..ReadSet::default() }));
     let commands = "SELECT 17\nSETRANGE others 18000000 x\n".into();
-    let others = Batch { db: 8, commands, speculation, revision: Batch::REVISION, ..Batch::default() };
+    let others = Batch { db: 8, commands, read_set, revision: Batch::REVISION, ..Batch::default() };
     world.log.serve(DurableRequest::Write(others), world.cluster.now);
     assert_has(world.pop_on_new_connection(1), "-OOM");
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");

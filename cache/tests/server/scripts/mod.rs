@@ -10,7 +10,7 @@ mod transactions;
 use std::thread;
 
 use triune_cache::testing::server::{
-    Clock, DurableRequest, DurableResult, Effect, Input, Question, Reading, Round, ScriptHost, Server, Settings,
+    Clock, DurableRequest, DurableResult, Effect, Input, Reading, Round, ScriptHost, Server, ServerCommand, Settings,
 };
 use triune_cache::testing::{Durable, Stamp};
 use triune_cache::{Batch, Budget, encode_request};
@@ -178,8 +178,8 @@ impl ScriptHost for Host<'_> {
         self.log.serve(request, self.now)
     }
 
-    fn ask(&mut self, question: Question) -> Vec<u8> {
-        self.server.as_mut().unwrap().answer(question)
+    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.server.as_mut().unwrap().answer(command)
     }
 
     fn log(&mut self, _: u8, _: &str) {

@@ -10,7 +10,7 @@ use crate::access::user;
 
 const ID: TxnId = TxnId(1);
 
-/// A replica gets its hash seed with the first entry. In a server, that is the claim of the first owner.
+/// A replica gets its hash seed with the first entry. In a server, that is the registration of the first owner.
 fn start() -> World {
     let mut world = World::new();
     world.log.write("SET n 1", world.cluster.now);
@@ -236,7 +236,7 @@ fn messages_leave_with_the_entry_and_in_the_order_of_the_steps() {
     world.apply(&txn).unwrap();
     assert_eq!(world.output(subscriber), messages(&["1", "2", "3"]));
 
-    // Without a script there is no trial, and the database does not matter.
+    // Without a script there is no speculation, and the database does not matter.
     let mut txn = unattended(None, &[&["INCR", "n"]]);
     txn.success.insert(0, Step::any_command(0, &["PUBLISH", "c", "4"].map(Bytes::from)).unwrap());
     assert_eq!(world.apply(&txn).unwrap(), ":2");
@@ -245,7 +245,7 @@ fn messages_leave_with_the_entry_and_in_the_order_of_the_steps() {
 }
 
 #[test]
-fn a_script_without_permission_or_without_a_trial_is_refused() {
+fn a_script_without_permission_or_without_speculation_is_refused() {
     let mut world = start();
     let txn = unattended(None, &[&["EVAL", "return 1", "0"]]);
     assert_eq!(world.apply(&txn), Err(TxnError::Stale));

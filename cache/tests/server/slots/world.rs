@@ -6,8 +6,8 @@ use std::mem;
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::testing::server::{
-    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Question,
-    Reading, Round, ScriptHost, Server, Settings,
+    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Reading,
+    Round, ScriptHost, Server, ServerCommand, Settings,
 };
 use triune_cache::testing::{Durable, Loader, Stamp};
 use triune_cache::txn::{Txn, TxnId};
@@ -102,8 +102,8 @@ impl ScriptHost for Member {
         }
     }
 
-    fn ask(&mut self, question: Question) -> Vec<u8> {
-        self.server.answer(question)
+    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.server.answer(command)
     }
 
     fn log(&mut self, _: u8, _: &str) {}

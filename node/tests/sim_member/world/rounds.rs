@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 
 use triune_cache::testing::hosting::DurableCall;
 use triune_cache::testing::server::{
-    Clock, DurableRequest, DurableResult, Input, Question, Reading, Round, ScriptHost,
+    Clock, DurableRequest, DurableResult, Input, Reading, Round, ScriptHost, ServerCommand,
 };
 use triune_member::api::{Output, Refusal, Reply, RequestId};
 use triune_transport::{GroupId, Nanos};
@@ -229,7 +229,7 @@ impl ScriptHost for Host {
     }
 
     /// Only `PUBLISH` asks, and no script uses its number of receivers.
-    fn ask(&mut self, _: Question) -> Vec<u8> {
+    fn ask(&mut self, _: ServerCommand) -> Vec<u8> {
         b":0\r\n".to_vec()
     }
 

@@ -59,7 +59,7 @@ impl Clients {
 
     /// Adds the stages of a request to the log to all commands that wait for it.
     pub(crate) fn add_log_times(&mut self, request: u64, times: LogTimes) {
-        for id in self.sharing.calls_in(request).filter_map(|call| self.calls.get(&call)) {
+        for id in self.group_commit.calls_in(request).filter_map(|call| self.calls.get(&call)) {
             if let Some(Some(conn)) = self.connections.get_mut(id) {
                 conn.pending.log_times = conn.pending.log_times.plus(times);
             }

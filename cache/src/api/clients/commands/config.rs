@@ -127,7 +127,7 @@ impl Clients {
 
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.
 fn validate(
-    mut trial: Settings,
+    mut candidate: Settings,
     conn: &Connection,
     operands: &[&[u8]],
 ) -> Result<BTreeMap<&'static str, String>, Stop> {
@@ -141,10 +141,10 @@ fn validate(
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
         let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?.resolve(conn);
         // Setting a fixed parameter to the value that it has is no error.
-        if value != parameter.get(&trial, conn) {
-            parameter.set(&mut trial, &value).map_err(|reason| failed(&reason))?;
+        if value != parameter.get(&candidate, conn) {
+            parameter.set(&mut candidate, &value).map_err(|reason| failed(&reason))?;
         }
-        if valid.insert(parameter.name(), parameter.get(&trial, conn)).is_some() {
+        if valid.insert(parameter.name(), parameter.get(&candidate, conn)).is_some() {
             return Err(failed("duplicate parameter").into());
         }
     }

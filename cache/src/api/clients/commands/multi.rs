@@ -25,7 +25,7 @@ use super::commit::{crosses_groups, misfit};
 use crate::api::clients::Clients;
 use crate::api::clients::activity::{Answered, error_at};
 use crate::api::clients::connection::{Connection, Multi};
-use crate::api::clients::group_commit::{BATCH_BYTES_MAX, Sharing};
+use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::Stop;
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
 use crate::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
@@ -508,7 +508,7 @@ impl Part {
         encode_request(args, &mut self.commands);
         self.writes |= has_effect(command);
         self.has_scripts |= command.is_scripting();
-        self.needs_own_entry |= !Sharing::admits(command) || !Sharing::admits_beside_writes(command);
+        self.needs_own_entry |= !GroupCommit::admits(command) || !GroupCommit::admits_beside_writes(command);
         self.count += 1;
         self.count - 1
     }

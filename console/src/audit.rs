@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use triune_listener::login::Logins;
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
 use triune_member::MemberClient;
-use triune_member::api::Refusal;
+use triune_member::api::{Consistency, Refusal};
 
 use crate::blocking::blocking;
 use crate::text::utc;
@@ -93,8 +93,7 @@ impl AuditFilter {
         let mut complete_since_ms = None;
         loop {
             let query = AuditQuery { kind, from: AuditFrom::Offset(offset), bytes_max: PAGE_BYTES };
-            let linearizable = false;
-            let page = AuditLog::read(member_client, query, linearizable).await?;
+            let page = AuditLog::read(member_client, query, Consistency::Local).await?;
             if page.entries.is_empty() {
                 return Ok(AuditEntries { entries: matches.into_iter().rev().collect(), complete_since_ms });
             }

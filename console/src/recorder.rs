@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
-use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
+use triune_member::api::{self, Call, Consistency, GroupStatus, Refusal, Reply, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MembershipReply;
@@ -153,11 +153,10 @@ impl Recorder {
     pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
         // Read the members from this member's applied state, which needs no leader. `MemberClient::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
-        let linearizable = false;
         let calls = join3(
             self.member_client.ask(Call::Placement),
-            self.member_client.ask(Call::MemberList { linearizable }),
-            self.member_client.ask(Call::read::<MqStore>(Query::Layout, linearizable)),
+            self.member_client.ask(Call::MemberList(Consistency::Local)),
+            self.member_client.ask(Call::read_local::<MqStore>(Query::Layout)),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
         let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Layout(queue))) =

@@ -34,9 +34,8 @@ pub use crate::timeline::Timeline;
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Request {
-    /// Answered once by [`Output::Reply`]. `within` shortens the member's own time limit. With `needs_leader`, the call
-    /// is refused instead of held while there is no leader.
-    Call { id: RequestId, within: Option<Nanos>, needs_leader: bool, call: Call },
+    /// Answered once by [`Output::Reply`].
+    Call { id: RequestId, wait: WaitPolicy, call: Call },
     /// The client no longer waits for this call. A write may still take effect.
     Cancel(RequestId),
     /// Answers [`Output::Resend`] with the writes whose clients still wait.
@@ -91,6 +90,38 @@ pub enum Request {
     Drain,
 }
 
+impl Request {
+    /// Wraps a call with the default [`WaitPolicy`].
+    pub fn call(id: RequestId, call: Call) -> Self {
+        Self::Call { id, wait: WaitPolicy::default(), call }
+    }
+}
+
+/// How long a call may wait. By default it waits through an election, up to the member's own timeout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WaitPolicy {
+    /// Shortens the member's own timeout.
+    pub timeout: Option<Nanos>,
+    /// Fails the call with [`Refusal::NoLeader`] if there is no leader when it arrives.
+    pub require_leader: bool,
+}
+
+/// Which writes a read must see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// Every write that any member acknowledged before the read began.
+    Linearizable,
+    /// Those that this member has applied. The read may be stale, but needs no leader. etcd calls it serializable.
+    Local,
+}
+
+impl Consistency {
+    /// Returns `Linearizable` if `condition` holds, and `Local` otherwise.
+    pub const fn linearizable_if(condition: bool) -> Self {
+        if condition { Self::Linearizable } else { Self::Local }
+    }
+}
+
 /// Something that a client wants from a store or from the cluster. `member` is always an etcd member id.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -104,8 +135,8 @@ pub enum Call {
     /// If `previous` is not applied, or its outcome is unknown, this call fails with the same refusal. It fails with
     /// [`Refusal::Busy`] if `previous` has been answered, or is followed by another call already.
     WriteAfter { previous: RequestId, group: GroupId, ops: Ops },
-    /// Answered from this member's state. If `linearizable`, that state includes every write acknowledged before.
-    Read { group: GroupId, query: Query, linearizable: bool },
+    /// Answered from this member's state.
+    Read { group: GroupId, query: Query, consistency: Consistency },
     /// Answered by the group's leader.
     Ask { group: GroupId, request: LeaderRequest },
     /// Like `call`, but a write or read is refused unless `principal` has the rights. Outside group 0, the rights are
@@ -120,7 +151,7 @@ pub enum Call {
     /// Transfers the leadership of group 0 to this member. Only the leader accepts it.
     MoveLeader(u64),
     /// Returns the member table.
-    MemberList { linearizable: bool },
+    MemberList(Consistency),
     /// A linearizable read of nothing. It succeeds if the cluster serves.
     Health,
     /// Like `Health`, in any group. It succeeds once this replica has applied all that was committed before.
@@ -181,9 +212,19 @@ impl Call {
         Self::Write { group: FIRST_GROUP, ops: Ops::All(ops) }
     }
 
-    /// Reads from one store.
-    pub fn read<E: Engine>(query: E::Query, linearizable: bool) -> Self {
-        Self::Read { group: FIRST_GROUP, query: Query::new::<E>(query), linearizable }
+    /// Makes a linearizable read of one store.
+    pub fn read<E: Engine>(query: E::Query) -> Self {
+        Self::read_with::<E>(query, Consistency::Linearizable)
+    }
+
+    /// Reads this member's replica of one store, which may be stale.
+    pub fn read_local<E: Engine>(query: E::Query) -> Self {
+        Self::read_with::<E>(query, Consistency::Local)
+    }
+
+    /// Reads one store with a consistency that is chosen at run time.
+    pub fn read_with<E: Engine>(query: E::Query, consistency: Consistency) -> Self {
+        Self::Read { group: FIRST_GROUP, query: Query::new::<E>(query), consistency }
     }
 
     /// Asks the leader.

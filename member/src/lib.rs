@@ -59,8 +59,8 @@ pub use triune_storage as storage;
 pub use triune_transport as transport;
 
 pub use handle::{
-    CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PlainHandle, Port, PortError,
-    Pulse, Stages, Stopwatch, Topology, View, Watchdog, clock,
+    CallBuilder, CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PendingCall,
+    PlainHandle, Port, PortError, Pulse, Stages, Stopwatch, Topology, View, Watchdog, clock,
 };
 pub use list::{StoreList, StoredState};
 #[cfg(feature = "mutants")]

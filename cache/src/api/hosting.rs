@@ -8,7 +8,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, LeaseNeed, Output, Refusal, Reply, Request};
+use triune_member::api::{Call, Consistency, LeaseNeed, Output, Refusal, Reply, Request};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
@@ -82,25 +82,23 @@ impl DurableCall {
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
         let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
-        let linearizable_read = |query: Query| Call::read::<CacheStore>(query, true);
-        let local_read = |query: Query| Call::read::<CacheStore>(query, false);
         let call = match request {
             DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
             // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-                linearizable_read(Query::Batch { batch, now_ms })
+                Call::read::<CacheStore>(Query::Batch { batch, now_ms })
             }
-            DurableRequest::Borrow(failures) => local_read(Query::Borrow { failures }),
-            DurableRequest::GiveBack(loan) => local_read(Query::GiveBack(loan)),
+            DurableRequest::Borrow(failures) => Call::read_local::<CacheStore>(Query::Borrow { failures }),
+            DurableRequest::GiveBack(loan) => Call::read_local::<CacheStore>(Query::GiveBack(loan)),
             DurableRequest::Catalog { known, linearizable } => {
-                Call::read::<CacheStore>(Query::Catalog { known }, linearizable)
+                Call::read_with::<CacheStore>(Query::Catalog { known }, Consistency::linearizable_if(linearizable))
             }
-            DurableRequest::Versions(db, keys) => linearizable_read(Query::Versions { db, keys }),
+            DurableRequest::Versions(db, keys) => Call::read::<CacheStore>(Query::Versions { db, keys }),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
             // Any linearizable read waits until this member has caught up. The content of the answer is not used.
-            DurableRequest::CatchUp => linearizable_read(Query::Ownership),
-            DurableRequest::Stats => local_read(Query::Stats),
+            DurableRequest::CatchUp => Call::read::<CacheStore>(Query::Ownership),
+            DurableRequest::Stats => Call::read_local::<CacheStore>(Query::Stats),
         };
         (Self { group, writes, may_use_log }, call.in_group(group))
     }

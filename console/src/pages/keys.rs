@@ -27,8 +27,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     // The list begins at the prefix, or after the previous page. No key is empty, so the lowest is one zero byte.
     let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
-    let linearizable = false;
-    let call = Call::read::<KvStore>(Query::Range(range), linearizable).by(visit.visitor.principal.clone());
+    let call = Call::read_local::<KvStore>(Query::Range(range)).by(visit.visitor.principal.clone());
     // With large values, the store returns a first chunk and does not count the keys.
     let (pairs, total) = match visit.member_client().ask(call).await.map(|reply| reply.answer()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),

@@ -36,8 +36,7 @@ pub(crate) async fn run(member_client: Arc<MemberClient>, keep: Keep, clock: imp
 /// Returns whether the history is now compacted up to `revision`, by this call or an earlier one.
 async fn compact(member_client: &MemberClient, revision: i64) -> bool {
     let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
-    let needs_leader = false;
-    match member_client.call(call, Some(CALL_TIMEOUT.into()), needs_leader).await {
+    match member_client.call(call).timeout(CALL_TIMEOUT).await {
         Ok(_) => {
             tracing::info!(revision, "auto-compaction completed");
             true

@@ -3,7 +3,7 @@
 //! Unlike in etcd, every new member is a learner until it has caught up, and a member has exactly one peer address.
 
 use tonic::{Request, Response, Status};
-use triune_member::api::{Call, Header, Refusal};
+use triune_member::api::{Call, Consistency, Header, Refusal};
 use triune_member::system::{self, MemberRecord};
 
 use super::errors::status_of;
@@ -63,9 +63,9 @@ impl pb::cluster_server::Cluster for EtcdApi {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let options = CallOptions::of(&request);
-        let linearizable = request.into_inner().linearizable;
+        let consistency = Consistency::linearizable_if(request.into_inner().linearizable);
         let (h, system::MembershipReply::MemberList(members)) =
-            self.ask_store(&options, Call::MemberList { linearizable }).await?
+            self.ask_store(&options, Call::MemberList(consistency)).await?
         else {
             return Err(mismatch());
         };

@@ -24,8 +24,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl EtcdApi {
     async fn serving(&self) -> ServingStatus {
-        let needs_leader = false;
-        match self.member_client.call(Call::Health, Some(CHECK_TIMEOUT), needs_leader).await {
+        match self.member_client.call(Call::Health).timeout(CHECK_TIMEOUT).await {
             Ok(_) => ServingStatus::Serving,
             Err(_) => ServingStatus::NotServing,
         }

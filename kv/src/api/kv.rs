@@ -10,7 +10,7 @@ use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
-use triune_member::api::{Call, Header};
+use triune_member::api::{Call, Consistency, Header};
 use triune_member::users::{Access, Resource};
 
 use super::extension::{is_reserved, spans_stores};
@@ -136,8 +136,8 @@ impl pb::kv_server::Kv for EtcdApi {
         let (h, result) = if let Some(extension) = self.extension.as_ref().filter(|_| spans_stores(&op)) {
             extension.commit(self, &options, op).await?
         } else {
-            let linearizable = !convert::all_serializable(&op);
-            match self.ask_store(&options, kv::txn(op, linearizable)).await? {
+            let consistency = Consistency::linearizable_if(!convert::all_serializable(&op));
+            match self.ask_store(&options, kv::txn(op, consistency)).await? {
                 (h, kv::KvReply::Txn(result)) => (h, result),
                 _ => return Err(mismatch()),
             }
@@ -195,14 +195,13 @@ impl EtcdApi {
 }
 
 fn range_call(op: pb::RangeRequest) -> Call {
-    let linearizable = !op.serializable;
-    Call::read::<kv::KvStore>(kv::Query::Range(op), linearizable)
+    let consistency = Consistency::linearizable_if(!op.serializable);
+    Call::read_with::<kv::KvStore>(kv::Query::Range(op), consistency)
 }
 
 fn rest_call(rest: Box<kv::RangeRest>) -> Call {
     // The first chunk has fixed the revision, so the later ones need no leader.
-    let linearizable = false;
-    Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), linearizable)
+    Call::read_local::<kv::KvStore>(kv::Query::RangeRest(rest))
 }
 
 /// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
 use triune_member::users::{Access, Account, Resource};
 
 use super::large::Encoded;
@@ -86,8 +86,7 @@ impl pb::lease_server::Lease for EtcdApi {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let linearizable = true;
-        let call = Call::read::<kv::KvStore>(kv::Query::Leases, linearizable);
+        let call = Call::read::<kv::KvStore>(kv::Query::Leases);
         match self.ask_store(&CallOptions::of(&request), call).await? {
             (h, kv::KvReply::Leases(ids)) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
@@ -156,7 +155,9 @@ impl EtcdApi {
 
         let attempt = || {
             self.member_client
-                .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)), None, options.needs_leader)
+                .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)))
+                .wait_policy(WaitPolicy { timeout: None, ..options.wait })
+                .start()
                 .map_err(|error| error.refusal)
         };
         let (h, reply) = retry_busy(attempt).await?;
@@ -170,22 +171,22 @@ impl EtcdApi {
 
     /// Checks that the caller may write the keys of the lease.
     async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), Refusal> {
-        let check = |linearizable: bool| {
-            let call = Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), linearizable);
+        let check = |consistency: Consistency| {
+            let call = Call::read_with::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), consistency);
             self.member_client
-                .call(call.by(options.principal.clone()), None, options.needs_leader)
+                .call(call.by(options.principal.clone()))
+                .wait_policy(WaitPolicy { timeout: None, ..options.wait })
+                .start()
                 .map_err(|error| error.refusal)
         };
-        let linearizable = true;
-        let refusal = match check(linearizable).await {
+        let refusal = match check(Consistency::Linearizable).await {
             Err(refusal @ (Refusal::NoLeader | Refusal::TimedOut)) => refusal,
             result => return result.map(drop),
         };
 
         // A member whose disk hangs applies nothing, but still reaches the leader. So its own state decides, as for a
         // serializable read. A lease that it does not know may have anybody's keys.
-        let linearizable = false;
-        let (_, reply) = check(linearizable).await?;
+        let (_, reply) = check(Consistency::Local).await?;
         if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(refusal) }
     }
 }

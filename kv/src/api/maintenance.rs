@@ -76,8 +76,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         // A follower first applies any compaction that another member has just acknowledged: `Call::Health` is a
         // linearizable read. Defragmentation is local, so it goes ahead without a quorum.
-        let needs_leader = true;
-        let _no_quorum = self.member_client.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
+        let _no_quorum = self.member_client.call(Call::Health).timeout(CATCH_UP_TIMEOUT).require_leader().await;
         match self.ask(&CallOptions::of(&request), Call::Defragment).await? {
             (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
             _ => Err(mismatch()),
@@ -95,8 +94,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let options = CallOptions::of(&request);
-        let linearizable = false;
-        let call = Call::read::<kv::KvStore>(kv::Query::HashKv(request.into_inner().revision), linearizable);
+        let call = Call::read_local::<kv::KvStore>(kv::Query::HashKv(request.into_inner().revision));
         match self.ask_store(&options, call).await? {
             (h, kv::KvReply::Hash { hash, compact_revision, hash_revision }) => {
                 Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))

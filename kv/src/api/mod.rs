@@ -48,7 +48,7 @@ use tonic::Request;
 use triune_listener::login::Logins;
 use triune_listener::requests::{Recorder, TraceContext};
 use triune_listener::{HostPort, Listeners};
-use triune_member::api::{Call, Header, Refusal, Reply};
+use triune_member::api::{Call, Consistency, Header, Refusal, Reply, WaitPolicy};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::store::Message;
@@ -231,8 +231,8 @@ impl EtcdApi {
         Ok((header, reply.answer().ok_or_else(mismatch)?))
     }
 
-    fn open_watch(&self, needs_leader: bool) -> Result<WatchStream, Refusal> {
-        self.watches.open(&self.member_client, needs_leader)
+    fn open_watch(&self, require_leader: bool) -> Result<WatchStream, Refusal> {
+        self.watches.open(&self.member_client, require_leader)
     }
 
     /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
@@ -240,7 +240,7 @@ impl EtcdApi {
         let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
         let (header, reply) =
-            self.member_client.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;
+            self.member_client.call(call).wait_policy(options.wait).await.map_err(|error| error.refusal)?;
         if let Some(extension) = waits_for {
             extension.sync(header.revision).await?;
         }
@@ -249,7 +249,7 @@ impl EtcdApi {
 
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
     async fn ping(&self) -> Result<(), Refusal> {
-        let call = Call::MemberList { linearizable: false };
+        let call = Call::MemberList(Consistency::Local);
         self.member_client.ask(call).await.map(drop)
     }
 }
@@ -259,10 +259,8 @@ impl EtcdApi {
 pub struct CallOptions {
     /// The default if the caller has not logged in.
     pub principal: Principal,
-    /// The client's own time limit.
-    pub within: Option<Nanos>,
-    /// Whether the client would rather be refused than wait for a leader.
-    pub needs_leader: bool,
+    /// The client's own timeout, and whether it requires a leader.
+    pub wait: WaitPolicy,
     /// The span of the client's trace that has made the call.
     pub trace: Option<TraceContext>,
 }
@@ -273,15 +271,19 @@ impl CallOptions {
         let metadata = request.metadata();
         Self {
             principal: request.extensions().get().cloned().unwrap_or_default(),
-            within: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
-            needs_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
+            wait: WaitPolicy {
+                timeout: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
+                require_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
+            },
             trace: metadata.get(TraceContext::HEADER).and_then(|header| TraceContext::parse(header.as_bytes())),
         }
     }
 
     /// Like [`status_of`], for a call that began at `start`. It tells the client's own time limit from the member's.
     pub fn status(&self, start: Instant, refusal: &Refusal) -> tonic::Status {
-        if *refusal == Refusal::TimedOut && self.within.is_some_and(|within| Nanos::from(start.elapsed()) >= within) {
+        if *refusal == Refusal::TimedOut
+            && self.wait.timeout.is_some_and(|timeout| Nanos::from(start.elapsed()) >= timeout)
+        {
             return tonic::Status::deadline_exceeded("context deadline exceeded");
         }
         status_of(refusal)
@@ -358,24 +360,17 @@ mod tests {
     #[tokio::test]
     async fn a_timeout_is_deadline_exceeded_for_a_write_that_was_never_proposed_and_at_the_clients_deadline() {
         let put = || Call::write(kv::Op::Put(pb::PutRequest::default()));
-        for (call, refusal, within, code) in [
+        for (call, refusal, timeout, code) in [
             (put(), Refusal::NeverProposed, None, Code::DeadlineExceeded),
             (put(), Refusal::TimedOut, Some(Nanos::MAX), Code::Unavailable),
-            (Call::read::<KvStore>(kv::Query::Leases, true), Refusal::TimedOut, None, Code::Unavailable),
-            (
-                Call::read::<KvStore>(kv::Query::Leases, true),
-                Refusal::TimedOut,
-                Some(Nanos::ZERO),
-                Code::DeadlineExceeded,
-            ),
+            (Call::read::<KvStore>(kv::Query::Leases), Refusal::TimedOut, None, Code::Unavailable),
+            (Call::read::<KvStore>(kv::Query::Leases), Refusal::TimedOut, Some(Nanos::ZERO), Code::DeadlineExceeded),
         ] {
             let member_client = Arc::new(MemberClient::default());
             member_client.connect(Box::new(Stalled { member_client: Arc::downgrade(&member_client), refusal }));
             let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
-            assert_eq!(
-                etcd.ask(&CallOptions { within, ..CallOptions::default() }, call).await.unwrap_err().code(),
-                code
-            );
+            let wait = WaitPolicy { timeout, ..WaitPolicy::default() };
+            assert_eq!(etcd.ask(&CallOptions { wait, ..CallOptions::default() }, call).await.unwrap_err().code(), code);
         }
     }
 

@@ -39,7 +39,7 @@ impl pb::watch_server::Watch for EtcdApi {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let CallOptions { principal, needs_leader, .. } = CallOptions::of(&request);
+        let CallOptions { principal, wait, .. } = CallOptions::of(&request);
         let logins = &self.logins;
         let watched = Watched::new(principal);
         // This member's user table may lag, so a refusal is checked again after catching up.
@@ -57,7 +57,7 @@ impl pb::watch_server::Watch for EtcdApi {
                 }
             };
         }
-        let stream = retry_busy(|| ready(self.open_watch(needs_leader))).await?;
+        let stream = retry_busy(|| ready(self.open_watch(wait.require_leader))).await?;
         Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| {
             run(self.clone(), stream, watched, request.into_inner(), out)
         })))

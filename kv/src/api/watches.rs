@@ -40,11 +40,11 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    /// Opens a stream at the store. With `needs_leader`, it ends when this member stops following the log.
+    /// Opens a stream at the store. With `require_leader`, it ends when this member stops following the log.
     pub(super) fn open(
         self: &Arc<Self>,
         member_client: &Arc<MemberClient>,
-        needs_leader: bool,
+        require_leader: bool,
     ) -> Result<WatchStream, Refusal> {
         // A member may have several ports, and their streams must not share an id.
         static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -53,7 +53,7 @@ impl Watches {
         let (sender, items) = mpsc::unbounded_channel();
         self.streams.lock().insert(id, sender);
         let stream = WatchStream { watches: Arc::clone(self), member_client: Arc::clone(member_client), id, items };
-        match stream.send(WatchRequest::Open { needs_leader }) {
+        match stream.send(WatchRequest::Open { require_leader }) {
             // Before the member runs, a stream ends as it does without a leader.
             Err(Refusal::NoLeader) => self.push(id, WatchItem::End(Refusal::NoLeader)),
             result => result?,

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, FIRST_GROUP, Refusal, Status};
+use triune_member::api::{Call, Consistency, FIRST_GROUP, Refusal, Status};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
@@ -63,8 +63,8 @@ pub struct Report {
 }
 
 /// Runs a transaction: as a write if any branch writes, and otherwise as a read.
-pub fn txn(op: mvcc::TxnOp, linearizable: bool) -> Call {
-    if op.is_read_only() { Call::read::<KvStore>(Query::Txn(op), linearizable) } else { Call::write(Op::Txn(op)) }
+pub fn txn(op: mvcc::TxnOp, consistency: Consistency) -> Call {
+    if op.is_read_only() { Call::read_with::<KvStore>(Query::Txn(op), consistency) } else { Call::write(Op::Txn(op)) }
 }
 
 /// Makes a message about a watch stream.

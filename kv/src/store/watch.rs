@@ -36,8 +36,8 @@ pub struct Input {
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchRequest {
-    /// Opens the stream. With `needs_leader`, it ends when this member stops following the log.
-    Open { needs_leader: bool },
+    /// Opens the stream. With `require_leader`, it ends when this member stops following the log.
+    Open { require_leader: bool },
     /// Adds a watch to the stream.
     Create(mvcc::WatchCreate),
     /// Removes a watch from the stream.
@@ -91,7 +91,7 @@ pub(super) struct Watches {
 #[derive(Debug)]
 struct Stream {
     key: StreamKey,
-    needs_leader: bool,
+    require_leader: bool,
     bytes_in_flight: usize,
 }
 
@@ -120,8 +120,8 @@ impl Watches {
     pub(super) fn input(&mut self, cx: &mut Context<KvStore>, store: &Store, Input { stream: id, request }: Input) {
         let Some(stream) = self.streams.get_mut(&id) else {
             // Any other request is for a stream that has ended while the request was on its way, and is ignored.
-            if let WatchRequest::Open { needs_leader } = request {
-                self.open(cx, id, needs_leader);
+            if let WatchRequest::Open { require_leader } = request {
+                self.open(cx, id, require_leader);
             }
             return;
         };
@@ -153,7 +153,7 @@ impl Watches {
     pub(super) fn set_following(&mut self, cx: &mut Context<KvStore>, is_following: bool) {
         self.is_following = is_following;
         if !is_following {
-            self.end_all(cx, |stream| stream.needs_leader, &Refusal::NoLeader);
+            self.end_all(cx, |stream| stream.require_leader, &Refusal::NoLeader);
         }
     }
 
@@ -198,16 +198,16 @@ impl Watches {
         deadlines.into_iter().flatten().min()
     }
 
-    fn open(&mut self, cx: &mut Context<KvStore>, id: StreamId, needs_leader: bool) {
+    fn open(&mut self, cx: &mut Context<KvStore>, id: StreamId, require_leader: bool) {
         if self.stopped {
             self.end(cx, id, Refusal::Stopped);
         } else if self.streams.len() >= self.limits.streams_max {
             self.end(cx, id, Refusal::Busy);
-        } else if needs_leader && !(self.has_leader && self.is_following) {
+        } else if require_leader && !(self.has_leader && self.is_following) {
             self.end(cx, id, Refusal::NoLeader);
         } else {
             let key = self.hub.open_stream();
-            self.streams.insert(id, Stream { key, needs_leader, bytes_in_flight: 0 });
+            self.streams.insert(id, Stream { key, require_leader, bytes_in_flight: 0 });
             self.by_key.insert(key, id);
         }
     }

@@ -242,8 +242,7 @@ impl Logins {
         if last.is_none_or(|began| began <= called) {
             let began = Instant::now();
             // A health check is a linearizable read: it returns when this member has applied all that is committed.
-            let needs_leader = true;
-            let _no_quorum = self.member_client.call(Call::Health, Some(CATCH_UP_TIMEOUT), needs_leader).await;
+            let _no_quorum = self.member_client.call(Call::Health).timeout(CATCH_UP_TIMEOUT).require_leader().await;
             *last = Some(began);
         }
         self.accounts()
@@ -427,8 +426,7 @@ impl Logins {
     /// # Errors
     /// The refusals of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
-        let linearizable = true;
-        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts, linearizable)).await?;
+        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts)).await?;
         let Some(UserReply::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
         Ok((header, accounts))
     }
@@ -443,8 +441,7 @@ impl Logins {
         }
         let tokens = &self.state.tokens;
         // This read only supplies the response's header. It is local, so that it works without a quorum.
-        let linearizable = false;
-        let header = self.call(Call::read::<UserStore>(Query::Accounts, linearizable)).await?.0;
+        let header = self.call(Call::read_local::<UserStore>(Query::Accounts)).await?.0;
         if let Some(jwt) = &tokens.jwt {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
@@ -458,10 +455,11 @@ impl Logins {
         let token = Token { digest: passwords::sha256(text.as_bytes()).as_ref().into(), principal };
         // A failed write is ignored. Without a quorum or disk space, the token then works only on this member, and an
         // operator can still log in to repair the cluster.
-        let needs_leader = true;
         let _only_here = self
             .member_client
-            .call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), needs_leader)
+            .call(Call::write(Op::IssueToken(token.clone())))
+            .timeout(CATCH_UP_TIMEOUT)
+            .require_leader()
             .await;
         tokens.add(token, self.member_client.clock.now().log_ms);
         Ok((header, text))
@@ -520,9 +518,7 @@ impl Logins {
     }
 
     async fn call(&self, call: Call) -> Result<(Header, Reply), Refusal> {
-        let time_limit = None;
-        let needs_leader = false;
-        self.member_client.call(call, time_limit, needs_leader).await.map_err(|error| error.refusal)
+        self.member_client.call(call).await.map_err(|error| error.refusal)
     }
 }
 

@@ -14,8 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
@@ -31,7 +33,7 @@ use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
-use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline};
+use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline, WaitPolicy};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
@@ -102,6 +104,7 @@ impl From<Refusal> for CallError {
 }
 
 /// The member's reply to a call, on its way to the waiter.
+#[derive(Debug)]
 struct CallResult {
     header: Header,
     result: Result<Reply, Refusal>,
@@ -200,7 +203,7 @@ impl Default for MemberClient {
 }
 
 impl MemberClient {
-    /// Makes a member client to no member yet. Calls are refused with [`Refusal::Stopped`] until [`MemberClient::connect`].
+    /// Creates an unconnected client. Calls fail with [`Refusal::Stopped`] until [`MemberClient::connect`].
     pub(crate) fn new(limits: LimitValues) -> Self {
         Self {
             clock: Arc::default(),
@@ -239,7 +242,7 @@ impl MemberClient {
         &self.watchdog
     }
 
-    /// Connects the member client to its member. Later calls have no effect.
+    /// Connects the client to its member. Later calls have no effect.
     pub fn connect(&self, port: Box<dyn Port>) {
         let _ = self.port.set(port);
     }
@@ -290,8 +293,7 @@ impl MemberClient {
 
     /// Asks the member for its status. Returns `None` if it does not answer within two seconds.
     pub async fn status(&self) -> Option<(Header, Box<Status>)> {
-        let needs_leader = false;
-        let call = self.call(Call::Status, Some(STATUS_TIMEOUT.into()), needs_leader);
+        let call = self.call(Call::Status).timeout(STATUS_TIMEOUT);
         match tokio::time::timeout(STATUS_TIMEOUT, call).await {
             Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
             _ => None,
@@ -378,21 +380,15 @@ impl MemberClient {
         }
     }
 
-    /// Asks the member and waits for its answer. `within` shortens the member's own time limit. With `needs_leader`, the
-    /// call is refused at once while there is no leader.
+    /// Prepares a call. Await it for the reply, after setting any options of [`CallBuilder`].
     ///
     /// # Errors
     /// The member's refusal; [`Refusal::Unknown`] if it ended before it answered.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
-    pub async fn call(
-        &self,
-        call: Call,
-        within: Option<Nanos>,
-        needs_leader: bool,
-    ) -> Result<(Header, Reply), CallError> {
-        self.start(call, within, needs_leader).await
+    pub fn call(&self, call: Call) -> CallBuilder<'_> {
+        CallBuilder { client: self, call, wait: WaitPolicy::default() }
     }
 
     /// A [`MemberClient::call`] with the default deadline, for callers that need only the reply or the reason.
@@ -400,43 +396,7 @@ impl MemberClient {
     /// # Errors
     /// As [`MemberClient::call`].
     pub async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
-        let within = None;
-        let needs_leader = false;
-        self.call(call, within, needs_leader).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
-    }
-
-    /// Like [`MemberClient::call`], but queues the call before it returns. Calls reach the member in the order started.
-    pub fn start(
-        &self,
-        call: Call,
-        within: Option<Nanos>,
-        needs_leader: bool,
-    ) -> impl Future<Output = Result<(Header, Reply), CallError>> + '_ {
-        self.start_with_id(call, within, needs_leader).1
-    }
-
-    /// Like [`MemberClient::start`], and also returns the call's ID, which a [`Call::WriteAfter`] can name.
-    pub fn start_with_id(
-        &self,
-        call: Call,
-        within: Option<Nanos>,
-        needs_leader: bool,
-    ) -> (RequestId, impl Future<Output = Result<(Header, Reply), CallError>> + '_) {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answer, waiter) = oneshot::channel();
-        self.calls.lock().insert(id, (answer, DisconnectSignal::current()));
-        let guard = WaiterGuard { member_client: self, id };
-        let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
-        let result = async move {
-            queued?;
-            let answer = waiter.await;
-            // The sender was removed from the table, so there is nothing to cancel.
-            std::mem::forget(guard);
-            let CallResult { header, result, timeline, replied_at } = answer.map_err(|_| Refusal::Unknown)?;
-            Stopwatch::add_to_current(timeline, replied_at);
-            result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
-        };
-        (RequestId(id), result)
+        self.call(call).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
     }
 
     /// Delivers an output to its caller or to the observers. Returns it if it is meant for the host.
@@ -485,16 +445,105 @@ impl MemberClient {
     }
 }
 
-/// Removes a waiter from the table on drop.
-struct WaiterGuard<'a> {
-    member_client: &'a MemberClient,
-    id: u64,
+/// A call that has not been sent yet. Awaiting it sends it.
+#[derive(Debug)]
+#[must_use = "a call is sent only when it is awaited or started"]
+pub struct CallBuilder<'a> {
+    client: &'a MemberClient,
+    call: Call,
+    wait: WaitPolicy,
 }
 
-impl Drop for WaiterGuard<'_> {
+impl<'a> CallBuilder<'a> {
+    /// Shortens the member's own timeout.
+    pub fn timeout(mut self, timeout: impl Into<Nanos>) -> Self {
+        self.wait.timeout = Some(timeout.into());
+        self
+    }
+
+    /// Fails with [`Refusal::NoLeader`] instead of waiting for an election.
+    pub const fn require_leader(mut self) -> Self {
+        self.wait.require_leader = true;
+        self
+    }
+
+    /// Replaces both options, for example with those of a client's request.
+    pub const fn wait_policy(mut self, wait: WaitPolicy) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// Sends the call immediately. Calls reach the member in the order in which they are started.
+    pub fn start(self) -> PendingCall<'a> {
+        let Self { client, call, wait } = self;
+        let id = RequestId(client.next.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = oneshot::channel();
+        client.calls.lock().insert(id.0, (sender, DisconnectSignal::current()));
+        let state = match client.request(Request::Call { id, wait, call }) {
+            Ok(()) => CallState::Queued(receiver),
+            Err(refusal) => CallState::Rejected(refusal),
+        };
+        PendingCall { client, id, state }
+    }
+}
+
+impl<'a> IntoFuture for CallBuilder<'a> {
+    type Output = Result<(Header, Reply), CallError>;
+    type IntoFuture = PendingCall<'a>;
+
+    fn into_future(self) -> PendingCall<'a> {
+        self.start()
+    }
+}
+
+/// The future of a call that has been sent.
+#[derive(Debug)]
+#[must_use = "dropping a call cancels it"]
+pub struct PendingCall<'a> {
+    client: &'a MemberClient,
+    id: RequestId,
+    state: CallState,
+}
+
+#[derive(Debug)]
+enum CallState {
+    Queued(oneshot::Receiver<CallResult>),
+    /// The [`Port`] did not accept the call.
+    Rejected(Refusal),
+    /// The call has left the client's table, so there is nothing to cancel.
+    Completed,
+}
+
+impl PendingCall<'_> {
+    /// Returns the ID by which a [`Call::WriteAfter`] refers to this call.
+    pub const fn id(&self) -> RequestId {
+        self.id
+    }
+}
+
+impl Future for PendingCall<'_> {
+    type Output = Result<(Header, Reply), CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let received = match &mut self.state {
+            CallState::Queued(receiver) => ready!(Pin::new(receiver).poll(cx)),
+            CallState::Rejected(refusal) => return Poll::Ready(Err(refusal.clone().into())),
+            CallState::Completed => panic!("a call was polled after it completed"),
+        };
+        self.state = CallState::Completed;
+        let CallResult { header, result, timeline, replied_at } = received.map_err(|_| Refusal::Unknown)?;
+        Stopwatch::add_to_current(timeline, replied_at);
+        Poll::Ready(result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal }))
+    }
+}
+
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        if self.member_client.calls.lock().remove(&self.id).is_some() {
-            let _ = self.member_client.request(Request::Cancel(RequestId(self.id)));
+        if matches!(self.state, CallState::Completed) {
+            return;
+        }
+        if self.client.calls.lock().remove(&self.id.0).is_some() {
+            let _ = self.client.request(Request::Cancel(self.id));
         }
     }
 }

@@ -14,7 +14,7 @@ mod stopwatch;
 mod typed;
 mod watchdog;
 
-pub use self::client::{CallError, MemberClient, Observer, Port, PortError, Topology};
+pub use self::client::{CallBuilder, CallError, MemberClient, Observer, PendingCall, Port, PortError, Topology};
 pub use self::disconnect::{ClientStream, DisconnectSignal};
 pub use self::files::View;
 pub(crate) use self::files::{FileJob, FileJobs};

@@ -59,14 +59,12 @@ impl<E: LeaderState> Handle<E> {
 
     /// Reads a state that has every write that was acknowledged before, at any member.
     pub async fn read(&self, query: E::Query) -> Result<E::Answer, Refusal> {
-        let linearizable = true;
-        self.call(Call::read::<E>(query, linearizable)).await
+        self.call(Call::read::<E>(query)).await
     }
 
     /// Reads this member's state, which may be old. It needs no leader.
     pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, Refusal> {
-        let linearizable = false;
-        self.call(Call::read::<E>(query, linearizable)).await
+        self.call(Call::read_local::<E>(query)).await
     }
 
     /// Asks the group's leader. See [`LeaderState::request`].

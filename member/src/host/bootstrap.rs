@@ -161,8 +161,7 @@ impl Responder {
         }
         let Replace { name, disk, peer_addr, .. } = request;
         let call = Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr };
-        let needs_leader = false;
-        let result = self.member_client.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        let result = self.member_client.call(call).timeout(REQUEST_TIMEOUT).await;
         match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
@@ -215,8 +214,7 @@ impl Responder {
             return Response::Retry("this member has not joined a cluster yet".to_owned());
         };
         let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
-        let needs_leader = false;
-        let result = self.member_client.call(call, Some(REQUEST_TIMEOUT.into()), needs_leader).await;
+        let result = self.member_client.call(call).timeout(REQUEST_TIMEOUT).await;
         match result.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),

@@ -1,7 +1,7 @@
 //! The log of a data group on this disk, and the replica that it belongs to. See [`crate::placement`].
 //!
 //! A *data group* has replicas on only some members. It can leave this member and return, and each stay is a new
-//! replica with a new ID. A *forced recovery* gives an existing log to a new replica ID. The *order machine*, which
+//! replica with a new ID. A *forced recovery* gives an existing log to a new replica ID. The *replicator*, which
 //! runs the replicas, passes each write of such a log through this file.
 //!
 //! The hard state ends with the ID of the replica that wrote it, as a little-endian `u64`. So a member can tell after any
@@ -23,7 +23,7 @@ pub(crate) enum Owner {
 }
 
 /// What a start would find in a data group's log once all writes are durable. It has the positions of the entries, not
-/// their contents. The order machine keeps it up to date, so that it can rebuild a replica while the member runs.
+/// their contents. The replicator keeps it up to date, so that it can rebuild a replica while the member runs.
 #[derive(Debug, Default)]
 pub(crate) struct DataLog(Recovered);
 

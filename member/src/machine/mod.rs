@@ -4,14 +4,14 @@
 //!      frames, log writes                            calls
 //!             │                                        │
 //!       ┌─────▼─────┐       commands, reads      ┌─────▼─────┐
-//!       │   order   │◀───────────────────────────┤   frontend    │
+//!       │replicator │◀───────────────────────────┤ frontend  │
 //!       │ a replica │      ┌──────────────┐      │  a lane   │
 //!       │ per group ├─────▶│    state     ├─────▶│ per group │
 //!       └───────────┘      │ groups, each │      └───────────┘
 //!               entries    │ with stores  │    answers
 //!                          └──────────────┘
 //! ```
-//! The *frontend* keeps the clients' calls, the *order* machine runs consensus, and the *state* machine applies entries. They
+//! The *frontend* keeps the clients' calls, the replicator runs consensus, and the *state* machine applies entries. They
 //! meet only in the inboxes of `queues.rs`. This file builds them, and routes each input to the right inbox.
 //!
 //! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A *turn* is
@@ -582,8 +582,8 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 /// Puts a request of this member's own process into the right inbox.
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
-            Ok(call) => turn.queues.frontend.push_back(ToFrontend::Call { id, within, needs_leader, call }),
+        Request::Call { id, wait, call } => match state.authorize_for_others(call) {
+            Ok(call) => turn.queues.frontend.push_back(ToFrontend::Call { id, wait, call }),
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
         },
         Request::Cancel(id) => turn.queues.frontend.push_back(ToFrontend::Cancel(id)),

@@ -1,6 +1,6 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
-//! The *frontend* keeps the clients' calls, in one *lane* for each group. The *order* machine runs the consensus replicas.
+//! The *frontend* keeps the clients' calls, in one *lane* for each group. The replicator runs the consensus replicas.
 //! The *state* machine applies entries to the stores. The *host* is the code around them that does the I/O.
 //!
 //! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A message about
@@ -37,6 +37,7 @@ use super::peer_status::PeerStatus;
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile, Timeline,
+    WaitPolicy,
 };
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
@@ -107,7 +108,7 @@ impl Turn<'_> {
     }
 }
 
-/// A message for the order machine.
+/// A message for the replicator.
 #[derive(Debug)]
 pub(super) enum ToReplicator {
     Replica(GroupId, ToReplica),
@@ -179,7 +180,7 @@ pub(super) enum ToReplicator {
     Status(RequestId, Box<Status>),
 }
 
-/// An input for the cluster's clocks, which the order machine keeps.
+/// An input for the cluster's clocks, which the replicator keeps.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ToClock {
     /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`.
@@ -190,7 +191,7 @@ pub(super) enum ToClock {
     Logged { group: GroupId, time: Time, is_end: bool },
 }
 
-/// A message for the order machine, about one group. `from` is `None` for this member's own commands.
+/// A message for the replicator, about one group. `from` is `None` for this member's own commands.
 #[derive(Debug)]
 pub(super) enum ToReplica {
     /// The replica's writes up to this one are durable.
@@ -367,8 +368,7 @@ pub(super) enum ToFrontend {
     Lane(GroupId, ToLane),
     Call {
         id: RequestId,
-        within: Option<Nanos>,
-        needs_leader: bool,
+        wait: WaitPolicy,
         call: Call,
     },
     Cancel(RequestId),

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use triune_member::Observer;
-use triune_member::api::{Call, Output};
+use triune_member::api::{Call, Consistency, Output};
 use triune_transport::GroupId;
 
 use super::errors::{Rejection, Results};
@@ -83,8 +83,7 @@ impl Admitter<'_> {
         // This replica's settings may be old, so a rejection is confirmed once with the current ones.
         if admitted.is_rejected() && !self.are_current {
             self.are_current = true;
-            let linearizable = true;
-            if let Some(current) = self.kafka.settings_of(&self.topics, linearizable).await {
+            if let Some(current) = self.kafka.settings_of(&self.topics, Consistency::Linearizable).await {
                 self.settings = current;
                 admitted = self.admitted(append).await;
             }
@@ -116,8 +115,7 @@ impl KafkaApi {
             return None;
         }
         let topics = distinct(appends.iter().map(|append| append.topic.clone()));
-        let linearizable = false;
-        let settings = Box::pin(self.settings_of(&topics, linearizable)).await.unwrap_or_default();
+        let settings = Box::pin(self.settings_of(&topics, Consistency::Local)).await.unwrap_or_default();
         Some(Admitter { kafka: self, topics, settings, are_current: false })
     }
 
@@ -128,8 +126,7 @@ impl KafkaApi {
             needed
         } else {
             let topics = distinct(appends.iter().map(|append| append.topic.clone()));
-            let linearizable = false;
-            let settings = Box::pin(self.settings_of(&topics, linearizable)).await.unwrap_or_default();
+            let settings = Box::pin(self.settings_of(&topics, Consistency::Local)).await.unwrap_or_default();
             let of = |append: &Append| settings.get(&append.topic).map_or(1, |it| it.get(Setting::MinInsyncReplicas));
             appends.iter().map(of).collect()
         };
@@ -139,10 +136,10 @@ impl KafkaApi {
     }
 
     /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.
-    async fn settings_of(&self, topics: &[String], linearizable: bool) -> Option<ByName> {
+    async fn settings_of(&self, topics: &[String], consistency: Consistency) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
         let query = Query::Topics(Some(topics.to_vec()));
-        let answer = self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await;
+        let answer = self.call(Call::read_with::<MqStore>(query, consistency), LEADER_WAIT_MAX).await;
         let Ok(QueueReply::Topics(topics)) = answer else { return None };
         let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
 

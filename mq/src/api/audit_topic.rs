@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use tokio::time::sleep;
 use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
-use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::api::{Consistency, FIRST_GROUP, Refusal};
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection};
@@ -40,8 +40,7 @@ impl KafkaApi {
             OffsetTarget::Time(ms) => AuditFrom::Time(ms.max(0).cast_unsigned()),
             _ => AuditFrom::Offset(u64::MAX),
         };
-        let linearizable = true;
-        let page = self.audit_page(partition, from, 0, linearizable).await?;
+        let page = self.audit_page(partition, from, 0, Consistency::Linearizable).await?;
         let without_time = |offset| FoundOffset { offset, timestamp_ms: -1 };
         Ok(match (target, page.entries.first()) {
             (OffsetTarget::Earliest | OffsetTarget::EarliestLocal, _) => without_time(page.start.cast_signed()),
@@ -57,11 +56,11 @@ impl KafkaApi {
         rights.topic(Need::Read, AUDIT_TOPIC)?;
         let offset = u64::try_from(wanted.fetch_offset).or(Err(QueueError::OffsetOutOfRange))?;
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
-        let read = |linearizable| self.audit_page(wanted.partition, AuditFrom::Offset(offset), bytes_max, linearizable);
-        let mut page = read(false).await?;
+        let read = |consistency| self.audit_page(wanted.partition, AuditFrom::Offset(offset), bytes_max, consistency);
+        let mut page = read(Consistency::Local).await?;
         // This replica may lag behind the one that the client used before, so only a linearizable read can tell.
         if offset > page.end {
-            page = read(true).await?;
+            page = read(Consistency::Linearizable).await?;
         }
         if !(page.start..=page.end).contains(&offset) {
             return Err(QueueError::OffsetOutOfRange.into());
@@ -87,11 +86,11 @@ impl KafkaApi {
         partition: i32,
         from: AuditFrom,
         bytes_max: usize,
-        linearizable: bool,
+        consistency: Consistency,
     ) -> Result<AuditPage, Rejection> {
         let kind = AuditKind::ALL.into_iter().find(|kind| *kind as i32 == partition);
         let query = AuditQuery { kind: kind.ok_or(QueueError::UnknownTopicOrPartition)?, from, bytes_max };
-        let page = AuditLog::read(&self.member_client, query, linearizable).await;
+        let page = AuditLog::read(&self.member_client, query, consistency).await;
         page.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
     }
 }

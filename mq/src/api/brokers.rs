@@ -133,8 +133,7 @@ impl KafkaApi {
 
     /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
     pub(super) async fn removed_lately(&self) -> Vec<i32> {
-        let linearizable = false;
-        let call = Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, linearizable);
+        let call = Call::read_local::<system::SystemStore>(system::Query::RemovedOrdinals);
         let Ok(Some(system::MembershipReply::Ordinals(ordinals))) =
             self.member_client.ask(call).await.map(Reply::answer)
         else {
@@ -262,8 +261,7 @@ impl KafkaApi {
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
             let leader = leader?;
             // Any query will do, because a linearizable read needs an answer from the leader.
-            let linearizable = true;
-            let probe = Call::read::<MqStore>(Query::Layout, linearizable);
+            let probe = Call::read::<MqStore>(Query::Layout);
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()

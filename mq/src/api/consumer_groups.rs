@@ -129,8 +129,7 @@ impl KafkaApi {
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_consumer_group(request.group_ids, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            let linearizable = true;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into()), linearizable))
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into())))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
@@ -348,8 +347,7 @@ impl KafkaApi {
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            let linearizable = true;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into()), linearizable))
+            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into())))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
             ConsumerGroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {

@@ -270,8 +270,7 @@ impl KafkaApi {
         let names = topics.iter().map(|topic| topic.name.clone());
         let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
         for group in groups.into_iter().filter(|group| self.hosts(*group)) {
-            let linearizable = false;
-            let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), linearizable);
+            let call = Call::read_local::<MqStore>(Query::Sizes(names.clone().collect()));
             let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Sizes(found)) => found,
                 Ok(other) => unexpected(&other),

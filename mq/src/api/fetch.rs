@@ -190,8 +190,7 @@ impl KafkaApi {
                 query.target = OffsetTarget::LastStable;
             }
         }
-        let linearizable = true;
-        let call = Call::read::<MqStore>(Query::Offsets(queries), linearizable);
+        let call = Call::read::<MqStore>(Query::Offsets(queries));
         let mut found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
             Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
             Ok(other) => unexpected(&other),
@@ -378,9 +377,7 @@ impl KafkaApi {
     /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
     /// member follows the group's log.
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
-        let linearizable = false;
-        let read =
-            |fetch| self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), linearizable), LEADER_WAIT_MAX);
+        let read = |fetch| self.call_in(group, Call::read_local::<MqStore>(Query::Fetch(fetch)), LEADER_WAIT_MAX);
         if self.member_client.is_following(group) {
             self.member_client.while_following(group, read(fetch)).await
         } else {
@@ -432,7 +429,7 @@ impl KafkaApi {
         let confirm = |group, partitions: Vec<_>| {
             let count = partitions.len();
             let query = Query::Fetch(Fetch { partitions, ..fetch.clone() });
-            async move { finished(count, self.call_in(group, Call::read::<MqStore>(query, true), wait_max).await).await }
+            async move { finished(count, self.call_in(group, Call::read::<MqStore>(query), wait_max).await).await }
         };
 
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;

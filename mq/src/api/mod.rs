@@ -76,7 +76,7 @@ use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
 use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
@@ -281,15 +281,13 @@ impl KafkaApi {
 
     /// Makes a linearizable read, which sees every write that was acknowledged before.
     async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
-        let linearizable = true;
-        self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await
+        self.call(Call::read::<MqStore>(query), LEADER_WAIT_MAX).await
     }
 
     /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
     /// for.
     async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
-        let linearizable = false;
-        self.call(Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await
+        self.call(Call::read_local::<MqStore>(query), LEADER_WAIT_MAX).await
     }
 
     /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp first.
@@ -326,10 +324,8 @@ async fn call_patiently(
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         // A local read needs no leader, and a long poll sets its own time limit.
-        let within = if is_local { None } else { Some(left.into()) };
-        // The call waits for an election, instead of failing at once without a leader.
-        let needs_leader = false;
-        match member_client.call(call.clone().in_group(group), within, needs_leader).await {
+        let wait = WaitPolicy { timeout: (!is_local).then(|| left.into()), ..WaitPolicy::default() };
+        match member_client.call(call.clone().in_group(group)).wait_policy(wait).await {
             Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
             Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
             Err(error) => return Err(error.refusal),
@@ -344,7 +340,7 @@ fn can_be_redirected(call: &Call) -> bool {
 }
 
 const fn is_local(call: &Call) -> bool {
-    matches!(call, Call::Read { linearizable: false, .. })
+    matches!(call, Call::Read { consistency: Consistency::Local, .. })
 }
 
 fn permits(member_client: &MemberClient, limit: Limit) -> usize {

@@ -284,10 +284,8 @@ async fn respond(member_client: &MemberClient, request: Request) -> Option<Respo
 }
 
 async fn ask(member_client: &MemberClient, group: u32, query: Query) -> Option<QueueReply> {
-    let linearizable = false;
-    let needs_leader = false;
-    let read = Call::read::<MqStore>(query, linearizable).in_group(GroupId(group));
-    let call = member_client.call(read, Some(READ_TIMEOUT.into()), needs_leader);
+    let read = Call::read_local::<MqStore>(query).in_group(GroupId(group));
+    let call = member_client.call(read).timeout(READ_TIMEOUT);
     let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
     reply.answer()
 }

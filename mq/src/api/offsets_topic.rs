@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection};
@@ -80,8 +80,7 @@ impl KafkaApi {
             }
             _ => CommitsFrom::LastTime,
         };
-        let linearizable = true;
-        let page = self.commit_page(partition, from, 0, linearizable).await?;
+        let page = self.commit_page(partition, from, 0, Consistency::Linearizable).await?;
         let without_time = |offset| FoundOffset { offset, timestamp_ms: -1 };
         Ok(match (target, page.commits.first()) {
             (OffsetTarget::Earliest | OffsetTarget::EarliestLocal, _) => without_time(0),
@@ -97,11 +96,11 @@ impl KafkaApi {
         rights.topic(Need::Read, OFFSETS_TOPIC)?;
         let from = CommitsFrom::Position(wanted.fetch_offset);
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
-        let read = |linearizable| self.commit_page(wanted.partition, from, bytes_max, linearizable);
-        let mut page = read(false).await?;
+        let read = |consistency| self.commit_page(wanted.partition, from, bytes_max, consistency);
+        let mut page = read(Consistency::Local).await?;
         // This replica may lag behind the one that the client used before, so only a linearizable read can tell.
         if wanted.fetch_offset > page.end {
-            page = read(true).await?;
+            page = read(Consistency::Linearizable).await?;
         }
         if !(0..=page.end).contains(&wanted.fetch_offset) {
             return Err(QueueError::OffsetOutOfRange.into());
@@ -126,12 +125,12 @@ impl KafkaApi {
         partition: i32,
         from: CommitsFrom,
         bytes_max: usize,
-        linearizable: bool,
+        consistency: Consistency,
     ) -> Result<CommitPage, Rejection> {
         let group = u32::try_from(partition).ok().filter(|group| *group < self.layout().count);
         let group = GroupId(group.ok_or(QueueError::UnknownTopicOrPartition)?);
         let query = Query::ConsumerGroup(consumer_group::Query::Commits { from, bytes_max }.into());
-        match self.call_in(group, Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await {
+        match self.call_in(group, Call::read_with::<MqStore>(query, consistency), LEADER_WAIT_MAX).await {
             Ok(QueueReply::ConsumerGroup(reply)) => match *reply {
                 ConsumerGroupReply::Commits(page) => Ok(page),
                 other => unexpected(&other),

@@ -39,8 +39,7 @@ impl KafkaApi {
         }
 
         // The read is linearizable, because a replica that lags would report the consumer's offsets as out of range.
-        let linearizable = true;
-        let call = Call::read::<MqStore>(Query::Order(part.items), linearizable);
+        let call = Call::read::<MqStore>(Query::Order(part.items));
         let answer = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
         let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
             QueueReply::Order(plan) => plan?,

@@ -40,8 +40,7 @@ impl KafkaApi {
     /// Waits until the queue's groups are known. A new cluster chooses them just after it has formed.
     pub(super) async fn learn_layout(&self) {
         while self.layout.get().is_none() {
-            // `false` selects a read of the local replica, which is not linearizable.
-            match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Layout, false), LEADER_WAIT_MAX).await {
+            match self.call_in(FIRST_GROUP, Call::read_local::<MqStore>(Query::Layout), LEADER_WAIT_MAX).await {
                 Ok(QueueReply::Layout(Some(layout))) => {
                     // Another connection may have been faster, with the same layout.
                     let _ = self.layout.set(layout);
@@ -75,7 +74,7 @@ impl KafkaApi {
 
     /// Makes one linearizable read in each global group, and combines the lists that they return.
     pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<QueueReply, Refusal> {
-        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), LEADER_WAIT_MAX);
+        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group)), LEADER_WAIT_MAX);
         let mut answers = join_all(self.global_groups().map(read)).await.into_iter();
         let first = answers.next().expect("group 0 exists")?;
         answers.try_fold(first, |all, next| Ok(combine(all, next?)))

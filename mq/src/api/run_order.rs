@@ -99,13 +99,12 @@ impl KafkaApi {
                 None => Call::Write { group, ops: ops.clone() },
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            let needs_leader = false;
-            let (id, result) = self.member_client.start_with_id(call, Some(left.into()), needs_leader);
+            let pending = self.member_client.call(call).timeout(left).start();
             if is_last {
-                order.announce(group, id);
+                order.announce(group, pending.id());
             }
 
-            match result.await.map_err(|error| error.refusal) {
+            match pending.await.map_err(|error| error.refusal) {
                 Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
                 Err(Refusal::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
                 Err(Refusal::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,

@@ -67,9 +67,8 @@ impl KafkaApi {
         let found = topics_of(self.read_local(query()).await, ids.len(), Kind::Read);
         // This replica may lag, so a linearizable read confirms an unknown id. It waits only briefly: clients retry
         // after UNKNOWN_TOPIC_ID, and the request's other topics must not wait for an election.
-        let linearizable = true;
         if found.iter().any(Result::is_err)
-            && let Ok(answer) = self.call(Call::read::<MqStore>(query(), linearizable), CONFIRM_WAIT_MAX).await
+            && let Ok(answer) = self.call(Call::read::<MqStore>(query()), CONFIRM_WAIT_MAX).await
         {
             return topics_of(Ok(answer), ids.len(), Kind::Read);
         }

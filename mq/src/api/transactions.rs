@@ -253,8 +253,7 @@ impl KafkaApi {
     /// Describes the producers of `partitions`, which must be distinct.
     async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        let linearizable = true;
-        match self.call_in(group, Call::read::<MqStore>(query, linearizable), LEADER_WAIT_MAX).await {
+        match self.call_in(group, Call::read::<MqStore>(query), LEADER_WAIT_MAX).await {
             Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),

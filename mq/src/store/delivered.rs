@@ -139,8 +139,7 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
 /// # Errors
 /// [`Refusal::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
 pub async fn end_offset(member_client: &MemberClient, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
-    let linearizable = true;
-    let read = |query| Call::read::<MqStore>(query, linearizable);
+    let read = Call::read::<MqStore>;
     let reply = member_client.ask(read(Query::Topics(Some(vec![topic.into()])))).await?;
     let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(None) };
     let Some(found) = topics.iter().flatten().find(|found| (0..found.partitions).contains(&partition)) else {
@@ -175,6 +174,5 @@ async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Res
 
 /// Returns a read of the local replica, which may lag.
 fn local_read(query: Query) -> Call {
-    let linearizable = false;
-    Call::read::<MqStore>(query, linearizable)
+    Call::read_local::<MqStore>(query)
 }

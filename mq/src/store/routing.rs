@@ -88,8 +88,7 @@ impl Join {
             return JoinStep::Joined;
         }
         let query = Query::Transaction(transaction::Query::Joined(self.op.clone().into()));
-        let linearizable = false;
-        JoinStep::Ask(self.branch, Call::read::<MqStore>(query, linearizable))
+        JoinStep::Ask(self.branch, Call::read_local::<MqStore>(query))
     }
 
     /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
@@ -117,8 +116,7 @@ impl Join {
     pub(crate) fn explain(self) -> (GroupId, Call) {
         let check = transaction::Query::Check(self.op.transactional_id, self.op.producer);
         // A lagging replica may not know that the producer is fenced.
-        let linearizable = true;
-        (self.coordinator, Call::read::<MqStore>(Query::Transaction(check), linearizable))
+        (self.coordinator, Call::read::<MqStore>(Query::Transaction(check)))
     }
 }
 

@@ -96,8 +96,7 @@ impl CleanerVisit {
         };
         let query = Query::Cleaner { first_topic, time: now.known_time()? };
         self.state = State::Asking;
-        let linearizable = false;
-        now.call_as_leader(self.group, Call::read::<MqStore>(query, linearizable))
+        now.call_as_leader(self.group, Call::read_local::<MqStore>(query))
     }
 }
 

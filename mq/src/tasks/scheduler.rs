@@ -58,8 +58,7 @@ impl SchedulerTask {
     fn ask(&mut self, now: Now) -> Next {
         let Some(time) = now.time else { return self.start_over(INTERVAL) };
         self.state = State::Asking;
-        let linearizable = false;
-        Next::Call(Call::read::<MqStore>(Query::Due { now_ms: time.day_ms() }, linearizable).in_group(self.group))
+        Next::Call(Call::read_local::<MqStore>(Query::Due { now_ms: time.day_ms() }).in_group(self.group))
     }
 
     fn read_if_due(&mut self, now: Now, due: Box<Due>) -> Next {

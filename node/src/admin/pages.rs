@@ -20,7 +20,6 @@ use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
 use triune_member::CallError;
 use triune_member::api::{Call, Refusal, Reply};
-use triune_transport::Nanos;
 
 /// How long a page waits for the member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,8 +53,7 @@ fn verdict(failure: Option<String>) -> Response {
 
 /// Lists this member's view of every group as a JSON array, one group per line.
 async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
-    let needs_leader = false;
-    match logins.member_client().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), needs_leader).await {
+    match logins.member_client().call(Call::Groups).timeout(STATUS_TIMEOUT).await {
         Ok((_, Reply::Groups(groups))) => {
             let lines: Vec<String> = groups.iter().flat_map(serde_json::to_string).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
@@ -67,8 +65,7 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
-    let needs_leader = false;
-    match logins.member_client().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), needs_leader).await {
+    match logins.member_client().call(Call::Probe { group }).timeout(PROBE_TIMEOUT).await {
         Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()

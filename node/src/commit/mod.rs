@@ -88,12 +88,11 @@ impl Commits {
         let ttls = etcd::granted_ttls(api, options, &txn).await?;
         let (mut transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
 
-        let CallOptions { principal, within, needs_leader, trace } = options.clone();
+        let CallOptions { principal, wait, trace } = options.clone();
         if let Some(context) = trace {
             trace::pass_on(&mut transaction, context);
         }
-        let result =
-            self.commit(transaction, Options { principal: Some(principal), within, needs_leader }, attempt).await;
+        let result = self.commit(transaction, Options { principal: Some(principal), wait }, attempt).await;
         let (committed, records) = result.map_err(|error| match error.into() {
             refusal @ Refusal::Denied(_) => Status::permission_denied(format!("etcdserver: {refusal}")),
             refusal if refusal.as_own::<RetryReason>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),

@@ -127,14 +127,7 @@ impl Sink for StoreSink {
         let Commits { member_client, bound_keys, .. } = &*self.commits;
         let flush = async {
             // The queue answers this read once the other groups have applied all records that group 0 has sent them.
-            let linearizable = true;
-            let within = None;
-            let needs_leader = false;
-            let read = member_client.call(
-                MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries, linearizable),
-                within,
-                needs_leader,
-            );
+            let read = member_client.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries));
             let (header, _) =
                 timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
             if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }

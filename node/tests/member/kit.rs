@@ -10,7 +10,9 @@ use triune_consensus::{
 };
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
-use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
+use triune_member::api::{
+    Call, Consistency, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile, WaitPolicy,
+};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
@@ -589,13 +591,13 @@ impl Cluster {
     }
 
     pub(super) fn ask(&mut self, n: usize, call: Call) -> RequestId {
-        self.ask_with(n, call, false)
+        self.ask_with(n, call, WaitPolicy::default())
     }
 
-    pub(super) fn ask_with(&mut self, n: usize, call: Call, needs_leader: bool) -> RequestId {
+    pub(super) fn ask_with(&mut self, n: usize, call: Call, wait: WaitPolicy) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.step(n, MachineInput::Request(Request::Call { id, within: None, needs_leader, call }));
+        self.step(n, MachineInput::Request(Request::Call { id, wait, call }));
         id
     }
 
@@ -743,7 +745,10 @@ pub(super) fn put(key: &str, value: &str) -> Call {
 }
 
 pub(super) fn get(key: &str) -> Call {
-    read_call(kv::Query::Range(mvcc::RangeOp { key: key.to_owned().into(), ..Default::default() }), true)
+    read_call(
+        kv::Query::Range(mvcc::RangeOp { key: key.to_owned().into(), ..Default::default() }),
+        Consistency::Linearizable,
+    )
 }
 
 /// The one value a range gave.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use triune_consensus::MachineInput;
 use triune_member::ProtocolKind;
-use triune_member::api::{self, Call, Refusal, Request};
+use triune_member::api::{self, Call, Consistency, Refusal, Request};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace, PlacementStatus, Wait};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::{Op, Query, QueueReply};
@@ -83,7 +83,7 @@ pub(super) fn produce(c: &mut Cluster, partition: i32, bytes: usize) {
 
 pub(super) fn end_offset(c: &mut Cluster, n: usize, partition: i32) -> i64 {
     let query = Query::Offsets(vec![OffsetQuery { topic: "t".into(), partition, target: OffsetTarget::LastStable }]);
-    let answer = c.call(n, read_call(query, true).in_group(group_of(partition)));
+    let answer = c.call(n, read_call(query, Consistency::Linearizable).in_group(group_of(partition)));
     let Ok(Reply::Mq(QueueReply::Offsets(plan))) = answer else { panic!("{answer:?}") };
     plan.finish()[0].unwrap().offset
 }

@@ -1,5 +1,6 @@
 //! The queue over several groups: what the member adds to the tests in `mq/src/queue/groups`.
 
+use triune_member::api::Consistency;
 use triune_member::api::*;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
@@ -54,7 +55,7 @@ fn stable_offsets(c: &mut Cluster) -> [i64; 3] {
     [0, 1, 2].map(|partition| {
         let query =
             Query::Offsets(vec![OffsetQuery { topic: "t".into(), partition, target: OffsetTarget::LastStable }]);
-        let answer = c.call(0, read_call(query, false).in_group(GroupId(partition as u32)));
+        let answer = c.call(0, read_call(query, Consistency::Local).in_group(GroupId(partition as u32)));
         let Ok(Reply::Mq(QueueReply::Offsets(plan))) = answer else { panic!("{answer:?}") };
         plan.finish()[0].unwrap().offset
     })
@@ -109,7 +110,8 @@ fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_ti
         let answer = c.call(member, Call::write(Op::Txn(txn.clone())));
         let Ok(Reply::Mq(QueueReply::Txn(mut decided))) = answer else { panic!("{answer:?}") };
         while let Some((group, position)) = decided.awaited() {
-            let answer = c.call(member, read_call(Query::Arrival(position), false).in_group(GroupId(group)));
+            let answer =
+                c.call(member, read_call(Query::Arrival(position), Consistency::Local).in_group(GroupId(group)));
             let Ok(Reply::Mq(QueueReply::Arrival(offsets))) = answer else { panic!("{answer:?}") };
             decided.arrived(&offsets);
         }
@@ -141,7 +143,7 @@ fn a_flush_waits_for_the_transactions_of_other_members() {
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
     let success = vec![Publish { partition: Some(2), ..Publish::new("t", "") }.into()];
     c.call(1, Call::write(Op::Txn(Txn { success, ..Txn::default() }))).unwrap();
-    let flush = c.ask(0, read_call(Query::AwaitDeliveries, true));
+    let flush = c.ask(0, read_call(Query::AwaitDeliveries, Consistency::Linearizable));
     c.run_for(Nanos::from_secs(2));
     assert!(!c.nodes[0].answers.contains_key(&flush));
     write(c, 2, Op::Freeze { id: 1, ms: 0 }).unwrap();
@@ -175,7 +177,7 @@ fn a_queue_that_was_used_before_it_is_spread_keeps_its_names_in_group_0() {
     // There are no other groups here, so the answer would never come.
     c.ask(0, Call::write(init));
     let check = transaction::Query::Check(ID.into(), Producer { id: 0, epoch: 1 });
-    let answer = c.call(0, read_call(Query::Transaction(check), true));
+    let answer = c.call(0, read_call(Query::Transaction(check), Consistency::Linearizable));
     assert!(
         matches!(answer, Ok(Reply::Mq(QueueReply::Transaction(transaction::TransactionReply::Producer(_))))),
         "{answer:?}"

@@ -1,7 +1,7 @@
 //! A data group that has lost its majority, while group 0 goes on.
 
 use triune_member::ProtocolKind;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
@@ -44,7 +44,7 @@ fn count_batches(c: &mut Cluster, n: usize) -> i64 {
     while offset < end {
         let partitions = vec![FetchPartition { topic: "t".into(), partition: 0, offset, bytes_max: 1 << 20 }];
         let query = Query::Fetch(Fetch { partitions, bytes_max: 1 << 20, ..Fetch::default() });
-        let answer = c.call(n, read_call(query, true).in_group(FIRST_DATA_GROUP));
+        let answer = c.call(n, read_call(query, Consistency::Linearizable).in_group(FIRST_DATA_GROUP));
         let Ok(Reply::Mq(QueueReply::Fetch(plan))) = answer else { panic!("{answer:?}") };
         for batch in plan.finish().remove(0).unwrap().batches() {
             assert_eq!(batch.gap().map_or(batch.base_offset(), |gap| gap.start), offset);

@@ -4,7 +4,7 @@ use triune_consensus::Configuration;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvReply, StreamId};
 use triune_member::ClusterVersion;
-use triune_member::api::{AlarmAction, AlarmKind, Call, Fatal};
+use triune_member::api::{AlarmAction, AlarmKind, Call, Consistency, Fatal};
 use triune_member::format::restore::{Rewind, detach};
 use triune_member::format::snapshot;
 use triune_member::testing::{MemberError, MemberLimits, attach};
@@ -96,8 +96,7 @@ fn reads_and_watches_wait_for_the_jump() {
     let mut c = restored(&backup(), "raft", 3);
     (1..3).for_each(|n| c.stop(n));
     let range = kv::Query::Range(mvcc::RangeOp { key: "old".into(), ..Default::default() });
-    let is_linearizable = false;
-    let read = c.ask(0, read_call(range, is_linearizable));
+    let read = c.ask(0, read_call(range, Consistency::Local));
     watch_all(&mut c, 0, 1, 100);
     c.run_for(Nanos::from_secs(1));
     assert!(!c.nodes[0].answers.contains_key(&read) && c.nodes[0].watched.is_empty());

@@ -4,6 +4,7 @@ use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::MachineInput;
 use triune_kv::{mvcc, store as kv};
+use triune_member::api::Consistency;
 use triune_member::api::*;
 use triune_member::store::Rng;
 use triune_member::testing::MemberLimits;
@@ -96,7 +97,7 @@ fn the_right_to_write_one_key_reaches_nothing_else() {
             prev_kv: false,
         })),
         Call::write(kv::Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: 1, granted: 0 })),
-        read_call(kv::Query::Leases, true),
+        read_call(kv::Query::Leases, Consistency::Linearizable),
         Call::write(Op::Enable(false)),
         // Its preparation would never end.
         Call::write(example::Op { with_surcharge: true, ..Default::default() }),

@@ -5,6 +5,7 @@ use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
 use triune_kv::testing::WATCH_CREDIT_BYTES;
 use triune_member::api::*;
+use triune_member::api::{Consistency, WaitPolicy};
 use triune_member::system;
 use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
@@ -28,7 +29,7 @@ pub(super) fn grant(c: &mut Cluster, n: usize, ttl_s: i64) -> i64 {
 }
 
 pub(super) fn watch_all(c: &mut Cluster, n: usize, stream: u64, start_revision: i64) {
-    c.watch(n, stream, WatchRequest::Open { needs_leader: false });
+    c.watch(n, stream, WatchRequest::Open { require_leader: false });
     let request = mvcc::WatchCreate { range_end: "\0".into(), start_revision, ..Default::default() };
     c.watch(n, stream, WatchRequest::Create(request));
 }
@@ -77,7 +78,7 @@ fn a_single_member_serves() {
     assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     assert_eq!(value_of(c.call(0, get("k"))), Some("v".into()));
     let (header, result) = {
-        let id = c.ask(0, Call::MemberList { linearizable: true });
+        let id = c.ask(0, Call::MemberList(Consistency::Linearizable));
         c.answer(0, id)
     };
     let Ok(Reply::System(system::MembershipReply::MemberList(members))) = result else { panic!("{result:?}") };
@@ -165,10 +166,10 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_o
     let took = c.now.since(started);
     assert!(took >= secs(7) && took <= Nanos::from_millis(7_200), "5 s and two election timeouts, not {took:?}");
     assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NeverProposed), "it has stepped down by now");
-    let id = c.ask_with(leader, get("k"), true);
+    let id = c.ask_with(leader, get("k"), WaitPolicy { timeout: None, require_leader: true });
     assert_eq!(c.nodes[leader].answers[&id].1, Err(Refusal::NoLeader));
     let Call::Read { query, .. } = get("k") else { panic!() };
-    let id = c.ask(leader, Call::Read { group: FIRST_GROUP, query, linearizable: false });
+    let id = c.ask(leader, Call::Read { group: FIRST_GROUP, query, consistency: Consistency::Local });
     assert!(c.nodes[leader].answers[&id].1.is_ok(), "serializable reads answer at once");
     let id = c.ask(leader, Call::Status);
     assert!(c.nodes[leader].answers[&id].1.is_ok());
@@ -375,7 +376,10 @@ fn a_new_leader_gives_leases_their_whole_time_again_and_then_ends_them() {
     assert!(value_of(c.call(follower, get("k"))).is_some(), "extended");
     c.run_for(secs(5));
     assert_eq!(value_of(c.call(follower, get("k"))), None);
-    assert_eq!(c.call(follower, read_call(kv::Query::Leases, true)), Ok(Reply::Kv(kv::KvReply::Leases(Vec::new()))));
+    assert_eq!(
+        c.call(follower, read_call(kv::Query::Leases, Consistency::Linearizable)),
+        Ok(Reply::Kv(kv::KvReply::Leases(Vec::new())))
+    );
 }
 
 #[test]
@@ -451,14 +455,14 @@ fn a_slow_watch_stops_at_its_credit_and_loses_nothing() {
 fn a_stream_that_needs_a_leader_ends_without_one() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
-    c.watch(follower, 1, WatchRequest::Open { needs_leader: true });
-    c.watch(follower, 2, WatchRequest::Open { needs_leader: false });
+    c.watch(follower, 1, WatchRequest::Open { require_leader: true });
+    c.watch(follower, 2, WatchRequest::Open { require_leader: false });
     (0..3).filter(|n| *n != follower && *n != leader).for_each(|n| c.stop(n));
     c.stop(leader);
     c.run_for(secs(10));
     assert_eq!(c.nodes[follower].ended.get(&StreamId(1)), Some(&Refusal::NoLeader));
     assert_eq!(c.nodes[follower].ended.get(&StreamId(2)), None);
-    c.watch(follower, 3, WatchRequest::Open { needs_leader: true });
+    c.watch(follower, 3, WatchRequest::Open { require_leader: true });
     assert_eq!(c.nodes[follower].ended.get(&StreamId(3)), Some(&Refusal::NoLeader));
 }
 
@@ -537,7 +541,7 @@ fn members_hash_alike_and_status_reports_the_leader() {
         assert!(c.call(n % 3, put("k", "v")).is_ok());
     }
     c.run_for(secs(1));
-    let hash = |c: &mut Cluster, n| c.call(n, read_call(kv::Query::HashKv(0), false)).unwrap();
+    let hash = |c: &mut Cluster, n| c.call(n, read_call(kv::Query::HashKv(0), Consistency::Local)).unwrap();
     let first = hash(&mut c, 0);
     assert!((1..3).all(|n| hash(&mut c, n) == first));
     let leader = c.leader().unwrap();

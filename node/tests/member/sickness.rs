@@ -121,7 +121,7 @@ fn a_leader_whose_disk_hangs_does_not_wait_for_the_copy_of_its_cache() {
 
 /// Opens a watch stream that requires a leader. Returns a check of whether it has ended.
 fn watch_leader(c: &mut Cluster, n: usize, stream: u64) -> impl Fn(&Cluster) -> bool + use<> {
-    c.watch(n, stream, WatchRequest::Open { needs_leader: true });
+    c.watch(n, stream, WatchRequest::Open { require_leader: true });
     move |c| c.nodes[n].ended.get(&StreamId(stream)) == Some(&Refusal::NoLeader)
 }
 

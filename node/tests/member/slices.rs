@@ -3,6 +3,7 @@
 use triune_consensus::{Machine as _, MachineInput};
 use triune_kv::mvcc::{self, RangeOp, SortOrder, SortTarget};
 use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
+use triune_member::api::Consistency;
 use triune_member::api::*;
 use triune_transport::{Channel, Nanos};
 
@@ -32,7 +33,7 @@ fn filled_with(members: u64, mut limits: Limits) -> Cluster {
 
 fn txn(steps: impl IntoIterator<Item = mvcc::Request>) -> Call {
     let op = mvcc::TxnOp { success: steps.into_iter().map(Into::into).collect(), ..<_>::default() };
-    kv::txn(op, true)
+    kv::txn(op, Consistency::Linearizable)
 }
 
 fn all() -> RangeOp {
@@ -40,7 +41,7 @@ fn all() -> RangeOp {
 }
 
 fn range(op: RangeOp) -> Call {
-    read_call(kv::Query::Range(op), false)
+    read_call(kv::Query::Range(op), Consistency::Local)
 }
 
 fn delete_all() -> mvcc::DeleteRangeOp {
@@ -58,7 +59,7 @@ fn tick(c: &mut Cluster) {
 }
 
 fn watch(c: &mut Cluster, n: usize, stream: u64, create: mvcc::WatchCreate) {
-    c.watch(n, stream, WatchRequest::Open { needs_leader: false });
+    c.watch(n, stream, WatchRequest::Open { require_leader: false });
     c.watch(n, stream, WatchRequest::Create(create));
 }
 
@@ -85,7 +86,7 @@ fn a_put_overtakes_every_kind_of_long_read_and_does_not_change_its_answer() {
         range(sorted(SortTarget::Mod)),
         range(sorted(SortTarget::Value)),
         txn([mvcc::Request::Range(all())]),
-        kv::txn(mvcc::TxnOp { compares: vec![exists], ..<_>::default() }, true),
+        kv::txn(mvcc::TxnOp { compares: vec![exists], ..<_>::default() }, Consistency::Linearizable),
     ] {
         let undisturbed = c.call(0, call.clone()).unwrap();
         let id = c.ask(0, call.clone());
@@ -119,12 +120,15 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
     c.call(0, put("k2", "new")).unwrap();
     let removal = c.ask(0, compact(4));
     c.run_for(Nanos::from_secs(1));
-    assert_eq!(value_of(c.call(0, read_call(kv::Query::RangeRest(rest.clone()), false))), Some("old".into()));
+    assert_eq!(
+        value_of(c.call(0, read_call(kv::Query::RangeRest(rest.clone()), Consistency::Local))),
+        Some("old".into())
+    );
 
     rest.pace_by_client();
     assert_eq!(c.answer(0, removal).1, Ok(Reply::Kv(kv::KvReply::Compact)));
     assert_eq!(
-        c.call(0, read_call(kv::Query::RangeRest(rest), false)),
+        c.call(0, read_call(kv::Query::RangeRest(rest), Consistency::Local)),
         Err(Refusal::own(KvError::Compacted { compacted: 4 }))
     );
 }
@@ -303,9 +307,9 @@ fn the_hash_at_a_revision_is_the_same_after_compacting_there() {
     for physical in [false, true] {
         c.call(0, put("k0000", "overwritten")).unwrap();
         let revision = c.member(0).kv().revision();
-        let before = c.call(0, read_call(kv::Query::HashKv(revision), false)).unwrap();
+        let before = c.call(0, read_call(kv::Query::HashKv(revision), Consistency::Local)).unwrap();
         c.call(0, Call::write(kv::Op::Compact(mvcc::CompactOp { revision, physical }))).unwrap();
-        assert_eq!(c.call(0, read_call(kv::Query::HashKv(revision), false)), Ok(before));
+        assert_eq!(c.call(0, read_call(kv::Query::HashKv(revision), Consistency::Local)), Ok(before));
     }
 }
 

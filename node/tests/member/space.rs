@@ -332,10 +332,9 @@ fn a_state_that_makes_room_for_a_snapshot_is_freed_and_never_read() {
     let Ok(Reply::Status(status)) = c.call(follower, Call::Status) else { panic!("no status") };
     assert_eq!(status.reports.get::<kv::Report>().keys, 0);
     let range = mvcc::RangeOp { key: "k".into(), ..Default::default() };
-    let linearizable = false;
-    let read = c.ask(follower, Call::read::<kv::KvStore>(kv::Query::Range(range), linearizable));
+    let read = c.ask(follower, Call::read_local::<kv::KvStore>(kv::Query::Range(range)));
     let create = mvcc::WatchCreate { key: "k".into(), start_revision: 1, ..Default::default() };
-    c.watch(follower, 1, WatchRequest::Open { needs_leader: false });
+    c.watch(follower, 1, WatchRequest::Open { require_leader: false });
     c.watch(follower, 1, WatchRequest::Create(create));
     c.run_for(SECOND);
     assert!(!c.nodes[follower].answers.contains_key(&read));

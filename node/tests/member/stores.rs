@@ -21,7 +21,7 @@ fn number(result: Result<Reply, Refusal>) -> u64 {
 }
 
 fn counter(c: &mut Cluster, n: usize, group: u32) -> u64 {
-    number(c.call(n, Call::read::<example::Counter>(example::Query, true).in_group(GroupId(group))))
+    number(c.call(n, Call::read::<example::Counter>(example::Query).in_group(GroupId(group))))
 }
 
 /// Returns the number of prepared commands that are not concluded.
@@ -117,7 +117,7 @@ fn no_read_sees_a_part_of_a_commit_that_is_applied_in_slices() {
     let txn = mvcc::TxnOp { success: vec![mvcc::Request::DeleteRange(delete).into()], ..Default::default() };
     c.ask(0, Call::commit(vec![kv::Op::Txn(txn).into(), add(1).into()]));
     assert!(c.member(0).is_mid_entry());
-    assert_eq!(number(c.call(0, Call::read::<example::Counter>(example::Query, false))), 1);
+    assert_eq!(number(c.call(0, Call::read_local::<example::Counter>(example::Query))), 1);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_cache::store::{CacheReply, Op, Query};
 use triune_cache::{Batch, End, ReadSet, Replies, Watch};
 use triune_consensus::Role;
-use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
 use triune_member::store::Ops;
 use triune_member::testing::Member;
 use triune_sim::{Counters, Rng};
@@ -174,7 +174,7 @@ impl Client {
             "INCR counter\nRPUSH list {token}\nSET {{t}}{token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n\
              BITFIELD long INCRBY u32 #1100 1 INCRBY u32 #100 1\n"
         ));
-        let query = |query: Query| Call::Read { group, query: query.erase(), linearizable: true };
+        let query = |query: Query| Call::Read { group, query: query.erase(), consistency: Consistency::Linearizable };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
         match self.step {
             Step::Watch => query(Query::Versions { db: DB, keys: vec!["list".into()] }),

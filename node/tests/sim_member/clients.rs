@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_member::system;
 use triune_sim::Rng;
 use triune_sim::checker::Operation;
@@ -134,7 +134,10 @@ impl Clients {
     fn get(&mut self) -> (Call, Asked) {
         let key = self.key("s");
         let serializable = self.rng.below(4) == 0;
-        let call = read_call(kv::Query::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }), !serializable);
+        let call = read_call(
+            kv::Query::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }),
+            Consistency::linearizable_if(!serializable),
+        );
         if serializable {
             return kv(call, Op::Serializable(KeyRange::key(key)), None);
         }
@@ -160,7 +163,7 @@ impl Clients {
             failure: Vec::new(),
         };
         let single = (key, RegisterOp::Cas { expect: Expect::ModRevision(revision), value });
-        kv(kv::txn(op, true), ours, Some(single))
+        kv(kv::txn(op, Consistency::Linearizable), ours, Some(single))
     }
 
     fn txn(&mut self) -> (Call, Asked) {
@@ -198,7 +201,7 @@ impl Clients {
             success: acts,
             failure: vec![all],
         };
-        kv(kv::txn(op, true), ours, None)
+        kv(kv::txn(op, Consistency::Linearizable), ours, None)
     }
 
     fn range(&mut self) -> (Call, Asked) {
@@ -206,7 +209,7 @@ impl Clients {
         let op = mvcc::RangeOp { key: "s".into(), range_end: "u".into(), ..Default::default() };
         let range = KeyRange::of("s", "u");
         let ours = if serializable { Op::Serializable(range) } else { Op::range(range) };
-        kv(read_call(kv::Query::Range(op), !serializable), ours, None)
+        kv(read_call(kv::Query::Range(op), Consistency::linearizable_if(!serializable)), ours, None)
     }
 
     fn leased_put(&mut self) -> (Call, Asked) {

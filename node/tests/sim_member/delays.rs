@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
 use triune_mq::store::{Query, QueueReply};
 use triune_mq::testing::tasks::{Next, SchedulerTask};
 use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, Record, Setting, Settings, partition_for_key};
@@ -191,7 +191,8 @@ impl DelayClients {
         let partition = self.rng.below(target.partitions as u64) as i32;
         let offset = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |(last, _)| last.1 + 1);
         self.fetching = Some((id, member, partition));
-        read_call(Query::Fetch(fetch(target, (partition, offset))), false).in_group(group_of(target, partition))
+        read_call(Query::Fetch(fetch(target, (partition, offset))), Consistency::Local)
+            .in_group(group_of(target, partition))
     }
 
     fn consumed(&mut self, partition: i32, answer: Option<QueueReply>) -> Result<(), String> {

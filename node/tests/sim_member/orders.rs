@@ -14,7 +14,7 @@ use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::{mvcc, store as kv};
-use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Request, RequestId};
+use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Refusal, Request, RequestId};
 use triune_member::store::Query;
 use triune_member::testing::Member;
 use triune_mq::{
@@ -76,7 +76,10 @@ impl Orders {
                 Some(group) if choice == 2 => (*group, Kind::RemoteEvent(order)),
                 _ => (FIRST_GROUP, kind),
             };
-            return (Call::Read { group, query, linearizable: true }, Asked { op: None, single: None, kind });
+            return (
+                Call::Read { group, query, consistency: Consistency::Linearizable },
+                Asked { op: None, single: None, kind },
+            );
         }
         let op = Op::Txn {
             compares: vec![Compare { key: key(order), target: Target::Version(0), relation: Relation::Equal }],
@@ -117,7 +120,7 @@ impl Orders {
         let (order, decided, remote) = self.undelivered.pop()?;
         let (group, position) = decided.awaited()?;
         self.open.insert(id, (order, decided, remote));
-        let local = || Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(group));
+        let local = || Call::read_local::<mq::MqStore>(mq::Query::Arrival(position)).in_group(GroupId(group));
         Some(remote.map_or_else(local, |step| triune_mq::testing::remote_arrival(group, position)[step].clone()))
     }
 
@@ -332,8 +335,8 @@ fn read(nodes: &mut [Node], now: Nanos, group: GroupId, query: Query) -> Reply {
     let hosts = |node: &&mut Node| node.member.iter().flat_map(Member::views).any(|(other, _)| other == group);
     let node = nodes.iter_mut().find(hosts).expect("the cluster serves");
     let (now, member) = (node.local(now), node.member.as_mut().expect("it runs"));
-    let (call, mut out) = (Call::Read { group, query, linearizable: false }, Vec::new());
-    let request = Request::Call { id: RequestId(0), within: None, needs_leader: false, call };
+    let (call, mut out) = (Call::Read { group, query, consistency: Consistency::Local }, Vec::new());
+    let request = Request::call(RequestId(0), call);
     member.step(now, MachineInput::Request(request), &mut out);
     while member.has_backlog() {
         member.idle(now, &mut out);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Record, TopicDescription};
@@ -78,7 +78,10 @@ impl Pipeline {
         if !self.is_ready() {
             let names = self.wanted.iter().map(|topic| topic.name.clone()).collect();
             let (create, describe) = (Op::CreateTopics(self.wanted.to_vec()), Query::Topics(Some(names)));
-            return Some((member, if self.is_created { read_call(describe, true) } else { Call::write(create) }));
+            return Some((
+                member,
+                if self.is_created { read_call(describe, Consistency::Linearizable) } else { Call::write(create) },
+            ));
         }
         let (partition, mut records) = (rng.below(SOURCE_PARTITIONS as u64) as i32, Vec::new());
         for _ in 0..rng.range(1, 3) {

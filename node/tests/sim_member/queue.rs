@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{
@@ -104,9 +104,9 @@ impl QueueClients {
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.group_of(client.partition))) {
-            None if !self.is_ready() => read_call(Query::Layout, false),
+            None if !self.is_ready() => read_call(Query::Layout, Consistency::Local),
             None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
-            None => read_call(Query::Topics(Some(vec![TOPIC.into()])), true),
+            None => read_call(Query::Topics(Some(vec![TOPIC.into()])), Consistency::Linearizable),
             Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
             Some(_) if self.rng.below(50) == 0 => self.change_setting(),
             Some(group) => self.next_call(&mut client, group).in_group(group),
@@ -197,7 +197,7 @@ impl QueueClients {
                 *offset = [self.rng.below(end as u64 + 1) as i64, end, *offset][self.rng.below(3) as usize];
                 client.end_min = self.rng.coin().then_some(end);
                 let fetch = fetch(partition, *offset, self.rng.below(600) as usize);
-                return read_call(Query::Fetch(fetch), client.end_min.is_some());
+                return read_call(Query::Fetch(fetch), Consistency::linearizable_if(client.end_min.is_some()));
             }
             Role::Idempotent(sequence) => *sequence,
             Role::Plain => None,

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, Refusal, RequestId};
 use triune_mq::share::Verdict::{Accept, Reject, Release, Renew};
 use triune_mq::share::{
     self, Ack, Acquire, Copies, GroupSettings, Holder, Offer, Op, Outlook, Poll, Rest, Rules, Settle, Settlement,
@@ -245,7 +245,7 @@ impl ShareClients {
         let partition = (u128::from_be_bytes(self.pipeline.source().id), worker.partition);
         let (group_id, rules) = (GROUP.into(), Rules { lock_ms: worker.lock_ms, ..self.rules.clone() });
         let holder = Holder::new(&worker.session.to_string(), worker.session);
-        let read = |query: ShareQuery| read_call(Query::Share(query.into()), false);
+        let read = |query: ShareQuery| read_call(Query::Share(query.into()), Consistency::Local);
         let op = match &worker.step {
             Step::Poll => {
                 let (records_max, whole_batches) = (self.rng.range(1, 4) as usize, self.rng.coin());

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use triune_cache::partition::{self, Span};
 use triune_cache::store::Op;
 use triune_cache::txn::{Compare, Step, Test, Txn};
-use triune_member::api::{Call, Header, Refusal, Reply, RequestId};
+use triune_member::api::{Call, Header, Refusal, Reply, RequestId, WaitPolicy};
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
@@ -156,8 +156,8 @@ impl SpanningClients {
         let expected = (writes && count_min > 0 && self.rng.coin()).then_some(count_min);
         let mut transaction = Transaction::default();
         *transaction.part() = self.part(&tags, writes.then_some(token), expected);
-        let within = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
-        let options = Options { within, ..Options::default() };
+        let timeout = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
+        let options = Options { wait: WaitPolicy { timeout, ..WaitPolicy::default() }, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
         let (began, answers, tags) = (now, Vec::new(), tags.len());
         let driver = Driver {

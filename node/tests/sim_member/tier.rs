@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
@@ -345,14 +345,16 @@ impl TierClients {
         let call = match role {
             Role::Writer if is_finishing => {
                 let query = OffsetQuery { topic: TOPIC.into(), partition: 0, target: OffsetTarget::EarliestLocal };
-                read_call(Query::Offsets(vec![query]), false)
+                read_call(Query::Offsets(vec![query]), Consistency::Local)
             }
             Role::Writer => Call::write(self.producer_id.map_or(Op::InitProducer, |producer_id| {
                 let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
                 let batch = Batch::build(&[record(self.acknowledged)], Some(sequence));
                 Op::Produce(vec![Append { topic: TOPIC.into(), partition: 0, batch }])
             })),
-            Role::Reader => read_call(Query::Fetch(fetch(self.rng.below(self.acknowledged as u64 + 1) as i64)), false),
+            Role::Reader => {
+                read_call(Query::Fetch(fetch(self.rng.below(self.acknowledged as u64 + 1) as i64)), Consistency::Local)
+            }
             Role::Worker { visit, is_committing } => {
                 let call = self.work(visit)?;
                 *is_committing = matches!(op_in(&call), Some(Op::Tier(tier::Op::Commit(_))));

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use triune_member::api::{Call, Output, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, Output, Refusal, RequestId};
 use triune_member::store::Ops;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
@@ -157,7 +157,7 @@ impl TransactionalClient {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
-            Step::Locate => return read_call(Query::Topics(Some(vec![NAME.into()])), true),
+            Step::Locate => return read_call(Query::Topics(Some(vec![NAME.into()])), Consistency::Linearizable),
             Step::AddPartitions => (
                 self.producer,
                 Action::AddPartitions(vec![wire::TopicPartitions { name: NAME.into(), partitions: vec![0, 1] }]),

@@ -4,7 +4,7 @@
 
 use triune_cache::store::{self as cache, CacheStore};
 use triune_kv::store::{self as kv, KvStore};
-use triune_member::api::{self, Call, GroupStatus, Status};
+use triune_member::api::{self, Call, Consistency, GroupStatus, Status};
 use triune_member::store::{Engine, Query};
 use triune_member::testing::Member;
 use triune_member::{StoreList, system, users};
@@ -67,8 +67,8 @@ impl StoreQuery for users::Query {
     type Store = users::UserStore;
 }
 
-pub(crate) fn read_call<Q: StoreQuery>(query: Q, linearizable: bool) -> Call {
-    Call::read::<Q::Store>(query, linearizable)
+pub(crate) fn read_call<Q: StoreQuery>(query: Q, consistency: Consistency) -> Call {
+    Call::read_with::<Q::Store>(query, consistency)
 }
 
 #[derive(Clone, Debug)]

@@ -417,11 +417,11 @@ impl Coordinator {
     }
 
     fn time_left(&self, now: Now) -> Option<Nanos> {
-        self.options.within.map(|within| within.since(now.elapsed))
+        self.options.wait.timeout.map(|timeout| timeout.since(now.elapsed))
     }
 
     fn has_given_up(&self, now: Now) -> bool {
-        now.elapsed.after(RETRY_PAUSE) >= self.options.within.unwrap_or(RETRY_TIME_MAX).min(RETRY_TIME_MAX)
+        now.elapsed.after(RETRY_PAUSE) >= self.options.wait.timeout.unwrap_or(RETRY_TIME_MAX).min(RETRY_TIME_MAX)
     }
 }
 

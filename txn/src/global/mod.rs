@@ -70,11 +70,10 @@ mod voter;
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use triune_member::api::{Header, Refusal, Reply};
+use triune_member::api::{Header, Refusal, Reply, WaitPolicy};
 pub use triune_member::store::Branch;
 use triune_member::store::Op;
 use triune_member::users::Principal;
-use triune_transport::Nanos;
 
 #[cfg(feature = "testing")]
 pub use self::coordinator::{Coordinator, Next, Now};
@@ -138,10 +137,8 @@ impl Transaction {
 pub struct Options {
     /// The user whose rights all parts need. `None` has all rights.
     pub principal: Option<Principal>,
-    /// Shortens the member's own time limit.
-    pub within: Option<Nanos>,
-    /// Refuses the transaction while there is no leader, instead of waiting for one.
-    pub needs_leader: bool,
+    /// The timeout of the whole transaction, and whether each of its calls requires a leader.
+    pub wait: WaitPolicy,
 }
 
 /// Why a transaction has no results.

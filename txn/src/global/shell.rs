@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
-use triune_member::api::Refusal;
+use triune_member::api::{Refusal, WaitPolicy};
 use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
 use triune_member::{DisconnectSignal, MemberClient, Stopwatch};
@@ -42,11 +42,11 @@ impl Transaction {
     pub async fn commit_with(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
         // Data groups hold only partitions of the queue, so they never take part in a transaction.
         let has_groups = member_client.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
-        let needs_leader = options.needs_leader;
+        let require_leader = options.wait.require_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
 
         let (client, result) = oneshot::channel();
-        let run = run(coordinator, Arc::clone(member_client), needs_leader, client);
+        let run = run(coordinator, Arc::clone(member_client), require_leader, client);
         if has_groups {
             // The coordinator must outlive this future, to release its locks. `DisconnectSignal` ties its calls to the client's
             // connection, so that the member does not send a decision again after the client has hung up.
@@ -65,15 +65,15 @@ impl Transaction {
 async fn run(
     mut coordinator: Coordinator,
     member_client: Arc<MemberClient>,
-    needs_leader: bool,
+    require_leader: bool,
     mut client: oneshot::Sender<(Result<Committed, Error>, Stopwatch)>,
 ) {
     let began = Instant::now();
     let mut answers = Vec::new();
     loop {
         let now = Now { elapsed: began.elapsed().into(), log_ms: member_client.clock.now().log_ms };
-        let (calls, within, pause) = match coordinator.step(now, mem::take(&mut answers)) {
-            Next::Calls(calls, within) => (calls, within, None),
+        let (calls, timeout, pause) = match coordinator.step(now, mem::take(&mut answers)) {
+            Next::Calls(calls, timeout) => (calls, timeout, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
             Next::Done(result) => {
                 // The client may have gone.
@@ -83,8 +83,9 @@ async fn run(
         };
 
         let mut round = pin!(async {
+            let wait = WaitPolicy { timeout, require_leader };
             let started: Vec<_> =
-                calls.into_iter().map(|call| member_client.start(call, within, needs_leader)).collect();
+                calls.into_iter().map(|call| member_client.call(call).wait_policy(wait).start()).collect();
             for call in started {
                 answers.push(call.await.map_err(|error| error.refusal));
             }

@@ -17,11 +17,8 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
     // Keys expire by the cluster's clock, which a member that has just started may not know yet.
     let is_known = member_client.clock.known().is_some();
     let (durable, mut call) = DurableCall::new(group, request, member_client.clock.now().log_ms, is_known);
-    // The member's own time limit applies, and the call waits through an election.
-    let time_limit = None;
-    let needs_leader = false;
     loop {
-        let result = member_client.call(call, time_limit, needs_leader).await;
+        let result = member_client.call(call).await;
         call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.refusal)) {
             Continue(next) => next,
             Break(result) => return result,

@@ -62,8 +62,7 @@ struct SlotShares {
 impl Splitter for BySlot {
     fn locate(&self) -> Call {
         // An outdated map does no harm: a group refuses keys that it does not have, and the coordinator tries again.
-        let linearizable = false;
-        Call::read::<CacheStore>(Query::Slots, linearizable)
+        Call::read_local::<CacheStore>(Query::Slots)
     }
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, Refusal> {
@@ -158,10 +157,8 @@ impl Shares for SlotShares {
 
     fn reads(&self) -> Vec<Call> {
         // The copies may be outdated, because each group checks their versions when it votes.
-        let linearizable = false;
-        let read = |(group, keys): (_, &[_])| {
-            Call::read::<CacheStore>(Query::Copies(keys.to_vec()), linearizable).in_group(group)
-        };
+        let read =
+            |(group, keys): (_, &[_])| Call::read_local::<CacheStore>(Query::Copies(keys.to_vec())).in_group(group);
         self.optimistic.wanted().map(read).collect()
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};
-use triune_member::api::{Call, Header, Refusal};
+use triune_member::api::{Call, Consistency, Header, Refusal};
 
 use super::streams::retry_busy;
 use super::watches::WatchItem;
@@ -53,7 +53,7 @@ impl Caller {
 
     /// Joins the list `name` and waits to be its first. Returns `None` if the key was deleted meanwhile.
     async fn acquire(self, name: Bytes, lease: i64, value: Bytes) -> Result<Option<Acquired>, Status> {
-        let timeout = self.options.within.map_or(Duration::MAX, |within| Duration::from_nanos(within.0));
+        let timeout = self.options.wait.timeout.map_or(Duration::MAX, |timeout| Duration::from_nanos(timeout.0));
         let (mut answer, answered) = oneshot::channel();
         // A task outlives a cancelled call, and so can delete the key.
         tokio::spawn(async move {
@@ -75,7 +75,7 @@ impl Caller {
         cancelled: impl Future<Output = ()>,
     ) -> Result<Option<Acquired>, Status> {
         // The outcome of the write is needed even after the client's deadline.
-        self.options.within = None;
+        self.options.wait.timeout = None;
         let lease = self.lease_or_new(lease).await?;
         let key = candidate_key(name, lease);
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
@@ -103,7 +103,7 @@ impl Caller {
             // The key is deleted only if no later call has written it (invariant 3). The deletion waits for a leader,
             // even if the client would not.
             let unchanged = equals(&key, CompareTarget::Mod, TargetUnion::ModRevision(own.mod_revision));
-            self.options.needs_leader = false;
+            self.options.wait.require_leader = false;
             if let Err(status) = self.txn(Some(unchanged), vec![delete(&key)]).await {
                 tracing::debug!(%status, lease, "cannot delete a waiting candidate's key; it ends with its lease");
             }
@@ -131,7 +131,7 @@ impl Caller {
 
     /// Waits for the watch's first event and returns its revision, or `None` if that part of the history is compacted.
     async fn next_change(&self, watch: mvcc::WatchCreate) -> Result<Option<Revision>, Status> {
-        let mut stream = retry_busy(|| ready(self.etcd.open_watch(self.options.needs_leader))).await?;
+        let mut stream = retry_busy(|| ready(self.etcd.open_watch(self.options.wait.require_leader))).await?;
         retry_busy(|| ready(stream.send(kv::WatchRequest::Create(watch.clone())))).await?;
         loop {
             let responses = match stream.next().await.unwrap_or(WatchItem::End(Refusal::Stopped)) {
@@ -167,8 +167,8 @@ impl Caller {
     async fn txn(&self, condition: Option<pb::Compare>, steps: Vec<Step>) -> Result<(Header, TxnResult), Status> {
         let success = steps.into_iter().map(|step| pb::RequestOp { request: Some(step) }).collect();
         let op = convert::txn(pb::TxnRequest { compare: Vec::from_iter(condition), success, failure: Vec::new() });
-        let linearizable = !convert::all_serializable(&op);
-        match self.etcd.ask_store(&self.options, kv::txn(op, linearizable)).await? {
+        let consistency = Consistency::linearizable_if(!convert::all_serializable(&op));
+        match self.etcd.ask_store(&self.options, kv::txn(op, consistency)).await? {
             (header, kv::KvReply::Txn(result)) => Ok((header, result)),
             _ => Err(mismatch()),
         }

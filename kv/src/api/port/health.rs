@@ -14,7 +14,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
-use triune_member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
+use triune_member::api::{AlarmKind, Call, Consistency, DiskLevel, Refusal, Reply, Status};
 use triune_member::{MemberClient, Topology};
 
 use crate::api::status_of;
@@ -168,7 +168,12 @@ async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
 
 async fn read(member_client: &MemberClient, serializable: bool) -> Result<(), String> {
     let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
-    ask(member_client, Call::read::<kv::KvStore>(kv::Query::Range(op), !serializable)).await.map(drop)
+    ask(
+        member_client,
+        Call::read_with::<kv::KvStore>(kv::Query::Range(op), Consistency::linearizable_if(!serializable)),
+    )
+    .await
+    .map(drop)
 }
 
 fn check_ports(member_client: &MemberClient) -> Result<(), String> {
@@ -176,10 +181,8 @@ fn check_ports(member_client: &MemberClient) -> Result<(), String> {
 }
 
 async fn ask(member_client: &MemberClient, call: Call) -> Result<Reply, String> {
-    let needs_leader = false;
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
-    let refusal = match tokio::time::timeout(WITHIN, member_client.call(call, Some(WITHIN.into()), needs_leader)).await
-    {
+    let refusal = match tokio::time::timeout(WITHIN, member_client.call(call).timeout(WITHIN)).await {
         Ok(Ok((_, reply))) => return Ok(reply),
         Ok(Err(error)) => error.refusal,
         Err(_) => Refusal::TimedOut,

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::store::{Plain, PlainAnswer};
@@ -86,7 +86,7 @@ impl AuditLog {
         }
     }
 
-    /// Reads entries from this member's replica. If `linearizable`, that has every entry that was written before. The
+    /// Reads entries from this member's replica. A linearizable read sees every entry written before it. The
     /// caller checks the rights.
     ///
     /// # Errors
@@ -94,9 +94,9 @@ impl AuditLog {
     pub async fn read(
         member_client: &MemberClient,
         query: AuditQuery,
-        linearizable: bool,
+        consistency: Consistency,
     ) -> Result<AuditPage, Refusal> {
-        match member_client.ask(Call::read::<Plain<AuditStore>>(query, linearizable)).await?.answer() {
+        match member_client.ask(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?.answer() {
             Some(PlainAnswer::Done(page)) => Ok(page),
             _ => Err(Refusal::Unknown),
         }

@@ -17,7 +17,9 @@ use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};
 use crate::accounts::Principal;
-use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline};
+use crate::api::{
+    AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline, WaitPolicy,
+};
 use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
@@ -35,8 +37,7 @@ use crate::version::ClusterVersion;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller {
     pub(super) id: RequestId,
-    pub(super) within: Option<Nanos>,
-    pub(super) needs_leader: bool,
+    pub(super) wait: WaitPolicy,
 }
 
 impl Frontend {
@@ -69,24 +70,36 @@ impl Frontend {
                 space?;
                 self.enqueue(group, command, previous)?;
             }
-            Call::Read { group, query, linearizable } => {
+            Call::Read { group, query, consistency } => {
                 self.config.stores.admit_query(&query, self.state.corrupt)?;
                 let wait_max = self.config.stores.wait_max([query.store]);
                 let read = self.new_read(now, caller, wait_max, ReadKind::Query(query, principal));
-                self.read(turn, group, read, linearizable)?;
+                self.read(turn, group, read, consistency)?;
             }
             Call::Ask { group, request } => self.ask(now, caller, group, request)?,
             Call::Health => {
-                let linearizable = true;
-                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), linearizable)?;
+                self.read(
+                    turn,
+                    FIRST_GROUP,
+                    self.new_read(now, caller, WAIT_MAX, ReadKind::Health),
+                    Consistency::Linearizable,
+                )?;
             }
             Call::CatchUp(group) => {
-                let linearizable = true;
-                self.read(turn, group, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), linearizable)?;
+                self.read(
+                    turn,
+                    group,
+                    self.new_read(now, caller, WAIT_MAX, ReadKind::Health),
+                    Consistency::Linearizable,
+                )?;
             }
             Call::Digest => {
-                let linearizable = false;
-                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), linearizable)?;
+                self.read(
+                    turn,
+                    FIRST_GROUP,
+                    self.new_read(now, caller, WAIT_MAX, ReadKind::Digest),
+                    Consistency::Local,
+                )?;
             }
             Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller), None)?,
             Call::RaiseVersion => {
@@ -147,7 +160,7 @@ impl Frontend {
                 Err(Refusal::NoSuchGroup { group: group.0, count: self.config.form.groups })
             }
             None if !is_remote => Err(Refusal::NotHosted(group)),
-            _ if caller.needs_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
+            _ if caller.wait.require_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
             _ => Ok(()),
         }
     }
@@ -202,12 +215,11 @@ impl Frontend {
     fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, Refusal> {
         let change = |member, intent| system::Op::MemberChange(MemberChange::new(member, intent));
         Ok(Call::write(match call {
-            Call::MemberList { linearizable } => {
-                return Ok(Call::read::<SystemStore>(system::Query::MemberList, linearizable));
+            Call::MemberList(consistency) => {
+                return Ok(Call::read_with::<SystemStore>(system::Query::MemberList, consistency));
             }
             Call::Alarm { action: AlarmAction::Get, member, alarm } => {
-                let linearizable = true;
-                return Ok(Call::read::<SystemStore>(system::Query::Alarms { member, alarm }, linearizable));
+                return Ok(Call::read::<SystemStore>(system::Query::Alarms { member, alarm }));
             }
             Call::Alarm { action, member, alarm } => {
                 let clear = action == AlarmAction::Deactivate;
@@ -355,7 +367,9 @@ impl Frontend {
         let stores = &self.config.stores;
         let is_multiplexed = match call {
             Call::Write { ops, .. } => ops.as_slice().iter().any(|op| stores.is_multiplexed(op.store())),
-            Call::Read { query, linearizable, .. } => *linearizable && stores.is_multiplexed(query.store),
+            Call::Read { query, consistency, .. } => {
+                *consistency == Consistency::Linearizable && stores.is_multiplexed(query.store)
+            }
             Call::Ask { request, .. } => stores.is_multiplexed(request.question.store),
             _ => false,
         };
@@ -391,8 +405,14 @@ impl Frontend {
     }
 
     /// Starts a read. A linearizable one first gets a read index in its lane, and any other goes straight to the state.
-    fn read(&mut self, turn: &mut Turn<'_>, group: GroupId, read: Read, linearizable: bool) -> Result<(), Refusal> {
-        if linearizable {
+    fn read(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        read: Read,
+        consistency: Consistency,
+    ) -> Result<(), Refusal> {
+        if consistency == Consistency::Linearizable {
             self.check_can_wait()?;
             self.lane(group).reads.push(read);
         } else {
@@ -467,7 +487,7 @@ impl Frontend {
 
     /// When a call times out: at the member's own limit, or earlier if its client has asked for that.
     fn deadline(&self, now: Nanos, caller: Caller, wait_max: Nanos) -> Nanos {
-        now.after(caller.within.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
+        now.after(caller.wait.timeout.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
     }
 }
 

@@ -143,7 +143,7 @@ impl Frontend {
         }
     }
 
-    /// Hands over group 0, and reports when no leadership is left. The order machine hands over the other groups.
+    /// Hands over group 0, and reports when no leadership is left. The replicator hands over the other groups.
     fn drain(&mut self, turn: &mut Turn<'_>) {
         let has_successor = self.state.config.voters.len() > 1;
         if !has_successor || !self.lanes.values().any(|lane| lane.role.leads()) {

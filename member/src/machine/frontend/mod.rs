@@ -6,7 +6,7 @@
 //!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
 //!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
 //! ```
-//! The *APIs* are the etcd, Redis and Kafka front ends. The member's other two machines are the *order* machine, which
+//! The *APIs* are the etcd, Redis and Kafka front ends. The member's other two machines are the replicator, which
 //! runs the consensus replicas, and the *state* machine, which applies entries. `Member` calls `step` for each message,
 //! and `idle` at the end of each *turn*, one run over all waiting inputs.
 //!
@@ -95,7 +95,7 @@ pub(super) struct Frontend {
     links: BTreeMap<NodeId, Nanos>,
     /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
     down_since: BTreeMap<NodeId, Nanos>,
-    /// The order machine's last report on the other members. It is empty unless this member leads group 0.
+    /// The replicator's last report on the other members. It is empty unless this member leads group 0.
     followers: BTreeMap<NodeId, Follower>,
     /// The end of the first turn.
     started_at: Option<Nanos>,
@@ -177,8 +177,8 @@ impl Frontend {
 
     pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToFrontend) {
         match message {
-            ToFrontend::Call { id, within, needs_leader, call } => {
-                let caller = calls::Caller { id, within, needs_leader };
+            ToFrontend::Call { id, wait, call } => {
+                let caller = calls::Caller { id, wait };
                 if let Err(refusal) = self.on_call(turn, caller, call) {
                     turn.reply(id, self.state.header, Err(refusal));
                 }

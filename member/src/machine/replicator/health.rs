@@ -28,7 +28,7 @@
 //!    The leader does that work first, so its peers would seem faster. An entry counts again once it has taken several
 //!    times as long to apply as at a quorum.
 //!
-//! The *order machine* runs the replicas and calls this file. A member is named by its *disk* ID.
+//! The *replicator* runs the replicas and calls this file. A member is named by its *disk* ID.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
 use crate::machine::queues::{STALL_MIN, ToState, Turn};
 
-/// What the order machine knows about the speed of all members.
+/// What the replicator knows about the speed of all members.
 #[derive(Debug)]
 pub(super) struct HealthMonitor {
     node: NodeId,

@@ -1,4 +1,4 @@
-//! The order machine: one consensus replica for each group. It decides the order of commands and never sees the state.
+//! The replicator: one consensus replica for each group. It decides the order of commands and never sees the state.
 //!
 //! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs. The
 //! other two machines are the *frontend*, which submits the clients' commands, and the *state* machine, which applies
@@ -694,7 +694,7 @@ impl Replicator {
         self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.asleep(now, group, watched, effects));
     }
 
-    /// Adds the order machine's figures to the status.
+    /// Adds the replicator's figures to the status.
     fn report(&self, now: Nanos, status: &mut Status) {
         if let Some((_, first)) = self.views().next() {
             status.role = first.role;

@@ -1,6 +1,6 @@
 //! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
 //!
-//! The *order machine* runs the consensus replicas, and gets commands from the *frontend* of any member, which keeps the
+//! The *replicator* runs the consensus replicas, and gets commands from the *frontend* of any member, which keeps the
 //! clients' calls. To *prepare* a command, the stores add what only the leader knows. To *stamp* it, the leader adds
 //! the time and a random seed, so that applying is deterministic. A *turn* is one run over all waiting inputs.
 //!

@@ -11,7 +11,7 @@
 //!
 //! With an archive, an entry also stays until it is archived. Only its age in steps, or a full disk, overrides that.
 //!
-//! The order machine, which runs the replicas, reports here what each group applies and flushes. At each step and
+//! The replicator, which runs the replicas, reports here what each group applies and flushes. At each step and
 //! period it gets the entries to drop. A follower that still needs them gets a snapshot instead.
 
 use std::collections::BTreeMap;

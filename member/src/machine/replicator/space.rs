@@ -18,7 +18,7 @@
 //!    log move with the leadership, which would keep rotating among equal members.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
-//! `Stuck` that the log has completed no write for a second on such a disk. The *order machine* runs the replicas and
+//! `Stuck` that the log has completed no write for a second on such a disk. The *replicator* runs the replicas and
 //! calls this file. The *frontend* admits the clients' writes. A *data group* has replicas only on its voters.
 
 use std::collections::{BTreeMap, BTreeSet};

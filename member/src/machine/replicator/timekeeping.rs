@@ -1,10 +1,10 @@
 //! Connects the cluster's clocks (`clock.rs`) to the peers, the logs and the APIs.
 //!
-//! After each input, the order machine tells its host and its peers what has changed. If the time of day has stepped, a
+//! After each input, the replicator tells its host and its peers what has changed. If the time of day has stepped, a
 //! leader also logs an empty command, because the stores take the time from the log.
 //!
 //! *Log time* measures elapsed time and never steps. The *time of day* is kept as an offset from it, and a leader
-//! *stamps* each command with both. The *order machine* is the part of a member that runs the consensus replicas. Its
+//! *stamps* each command with both. The *replicator* is the part of a member that runs the consensus replicas. Its
 //! clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
 
 use triune_transport::{GroupId, Nanos};

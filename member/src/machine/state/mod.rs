@@ -1,7 +1,7 @@
 //! The state machine: applies each group's log, answers reads, and hands out flushes. It never decides what is logged.
 //!
 //! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs.
-//! Entries come from the *order* machine, which runs the replicas. Answers go to the *frontend*, which keeps the clients'
+//! Entries come from the replicator, which runs the replicas. Answers go to the *frontend*, which keeps the clients'
 //! calls. Every member has the *global groups*, but only some have a *data group*. Group 0 has its own state file, and
 //! all others share one.
 //!
@@ -418,7 +418,7 @@ impl State {
 
     /// Tells the replica how far its log is applied.
     ///
-    /// For group 0, the order machine takes this report to mean that its tables are current up to here, and may then
+    /// For group 0, the replicator takes this report to mean that its tables are current up to here, and may then
     /// change the voters of other groups. So the tables from the same entries must be sent first.
     ///
     /// The replica hands out a bounded amount beyond the last report. Withholding it stops a group from applying faster

@@ -1,10 +1,10 @@
 //! Draws the consequences when the system tables of group 0 change.
 //!
 //! The *roster* is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
-//! or its removal, tells the order machine which voters the other groups should have, and reports to the frontend and the host.
+//! or its removal, tells the replicator which voters the other groups should have, and reports to the frontend and the host.
 //!
 //! The *system tables* hold the members, the alarms and the placement of groups. A member is named by its *disk* ID.
-//! The *order machine* runs the replicas, the *frontend* keeps the clients' calls, and the *host* does the I/O. A
+//! The *replicator* runs the replicas, the *frontend* keeps the clients' calls, and the *host* does the I/O. A
 //! configuration is *settled* once a quorum of its voters is known to have it on disk.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use triune_member::api::Refusal;
+use triune_member::api::{Consistency, Refusal};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, Results, all_refused};
 use super::super::rights::{Need, Rights};
 use super::super::unexpected;
-use super::Freshness;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::KafkaApi;
 use crate::api::session::ConnectionId;
@@ -153,7 +152,7 @@ impl KafkaApi {
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
         results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
-        let (settings, _) = self.share_settings(&consumer.name.0, Freshness::Local).await.unwrap_or_default();
+        let (settings, _) = self.share_settings(&consumer.name.0, Consistency::Local).await.unwrap_or_default();
         if epoch == CLOSE {
             self.close_share_session(consumer.name).await;
         }
@@ -193,7 +192,7 @@ impl KafkaApi {
     ) -> Results<()> {
         // With old settings, a failed record could miss a dead-letter topic that was just configured.
         let may_fail = settlements.iter().any(Settlement::may_fail);
-        let rules = match self.share_settings(&consumer.name.0, Freshness::current_if(may_fail)).await {
+        let rules = match self.share_settings(&consumer.name.0, Consistency::linearizable_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
             // No record can fail here, so the dead-letter topic is left out. An operation that names one may send to
             // other groups, and would have to wait while too many such messages are undelivered.
@@ -245,7 +244,7 @@ impl KafkaApi {
     }
 
     async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
-        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), Freshness::Local).await {
+        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), Consistency::Local).await {
             Ok(mq::QueueReply::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
             Ok(other) => unexpected(&other),
             Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::future::{join_all, try_join_all};
-use triune_member::api::Call;
+use triune_member::api::{Call, Consistency};
 
 use super::super::errors::{Kind, Rejection, Results, code_of};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
 use super::super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use super::{Freshness, code_in, share_answer};
+use super::{code_in, share_answer};
 use crate::TopicDescription;
 use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
 use crate::store::{MqStore, Question, ShareQuery};
@@ -148,7 +148,7 @@ impl KafkaApi {
 
     /// Makes one linearizable read in each global group.
     pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
-        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), Freshness::Current);
+        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), Consistency::Linearizable);
         let answers = join_all(self.global_groups().map(read)).await.into_iter();
         answers
             .map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup)))
@@ -158,7 +158,7 @@ impl KafkaApi {
     async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.consumer_group(Need::Describe, id)?;
         let query = ShareQuery::State(Query::Describe(id.into(), self.member_client.clock.now().log_ms));
-        let answer = self.read_share(self.group_of_name(id), query, Freshness::Current).await;
+        let answer = self.read_share(self.group_of_name(id), query, Consistency::Linearizable).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?) {
             ShareReply::Described(group) => {
                 let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, select_all};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
-use triune_member::api::Refusal;
+use triune_member::api::{Consistency, Refusal};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, code_of};
@@ -22,8 +22,8 @@ use super::super::rights::Rights;
 use super::super::session::Session;
 use super::super::{KafkaApi, unexpected};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
+use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use super::{Freshness, code_in};
 use crate::share::{Acquire, Offer, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
@@ -104,7 +104,7 @@ impl KafkaApi {
         }
 
         // A new consumer must see the settings that were made before it started.
-        let settings = self.share_settings(&consumer.name.0, Freshness::current_if(epoch == OPEN)).await;
+        let settings = self.share_settings(&consumer.name.0, Consistency::linearizable_if(epoch == OPEN)).await;
         let is_unavailable = settings.is_err();
         let rules = settings.unwrap_or_default().0.rules();
         let acquisition_lock_timeout_ms = rules.lock_ms;
@@ -246,7 +246,7 @@ impl KafkaApi {
 
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
         let query = ShareQuery::Outlook(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
-        match self.read_share(group, query, Freshness::Local).await.map_err(unavailable)? {
+        match self.read_share(group, query, Consistency::Local).await.map_err(unavailable)? {
             mq::QueueReply::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
         }
@@ -263,7 +263,8 @@ impl KafkaApi {
             return Ok(());
         }
         let group_id = search.consumer.name.0.clone();
-        let (settings, exists) = self.share_settings(&group_id, Freshness::Current).await.map_err(unavailable)?;
+        let (settings, exists) =
+            self.share_settings(&group_id, Consistency::Linearizable).await.map_err(unavailable)?;
         // Offsets of a share group that does not exist could never be deleted. The consumer's next heartbeat creates
         // it.
         if !exists {

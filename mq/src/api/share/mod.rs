@@ -12,7 +12,7 @@ mod fetch;
 mod sessions;
 mod settings;
 
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
@@ -21,21 +21,6 @@ use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::share::{self, GroupSettings};
 use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
 use crate::wire::ErrorCode;
-
-/// How recent the state must be that a read sees.
-#[derive(Clone, Copy, PartialEq)]
-enum Freshness {
-    /// This member's replica is enough, although it may lag.
-    Local,
-    /// The read is linearizable.
-    Current,
-}
-
-impl Freshness {
-    const fn current_if(is_needed: bool) -> Self {
-        if is_needed { Self::Current } else { Self::Local }
-    }
-}
 
 impl KafkaApi {
     async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
@@ -48,15 +33,20 @@ impl KafkaApi {
         outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
     }
 
-    async fn read_share(&self, group: GroupId, query: ShareQuery, freshness: Freshness) -> Result<QueueReply, Refusal> {
-        let call = Call::read::<MqStore>(Query::Share(query.into()), freshness == Freshness::Current);
+    async fn read_share(
+        &self,
+        group: GroupId,
+        query: ShareQuery,
+        consistency: Consistency,
+    ) -> Result<QueueReply, Refusal> {
+        let call = Call::read_with::<MqStore>(Query::Share(query.into()), consistency);
         self.call_in(group, call, LEADER_WAIT_MAX).await
     }
 
     /// Returns the settings of a share group, and whether it exists.
-    async fn share_settings(&self, id: &str, freshness: Freshness) -> Result<(GroupSettings, bool), Refusal> {
+    async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), Refusal> {
         let query = ShareQuery::State(share::Query::Settings(id.into()));
-        match share_answer(self.read_share(self.group_of_name(id), query, freshness).await?) {
+        match share_answer(self.read_share(self.group_of_name(id), query, consistency).await?) {
             share::ShareReply::Settings(settings, exists) => Ok((settings, exists)),
             other => unexpected(&other),
         }

@@ -5,12 +5,13 @@
 //! refusal of the member.
 
 use std::collections::BTreeMap;
+use triune_member::api::Consistency;
 
 use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
 use super::super::{KafkaApi, unexpected};
-use super::{Freshness, code_in};
+use super::code_in;
 use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
@@ -22,7 +23,7 @@ impl KafkaApi {
         id: &str,
     ) -> Result<Vec<Described>, Rejection> {
         check_group(rights, Need::DescribeConfigs, id)?;
-        let found = self.share_settings(id, Freshness::Current).await;
+        let found = self.share_settings(id, Consistency::Linearizable).await;
         // The second value says whether the share group exists. An id can have settings before that.
         let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
         let configs = GroupSetting::ALL.into_iter().map(|setting| {

@@ -16,7 +16,7 @@
 //!    no longer in use.
 
 use bytes::Bytes;
-use triune_member::api::Call;
+use triune_member::api::{Call, Consistency};
 
 use super::{Visitor, bytes_in, get_token, report, result_in, token_in, write};
 use crate::store::{MqStore, Query, QueueReply};
@@ -172,9 +172,9 @@ impl CheckVisit {
     fn find_checks(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
         let query =
             CheckQuery { now_ms: now.known_time()?.log_ms, reader: self.visitor.reader(), audit: self.audit.clone() };
-        let linearizable = matches!(waiting, State::ConfirmingToken { .. });
+        let consistency = Consistency::linearizable_if(matches!(waiting, State::ConfirmingToken { .. }));
         self.state = waiting;
-        Ok(Next::Call(Call::read::<MqStore>(Query::TierChecks(query), linearizable).in_group(self.visitor.group)))
+        Ok(Next::Call(Call::read_with::<MqStore>(Query::TierChecks(query), consistency).in_group(self.visitor.group)))
     }
 
     fn begin(&mut self, mut checks: Box<Checks>, has_registered: bool) -> Next {

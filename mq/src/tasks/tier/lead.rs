@@ -22,7 +22,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use triune_member::api::Call;
+use triune_member::api::{Call, Consistency};
 
 use super::{Visitor, bytes_in, get_token, report, result_in, token_in, write};
 use crate::store::{MqStore, Query, QueueReply};
@@ -207,9 +207,9 @@ impl TierVisit {
     /// Asks the queue for its work, and waits for it in the state `waiting`.
     fn find_work(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
         let query = Query::Tier { now_ms: now.known_time()?.log_ms, delete_delay_ms: self.delete_delay_ms };
-        let linearizable = matches!(waiting, State::ConfirmingCopy);
+        let consistency = Consistency::linearizable_if(matches!(waiting, State::ConfirmingCopy));
         self.state = waiting;
-        now.call_as_leader(self.visitor.group, Call::read::<MqStore>(query, linearizable))
+        now.call_as_leader(self.visitor.group, Call::read_with::<MqStore>(query, consistency))
     }
 
     /// Decides what follows from the token that the bucket has.

@@ -36,8 +36,7 @@ pub(super) async fn finish_upgrade(root: Root, _: Body<Empty>) -> Answer<Upgrade
 }
 
 pub(super) async fn upgrade(root: Root) -> Answer<Upgrade> {
-    let linearizable = true;
-    let reply = root.read(Call::read::<SystemStore>(Query::Versions, linearizable)).await?;
+    let reply = root.read(Call::read::<SystemStore>(Query::Versions)).await?;
     let Some(MembershipReply::Versions { cluster, mut members }) = reply.answer() else {
         return Err(ApiError::unexpected_reply());
     };

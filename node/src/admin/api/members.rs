@@ -7,7 +7,7 @@
 use axum::http::StatusCode;
 use triune_console::Groups;
 use triune_member::Topology;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Consistency, Refusal};
 use triune_member::system::{MemberRecord, MembershipReply};
 
 use super::access::{Body, Root};
@@ -51,7 +51,7 @@ pub(super) async fn keep(root: Root, Body(request): Body<SelectMember>) -> Answe
 
 /// Finds a member by name or ID. Names take precedence, because a name can look like an ID.
 async fn find(root: &Root, wanted: &str) -> Result<MemberRecord, ApiError> {
-    let reply = root.read(Call::MemberList { linearizable: false }).await?;
+    let reply = root.read(Call::MemberList(Consistency::Local)).await?;
     let Some(MembershipReply::MemberList(members)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
 
     // A member that has not started may have the empty name, which must not select it.

@@ -31,7 +31,7 @@ use triune_kv::api::{CallOptions, Responder, Responses, mismatch, spawn_stream, 
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::login::Logins;
 use triune_member::View;
-use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, Reply};
+use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, Reply, WaitPolicy};
 use triune_member::host::{Host, Relay};
 use triune_member::users::Principal;
 use triune_storage::{Disk, StateView};
@@ -153,16 +153,14 @@ impl Backup {
     async fn catch_up(&self) -> Result<(ClusterId, u64), Status> {
         let member_client = self.logins.member_client();
         // Only the wait matters: once the health check has passed, this member has applied every acknowledged write.
-        let needs_leader = false;
-        match member_client.call(Call::Health, self.allow_stale.then_some(QUORUM_TIMEOUT), needs_leader).await {
+        let wait = WaitPolicy { timeout: self.allow_stale.then_some(QUORUM_TIMEOUT), ..WaitPolicy::default() };
+        match member_client.call(Call::Health).wait_policy(wait).await {
             Ok(_) => {}
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
             Err(error) => return Err(status_of(&error.refusal)),
         }
 
-        let within = None;
-        let (header, reply) =
-            member_client.call(Call::Status, within, needs_leader).await.map_err(|error| status_of(&error.refusal))?;
+        let (header, reply) = member_client.call(Call::Status).await.map_err(|error| status_of(&error.refusal))?;
         let Reply::Status(status) = reply else { return Err(mismatch()) };
         if status.applied == 0 {
             return Err(failed("this member has no data yet"));

@@ -131,8 +131,7 @@ async fn without_decisions(
 
 /// Reads linearizably which group has each cache slot, and whether slots are moving.
 async fn slot_layout(member_client: &MemberClient) -> Result<Layout, Status> {
-    let linearizable = true;
-    let read = Call::read::<cache::CacheStore>(cache::Query::Ownership, linearizable);
+    let read = Call::read::<cache::CacheStore>(cache::Query::Ownership);
     match call(member_client, FIRST_GROUP, read).await?.answer() {
         Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),
         _ => Err(mismatch()),

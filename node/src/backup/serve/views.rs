@@ -36,7 +36,7 @@ pub(super) async fn global_groups(member_client: &MemberClient) -> Result<Vec<Gr
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(member_client: &MemberClient) -> Result<u32, Status> {
     // `false`: the read is local, not linearizable.
-    match call(member_client, FIRST_GROUP, Call::read::<mq::MqStore>(mq::Query::Layout, false)).await?.answer() {
+    match call(member_client, FIRST_GROUP, Call::read_local::<mq::MqStore>(mq::Query::Layout)).await?.answer() {
         Some(mq::QueueReply::Layout(layout)) => Ok(layout.map_or(0, |layout| layout.data_count)),
         _ => Err(mismatch()),
     }
@@ -68,8 +68,7 @@ pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<Gro
 /// The views are sorted by group number. Pass `groups` in that order, so that the positions in both lists match.
 pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) -> Result<View, Status> {
     // `true`: the reads are linearizable.
-    let reads =
-        groups.iter().map(|group| call(member_client, *group, Call::read::<mq::MqStore>(mq::Query::Layout, true)));
+    let reads = groups.iter().map(|group| call(member_client, *group, Call::read::<mq::MqStore>(mq::Query::Layout)));
     // The answers do not matter. After a linearizable read, this member has applied all that was committed before.
     for reply in join_all(reads).await {
         reply?;

@@ -260,7 +260,7 @@ impl World {
         archiver.at_call = acknowledged;
         let (_, chain) = archiver.chain.as_ref().expect("it has entered the term");
         let call = Call::Cut { unless_at: chain.unless_at() };
-        self.input(term.0, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(term.0, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn cut_answered(&mut self, result: Result<Reply, Refusal>) {

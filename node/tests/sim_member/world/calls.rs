@@ -32,7 +32,7 @@ impl World {
         let id = RequestId(self.next_request);
         if let Some(call) = self.clients.orders.ask_arrival(id) {
             self.next_call(client);
-            return self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }));
+            return self.input(n, MachineInput::Request(Request::call(id, call)));
         }
         // What every member's watch has passed may be forgotten.
         let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
@@ -41,7 +41,7 @@ impl World {
         let (call, asked) = self.clients.draw(told - 1);
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn ask_cache(&mut self) -> Result<(), String> {
@@ -56,7 +56,7 @@ impl World {
         let id = RequestId(self.next_request);
         let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error };
         let Some(call) = self.cache.call(id, n, &clocks) else { return Ok(()) };
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     /// Adds a write to the chain, or sometimes begins a chain of two at `any_member`.
@@ -71,7 +71,7 @@ impl World {
                 self.chain.member_stopped(n);
                 break;
             }
-            self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
+            self.input(n, MachineInput::Request(Request::call(id, call)))?;
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl World {
             self.cleanup.call(id, &alive)
         };
         let Some((n, call)) = next else { return Ok(()) };
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     /// These clients go on after the others have stopped, until all their records are only in the bucket.
@@ -107,7 +107,7 @@ impl World {
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let Some((n, call)) = self.tier.call(id, &alive) else { return Ok(()) };
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     /// These clients go on after the others have stopped, until all their records have moved.
@@ -130,7 +130,7 @@ impl World {
             self.delays.call(id, &alive, &clocks)
         };
         let Some((n, call)) = next else { return Ok(()) };
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn pipeline_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) -> Result<(), String> {
@@ -148,7 +148,7 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         self.probes.insert(id, group);
-        let call = Request::Call { id, within: None, needs_leader: false, call: Call::Probe { group: group.0 } };
+        let call = Request::call(id, Call::Probe { group: group.0 });
         self.input(n, MachineInput::Request(call))
     }
 }

@@ -1,6 +1,6 @@
 //! Runs the coordinators of transactions across groups, as their shell does, and the clients that read beside them.
 
-use triune_member::api::{Header, Refusal, Reply, Request, RequestId};
+use triune_member::api::{Header, Refusal, Reply, Request, RequestId, WaitPolicy};
 use triune_transport::Nanos;
 use triune_txn::global::Next;
 
@@ -34,12 +34,15 @@ impl World {
         let guess_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
         let log_ms = self.nodes[n].time(self.now).map_or(guess_ms, |time| time.log_ms);
         match clients.step(token, (self.now, log_ms), &mut self.counters)? {
-            Some(Next::Calls(calls, within)) => {
+            Some(Next::Calls(calls, timeout)) => {
                 for (place, call) in calls.into_iter().enumerate() {
                     self.next_request += 1;
                     let id = RequestId(self.next_request);
                     self.spanning.iter_mut().for_each(|clients| clients.called(id, token, place));
-                    self.tell_member(n, Request::Call { id, within, needs_leader: false, call });
+                    self.tell_member(
+                        n,
+                        Request::Call { id, wait: WaitPolicy { timeout, ..WaitPolicy::default() }, call },
+                    );
                 }
             }
             Some(Next::Pause(time)) => self.events.push(self.now.after(time), Ev::Coordinator(token)),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_consensus::{MachineEffect, MachineInput, Role};
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
-use triune_member::api::{Fatal, Header, Output, Refusal, Request, RequestId};
+use triune_member::api::{Consistency, Fatal, Header, Output, Refusal, Request, RequestId};
 use triune_sim::checker::order::Revision;
 use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
@@ -146,12 +146,7 @@ impl World {
                 open.chunks.extend(kvs);
                 self.counters.hit("range in chunks");
                 let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
-                let call = Request::Call {
-                    id,
-                    within: None,
-                    needs_leader: false,
-                    call: read_call(kv::Query::RangeRest(rest), false),
-                };
+                let call = Request::call(id, read_call(kv::Query::RangeRest(rest), Consistency::Local));
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input: MachineInput::Request(call) });
             }
             mut result => {

@@ -85,7 +85,7 @@ impl World {
         if seen > 1 {
             self.counters.hit("watch resumed");
         }
-        let open = WatchRequest::Open { needs_leader: false };
+        let open = WatchRequest::Open { require_leader: false };
         let wish = mvcc::WatchCreate { range_end: "\0".into(), start_revision: seen + 1, ..Default::default() };
         for event in [open, WatchRequest::Create(wish)] {
             self.input(n, MachineInput::Request(kv::watch(stream, event)))?;
@@ -123,7 +123,7 @@ impl World {
             } else {
                 Call::Replace { name, disk: id, peer_addr }
             };
-            let call = Request::Call { id: request, within: None, needs_leader: false, call };
+            let call = Request::call(request, call);
             self.input(via, MachineInput::Request(call))?;
         }
         Ok(())

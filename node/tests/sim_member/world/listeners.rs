@@ -197,7 +197,7 @@ impl World {
             Role::Other,
             "HELLO 3\r\nCLIENT TRACKING ON\r\nSELECT 12\r\nGET none\r\nPING\r\n".into(),
         );
-        self.tell_member(n, kv::watch(LEADER_STREAM, WatchRequest::Open { needs_leader: true }));
+        self.tell_member(n, kv::watch(LEADER_STREAM, WatchRequest::Open { require_leader: true }));
         self.expect("a tracking client reads", Nanos::from_secs(20), |w| Ok(w.listeners.is_told(tracker, "+PONG")))?;
 
         let node = self.nodes[n].id;

@@ -93,7 +93,7 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         self.moves.calls.insert(id, event);
-        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn move_answered(&mut self, n: usize, id: RequestId, result: &Result<Reply, Refusal>) {

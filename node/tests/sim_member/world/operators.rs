@@ -47,7 +47,7 @@ impl World {
         self.tasks.insert(id, (o, via));
         self.operators[o].asked = true;
         self.operators[o].tries += 1;
-        self.input(via, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(via, MachineInput::Request(Request::call(id, call)))
     }
 
     fn begin_task(&mut self, o: usize) -> Result<(), String> {

@@ -260,7 +260,7 @@ impl World {
     pub(super) fn call_member(&mut self, n: usize, call: Call) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.tell_member(n, Request::Call { id, within: None, needs_leader: false, call });
+        self.tell_member(n, Request::call(id, call));
         id
     }
 

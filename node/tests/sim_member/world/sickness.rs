@@ -178,7 +178,7 @@ impl World {
                 Service::Write(group) => Call::Probe { group },
                 Service::Renewal => Call::ask::<kv::KvStore>(&kv::Request::keep_alive(-1)),
             };
-            self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))?;
+            self.input(n, MachineInput::Request(Request::call(id, call)))?;
         }
         self.let_pass(ROUND)?;
         self.checkups.end_round(self.now);

@@ -60,7 +60,7 @@ impl Frontend {
         }
     }
 
-    /// Takes the order machine's report on the other members, and proposes the next change of group 0's voters.
+    /// Takes the replicator's report on the other members, and proposes the next change of group 0's voters.
     pub(super) fn on_followers(&mut self, now: Nanos, followers: BTreeMap<NodeId, Follower>) {
         if !self.first().role.leads() {
             return;

@@ -95,7 +95,7 @@ pub(crate) struct Group {
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
-    /// What the order machine, which runs the replicas and keeps the cluster's clocks, was last told: the time of day
+    /// What the replicator, which runs the replicas and keeps the cluster's clocks, was last told: the time of day
     /// minus the log time, and `established`.
     time_reported: (i64, bool),
     /// The entry that is half applied.

@@ -1,13 +1,13 @@
 //! What a group's state contributes to a move: its leader confirms the end, and a replica knows whether it serves.
 //!
 //! ```text
-//! the row is moving ─▶ require its table ─ the order machine changes the voters ─▶ settle ─▶ report to group 0
+//! the row is moving ─▶ require its table ─ the replicator changes the voters ─▶ settle ─▶ report to group 0
 //! ```
 //! Each step follows from the applied state, so a new leader simply goes on, and a timer repeats a lost command. See
 //! [`crate::placement`].
 //!
 //! A *move* gives a group other voters. It begins when the group's *row* in the placement table of group 0 gets a new
-//! target, and the row's *version* is the index of that entry in group 0. The *order machine* runs the replicas. A
+//! target, and the row's *version* is the index of that entry in group 0. The *replicator* runs the replicas. A
 //! *data group* has replicas only on its voters, and a *global group* has one on every member.
 
 use std::collections::BTreeSet;
@@ -105,7 +105,7 @@ impl Group {
         if self.mark.table_index_min < Index(*version) {
             Some(MoveStep::RequireTable(*version))
         } else if config.voters != *voters || config.is_joint() || has_old_learners {
-            // The order machine has not finished.
+            // The replicator has not finished.
             None
         } else if self.mark.is_settled() {
             Some(MoveStep::Report(*version))

@@ -1,4 +1,4 @@
-//! Passes the time in a group's log to its stores, and to the order machine, which keeps the cluster's clocks.
+//! Passes the time in a group's log to its stores, and to the replicator, which keeps the cluster's clocks.
 //!
 //! Each command is stamped with *log time*, which measures elapsed time, and with the offset from that to the time of day.
 //! An operation gets the log time in its `Origin`. The offset changes seldom, so the stores get a notice and keep it.
@@ -25,7 +25,7 @@ impl Group {
         }
     }
 
-    /// Tells the order machine if the offset has changed, or if this member has become the established leader.
+    /// Tells the replicator if the offset has changed, or if this member has become the established leader.
     pub(in super::super) fn report_time(&mut self, turn: &mut Turn<'_>) {
         let time = self.mark.time();
         let current = (time.day_offset_ms, self.established);

@@ -49,7 +49,7 @@ enum Phase {
     Open(NodeId),
     /// The host is reading the group's rows.
     Opening(Opening),
-    /// The order machine is closing, forcing or erasing the group's log.
+    /// The replicator is closing, forcing or erasing the group's log.
     Closing,
 }
 

@@ -1,13 +1,13 @@
 //! Opens and closes the data groups on this member, as `hosting` decides from the [placement table](crate::placement).
 //!
 //! A *data group* has replicas on only some members. Its *rows* are its state on disk. The *host* does the member's
-//! I/O, and the *order machine* runs the replicas.
+//! I/O, and the *replicator* runs the replicas.
 //!
-//! Both take several steps, because the host has the rows and the order machine has the log:
+//! Both take several steps, because the host has the rows and the replicator has the log:
 //!
 //! ```text
-//! open:   Output::OpenGroup ─▶ the host reads the rows ─▶ `on_opened` ─▶ the order machine starts the replica
-//! erase:  `close` ─▶ the order machine empties the log ─▶ Output::DeleteGroup ─▶ the host deletes the rows
+//! open:   Output::OpenGroup ─▶ the host reads the rows ─▶ `on_opened` ─▶ the replicator starts the replica
+//! erase:  `close` ─▶ the replicator empties the log ─▶ Output::DeleteGroup ─▶ the host deletes the rows
 //! ```
 //! A group's own part in a move is in `group/placement.rs`.
 
@@ -56,7 +56,7 @@ impl State {
         let applied = stored.mark.applied();
         let replica = match opening {
             Opening::Start(replica) => replica,
-            // In a forced recovery, the rows were read only to learn how far they are applied. The order machine now
+            // In a forced recovery, the rows were read only to learn how far they are applied. The replicator now
             // makes this replica the only voter in the log, and the group is then opened again.
             Opening::Force(replica) => {
                 return turn.queues.replicator.push_back(ToReplicator::Force { group: id, replica, applied });
@@ -80,7 +80,7 @@ impl State {
         self.run(turn, id, |group, turn| group.set_row(turn, Some(row)));
     }
 
-    /// Drops the group's state if it is open, and sends `next` to the order machine, which has its log.
+    /// Drops the group's state if it is open, and sends `next` to the replicator, which has its log.
     fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToReplicator) {
         if let Some(mut group) = self.groups.remove(&id) {
             group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));

@@ -1,7 +1,7 @@
 //! A replicated cache for Redis clients: three members in one process.
 //!
 //! ```text
-//! cargo run -p triune-cache --example cache-cluster
+//! cargo run -p triune-cache --features examples --example cache-cluster
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

@@ -1,4 +1,4 @@
-//! A cache in front of a slow database: `cargo run -p triune-cache --no-default-features --example local`.
+//! A cache in front of a slow database: `cargo run -p triune-cache --no-default-features --features examples --example local`.
 
 #![allow(clippy::print_stdout, reason = "an example")]
 

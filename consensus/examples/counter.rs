@@ -1,6 +1,6 @@
 //! A counter on three replicas, by the protocol of your choice.
 //!
-//! `cargo run -p triune-consensus --features driver --example counter -- raft`
+//! `cargo run -p triune-consensus --features driver,examples --example counter -- raft`
 #![allow(clippy::print_stdout, reason = "an example shows something")]
 
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! A replicated key-value store for etcd clients: three members in one process.
 //!
 //! ```text
-//! cargo run -p triune-kv --example kv-cluster
+//! cargo run -p triune-kv --features examples --example kv-cluster
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

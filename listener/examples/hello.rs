@@ -1,7 +1,7 @@
 //! A protocol of your own on a member: it greets each client and hangs up.
 //!
 //! ```text
-//! cargo run -p triune-listener --example hello
+//! cargo run -p triune-listener --features examples --example hello
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

@@ -1,7 +1,7 @@
 //! A store of your own: a map that survives its leader.
 //!
 //! ```text
-//! cargo run -p triune-member --example own-store
+//! cargo run -p triune-member --features examples --example own-store
 //! ```
 
 #![allow(clippy::print_stdout, clippy::indexing_slicing, reason = "an example")]

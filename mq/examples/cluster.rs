@@ -1,7 +1,7 @@
 //! A replicated queue for Kafka clients: three members in one process.
 //!
 //! ```text
-//! cargo run -p triune-mq --example mq-cluster
+//! cargo run -p triune-mq --features examples --example mq-cluster
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

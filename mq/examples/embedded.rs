@@ -1,8 +1,8 @@
 //! The queue without a cluster: opens a folder, appends its arguments, prints the unread records and commits its offset.
 //!
 //! ```text
-//! cargo run -p triune-mq --example embedded -- orders.data placed paid     # prints offsets 0 and 1
-//! cargo run -p triune-mq --example embedded -- orders.data shipped         # prints offset 2
+//! cargo run -p triune-mq --features examples --example embedded -- orders.data placed paid     # prints offsets 0 and 1
+//! cargo run -p triune-mq --features examples --example embedded -- orders.data shipped         # prints offset 2
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

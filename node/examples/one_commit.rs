@@ -1,7 +1,7 @@
 //! One commit from Rust: a row, a cache key and a record change together, on three members in one process.
 //!
 //! ```text
-//! cargo run -p triune-node --example one_commit
+//! cargo run -p triune-node --features examples --example one_commit
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example")]

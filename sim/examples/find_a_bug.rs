@@ -1,6 +1,6 @@
 //! A search over seeds finds a bug that needs a duplicated message, and replays it.
 //!
-//! `cargo run -p triune-sim --example find_a_bug`
+//! `cargo run -p triune-sim --features examples --example find_a_bug`
 #![allow(clippy::print_stdout, reason = "an example shows something")]
 
 use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Plan, Ppm, Rng, SeedRun};

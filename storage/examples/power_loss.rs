@@ -1,6 +1,6 @@
 //! A synced write survives a power loss, and an unsynced one is cut off.
 //!
-//! `cargo run -p triune-storage --example power_loss`
+//! `cargo run -p triune-storage --features examples --example power_loss`
 #![allow(clippy::print_stdout, reason = "an example shows something")]
 
 use std::error::Error;

@@ -1,6 +1,6 @@
 //! The same two members on each network: one asks the other for its cluster, joins it, and sends a frame.
 //!
-//! `cargo run -p triune-transport --example networks`
+//! `cargo run -p triune-transport --features examples --example networks`
 
 #![allow(clippy::print_stdout, reason = "an example")]
 

@@ -1,7 +1,7 @@
 //! Moves money between two PostgreSQL servers, and kills the coordinator while both have prepared. Two-phase commit then
 //! keeps the accounts locked until the coordinator is back. Three-phase commit and Paxos Commit go on without it.
 //!
-//! `cargo run -p triune-txn --features postgres,driver --example bank -- two-phase|three-phase|paxos-commit URL URL`
+//! `cargo run -p triune-txn --features postgres,driver,examples --example bank -- two-phase|three-phase|paxos-commit URL URL`
 //!
 //! Both servers need `max_prepared_transactions` above 0. It creates the table `bank_example` in each database. All
 //! sites run in this process with logs in memory; `recovery.rs` shows logs on disk.

@@ -1,5 +1,5 @@
 //! A coordinator dies while all participants are in doubt, and they decide without it. After a restart it reports their
-//! outcome. `cargo run -p triune-txn --features driver --example nonblocking -- e3pc`
+//! outcome. `cargo run -p triune-txn --features driver,examples --example nonblocking -- e3pc`
 
 #![allow(clippy::print_stdout, clippy::indexing_slicing, reason = "an example")]
 

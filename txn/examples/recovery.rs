@@ -1,5 +1,5 @@
 //! A coordinator dies after its decision is durable and before any participant receives it. Started again from its log,
-//! it finishes: `cargo run -p triune-txn --features driver --example recovery`
+//! it finishes: `cargo run -p triune-txn --features driver,examples --example recovery`
 
 #![allow(clippy::print_stdout, reason = "an example")]
 

@@ -1,5 +1,5 @@
 //! A money transfer between accounts in different stores, by the protocol of your choice:
-//! `cargo run -p triune-txn --features driver --example transfer -- two-phase`
+//! `cargo run -p triune-txn --features driver,examples --example transfer -- two-phase`
 
 #![allow(clippy::print_stdout, reason = "an example")]
 

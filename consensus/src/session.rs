@@ -395,6 +395,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn when_too_many_are_open_the_longest_unused_goes() {
         let mut table = SessionTable::new();
         for n in 1..=SESSIONS_MAX as u64 {

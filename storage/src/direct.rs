@@ -191,6 +191,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn bulk_transfers_agree_with_plain_ones_at_every_alignment() {
         let dir = TestDir::new("direct");
         let file = FileDisk::open(dir.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();

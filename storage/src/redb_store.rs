@@ -446,6 +446,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn committed_batches_survive_power_loss_at_every_operation() {
         // Each batch writes the same number under many keys: a torn batch would show two numbers.
         let batch = |n: u64| StoreBatch {

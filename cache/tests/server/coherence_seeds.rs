@@ -19,6 +19,7 @@ use crate::near;
 use crate::tracking::resume;
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn no_copy_of_a_value_is_stale_under_faults() {
     let mut seen = BTreeSet::new();
     for seed in crate::seeds(3) {

@@ -122,6 +122,7 @@ fn the_cluster_port_redirects_and_refuses_several_slots() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
     let mut names: Vec<_> = Command::rows()
         .filter(|command| !command.is_data() && command.group() != "scripting")

@@ -93,6 +93,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn quorums_that_must_meet_do(config in valid()) {
         let counted = |those: &BTreeSet<NodeId>| {
             let has = |node: NodeId| those.contains(&node);

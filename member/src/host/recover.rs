@@ -439,6 +439,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn interrupted_anywhere_it_is_the_old_member_or_ends_when_run_again() {
         for fate in [Fate::Lost, Fate::Kept, Fate::Torn] {
             let finished = (0..200).any(|stop| {

@@ -211,6 +211,7 @@ fn changed(config: &Configuration, change: &ConfigChange) -> Configuration {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn whatever_is_logged_in_between_the_table_names_every_voter_and_the_newest_disk_has_its_place() {
     let (mut replaced, mut void) = (0, 0);
     for seed in 0..1_000 {

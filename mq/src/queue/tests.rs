@@ -392,6 +392,7 @@ fn the_indexes_lead_past_a_damaged_chunk() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn reads_match_a_list_of_records_wherever_the_records_are() {
     for seed in 0..12 {
         let (mut rng, (mut queue, _), (mut unflushed, _)) = (Rng::new(seed), setup(), setup());

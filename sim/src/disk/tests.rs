@@ -292,6 +292,7 @@ fn a_crash_of_a_copy_leaves_its_snapshot_alone() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn synced_data_survives_any_history() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);

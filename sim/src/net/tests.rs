@@ -109,6 +109,7 @@ impl Watcher {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn with_sessions_frames_come_in_order_once_without_gap_whatever_happens() {
     for seed in 0..100 {
         let mut rng = Rng::new(seed);

@@ -378,6 +378,7 @@ fn every_crash_point_of_a_script_recovers_a_legal_state() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn power_lost_while_opening_loses_nothing() {
     for seed in 0..20 {
         for stop in 0..14 {

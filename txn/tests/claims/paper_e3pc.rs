@@ -480,6 +480,7 @@ fn decoding_is_safe_on_garbage() {
 
 /// Under crashes, loss, duplication, reordering and early timeouts, all sites reach the same outcome.
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn chaos_never_mixes_and_always_ends() {
     let (mut commits, mut aborts, mut steps) = (0, 0, 0);
     for seed in 1..=seeds() {

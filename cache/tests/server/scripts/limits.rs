@@ -11,6 +11,7 @@ const POP: &str = "redis.call('lpop', 'list') return ('x'):rep(ARGV[1])";
 const TOKEN: &str = "*2 $-1 $16 ";
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn keys_expire_as_fast_as_an_unbroken_series_of_rounds_creates_them() {
     let mut world = World::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
     let conns = [0, 0].map(|member| world.connect(member, 0));
@@ -180,6 +181,7 @@ fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn a_script_is_not_refused_for_its_reads_or_the_number_of_its_writes() {
     let mut world = World::with_list(0);
     world.log.replica.set_work_max(10_000);

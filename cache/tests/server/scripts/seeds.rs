@@ -42,6 +42,7 @@ const RUN_AND_DESCRIBE: &str = "
     return all";
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn a_replica_ends_up_with_exactly_what_the_script_saw() {
     for seed in crate::seeds(3) {
         let (mut world, mut grammar) = (World::new(), Grammar::new(seed));

@@ -119,6 +119,7 @@ fn the_cluster_port_names_the_source_while_slots_are_copied() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn values_of_every_type_and_size_move_unchanged() {
     for db in [0, 8] {
         let (mut world, conn) = start(db);

@@ -251,6 +251,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn every_client_sees_the_nine_guarantees_kept() {
     let mut seen = Seen::default();
     for seed in common::seeds(80) {

@@ -172,6 +172,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn groups_recover_from_faults_and_failovers_cause_no_rebalance() {
     for seed in 0..50 {
         println!("seed {seed}");

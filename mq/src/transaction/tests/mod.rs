@@ -251,6 +251,7 @@ fn a_timeout_aborts_only_the_transaction_that_it_was_started_for() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn the_last_epoch_ends_with_a_new_producer_id() {
     let mut broker = Broker::new(true);
     let first = broker.init("a");

@@ -464,8 +464,9 @@ impl World {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn consumers_get_the_written_records_and_the_bucket_ends_equal_to_the_rows() {
-    let replay = "cargo test --workspace --lib tier::".into();
+    let replay = "cargo test --workspace --lib tier:: -- --include-ignored".into();
     let plan = triune_sim::Plan { first_seed: 0, seeds: 40, steps_max: 0, replay };
     let summary = plan.run(|seed| {
         let mut world = World {

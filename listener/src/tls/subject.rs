@@ -1,6 +1,13 @@
 //! Finds the common name, the dates and the key in an X.509 certificate (RFC 5280, section 4.1). It verifies nothing.
+//!
+//! Only the needed fields are decoded. [`x509_cert::Certificate`] would reject certificates that rustls accepts, such
+//! as one with a long serial number, or a CA that is valid from before 1970.
 
-use std::time::UNIX_EPOCH;
+use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
+use x509_cert::der::oid::db::rfc4519::CN;
+use x509_cert::der::{Decode as _, Encode as _, SliceReader, Tag, Tagged as _};
+use x509_cert::spki::SubjectPublicKeyInfoRef;
+use x509_cert::time::Time;
 
 /// When a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,85 +21,52 @@ pub struct Validity {
 /// Returns the subject's common name from a version 3 certificate in DER. Of several names the last counts, as in etcd.
 #[must_use]
 pub fn common_name(certificate: &[u8]) -> Option<&str> {
-    let (_, certificate) = elements(certificate).next()?;
-    let (_, signed) = elements(certificate).next()?;
-    // The subject follows the version, serial number, signature algorithm, issuer and validity.
-    let mut fields = elements(signed);
-    let (VERSION, _) = fields.next()? else { return None };
-    let (_, subject) = fields.nth(4)?;
+    let mut fields = signed_fields(certificate)?;
+    let _version = fields.next().filter(is_version)?;
+    // The subject follows the serial number, signature algorithm, issuer and validity.
+    let subject = fields.nth(4)?;
 
     // The subject is a sequence of sets of attributes, and each attribute is an identifier and a value.
-    let names = elements(subject).flat_map(|(_, set)| elements(set)).filter_map(|(_, attribute)| {
-        let mut parts = elements(attribute);
-        let identifier = parts.next()?;
-        if identifier == (OBJECT_IDENTIFIER, COMMON_NAME) { parts.next() } else { None }
-    });
-    match names.last()? {
-        (UTF8_STRING | PRINTABLE_STRING | TELETEX_STRING | IA5_STRING, name @ [_, ..]) => str::from_utf8(name).ok(),
-        _ => None,
-    }
+    let identifier = |attribute| children(attribute).next()?.decode_as::<ObjectIdentifier>().ok();
+    let attribute = children(subject).flat_map(children).filter(|it| identifier(*it) == Some(CN)).last()?;
+    let name = children(attribute).nth(1)?;
+    let is_text = matches!(name.tag(), Tag::Utf8String | Tag::PrintableString | Tag::TeletexString | Tag::Ia5String);
+    if is_text && !name.value().is_empty() { str::from_utf8(name.value()).ok() } else { None }
 }
 
-/// Returns the dates of a certificate in DER. A date before 1970 is returned as 0.
+/// Returns the dates of a certificate in DER. A start before 1970 is returned as 0.
 pub(super) fn validity(certificate: &[u8]) -> Option<Validity> {
-    let (_, certificate) = elements(certificate).next()?;
-    let (_, signed) = elements(certificate).next()?;
     // The validity follows the serial number, signature algorithm and issuer. An old CA may have no version.
-    let (_, validity) = elements(signed).skip_while(|(tag, _)| *tag == VERSION).nth(3)?;
-    let mut times = elements(validity).map(|(tag, text)| seconds(tag, str::from_utf8(text).ok()?));
-    let not_before_s = times.next()??;
-    let not_after_s = times.next()??;
+    let mut times = children(signed_fields(certificate)?.skip_while(is_version).nth(3)?);
+    let not_before_s = unix_seconds(times.next()?).unwrap_or(0);
+    let not_after_s = unix_seconds(times.next()?)?;
     Some(Validity { not_before_s, not_after_s })
-}
-
-/// Reads `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ` (section 4.1.2.5).
-fn seconds(tag: u8, text: &str) -> Option<u64> {
-    let text = match tag {
-        UTC_TIME if text < "50" => format!("20{text}"),
-        UTC_TIME => format!("19{text}"),
-        GENERALIZED_TIME => text.to_owned(),
-        _ => return None,
-    };
-    if text.as_str() < "1970" {
-        return Some(0);
-    }
-    let date = [text.get(..4)?, text.get(4..6)?, text.get(6..8)?].join("-");
-    let time = [text.get(8..10)?, text.get(10..12)?, text.get(12..)?].join(":");
-    Some(humantime::parse_rfc3339(&format!("{date}T{time}")).ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
 }
 
 /// The key in a DER `SubjectPublicKeyInfo`, without its algorithm.
 pub(crate) fn public_key(info: &[u8]) -> Option<&[u8]> {
-    let (BIT_STRING, [0, key @ ..]) = elements(elements(info).next()?.1).nth(1)? else { return None };
-    Some(key)
+    SubjectPublicKeyInfoRef::from_der(info).ok()?.subject_public_key.as_bytes()
 }
 
-/// The tags and contents of consecutive DER elements, up to the first malformed one.
-fn elements(mut input: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        // A length below 128 takes one byte. Otherwise that byte says how many follow.
-        let (tag, length, rest) = match input {
-            [tag, length @ ..=0x7f, rest @ ..] | [tag, 0x81, length, rest @ ..] => (tag, u16::from(*length), rest),
-            [tag, 0x82, high, low, rest @ ..] => (tag, u16::from_be_bytes([*high, *low]), rest),
-            _ => return None,
-        };
-        let (contents, rest) = rest.split_at_checked(length.into())?;
-        input = rest;
-        Some((*tag, contents))
-    })
+/// The fields of the `TBSCertificate`.
+fn signed_fields(certificate: &[u8]) -> Option<impl Iterator<Item = AnyRef<'_>>> {
+    children(AnyRef::from_der(certificate).ok()?).next().map(children)
 }
 
-const VERSION: u8 = 0xa0;
-const BIT_STRING: u8 = 3;
-const OBJECT_IDENTIFIER: u8 = 6;
-const UTF8_STRING: u8 = 12;
-const PRINTABLE_STRING: u8 = 19;
-const TELETEX_STRING: u8 = 20;
-const IA5_STRING: u8 = 22;
-const UTC_TIME: u8 = 23;
-const GENERALIZED_TIME: u8 = 24;
-/// The object identifier 2.5.4.3.
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+fn is_version(field: &AnyRef<'_>) -> bool {
+    field.tag().is_context_specific()
+}
+
+fn unix_seconds(time: AnyRef<'_>) -> Option<u64> {
+    let time = Time::from_der(&time.to_der().ok()?).ok()?;
+    Some(time.to_unix_duration().as_secs())
+}
+
+/// The elements of a sequence or a set, up to the first malformed one.
+fn children(parent: AnyRef<'_>) -> impl Iterator<Item = AnyRef<'_>> {
+    let mut reader = SliceReader::new(parent.value()).ok();
+    std::iter::from_fn(move || AnyRef::decode(reader.as_mut()?).ok())
+}
 
 #[cfg(test)]
 mod tests {

@@ -245,7 +245,7 @@ pub(crate) const QUOTA: &str = "etcd.quota_bytes";
 
 #[cfg(test)]
 mod tests {
-    use triune_txn::source::{Backlog, Cursor, Report};
+    use triune_txn::source::{Backlog, Cursor, CursorState, Report};
 
     use super::*;
 
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn each_problem_of_a_source_has_a_fixed_text_and_its_details_in_the_advice() {
         let idle = || running(Backlog::default());
-        let stopped = Some(Cursor { stopped: Some("batch 7".into()), ..Cursor::default() });
+        let stopped = Some(Cursor { state: CursorState::Stopped { reason: "batch 7".into() }, ..Cursor::default() });
         let tracking_failure = Some("orders has no key".into());
         for (report, text, detail) in [
             (Report { failure: Some("port 5432".into()), backlog: None, ..idle() }, "is waiting", "port 5432"),

@@ -14,55 +14,97 @@
 //! A *call* is a row that describes an operation on one of Triune's stores. The reader *claims* a database by writing
 //! the cursor's `owner` into its mark.
 
+use prost::Message;
+
 use super::outbox::OutboxPosition;
 
 /// The replicated position of one source.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     /// The cluster and the source's name, as they appear in the database's mark. A backup carries it to a new cluster.
-    #[prost(string, tag = "1")]
     pub owner: String,
     /// The number of the last batch.
-    #[prost(uint64, tag = "2")]
     pub batch: u64,
     /// The ids of all batches after this one are kept. A database with a lower mark may have rows that were applied but
     /// can no longer be recognized.
-    #[prost(uint64, tag = "3")]
     pub floor: u64,
     /// A mark that an operator has accepted, although it proves nothing. The outbox rows of all kept ids are deleted
     /// from any database that shows it. It is cleared when `floor` next rises, because ids are then forgotten.
-    #[prost(message, optional, tag = "4")]
     pub adopted: Option<OutboxPosition>,
-    /// Why the source has stopped.
-    #[prost(string, optional, tag = "5")]
-    pub stopped: Option<String>,
-    /// An operator has ended a stop, and no reader has started again yet.
-    #[prost(bool, tag = "6")]
-    pub is_resumed: bool,
+    /// Whether readers may add batches.
+    pub state: CursorState,
     /// How many transactions were applied so far.
-    #[prost(uint64, tag = "7")]
     pub applied: u64,
     /// How many transactions were rejected so far.
-    #[prost(uint64, tag = "8")]
     pub rejected: u64,
     /// This cursor's mark before it took over `adopted`. A database that shows `adopted` repeats its history from here
     /// on. It is cleared together with `adopted`.
-    #[prost(message, optional, tag = "9")]
     pub rewind: Option<OutboxPosition>,
     /// Whether a reader has ever started the source. A source that stops at its first round has a cursor without it.
-    #[prost(bool, tag = "10")]
     pub was_started: bool,
-    /// This cluster is a promoted standby, and takes the database from the old one without an operator. It is cleared
-    /// by the next batch or stop.
+    /// Whether the cursor came from another cluster.
+    pub lineage: Lineage,
+}
+
+/// Whether a source is running.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum CursorState {
+    /// Readers may add batches.
+    #[default]
+    Running,
+    /// The source waits for an operator.
+    Stopped {
+        /// The conflict, and what resuming would mean.
+        reason: String,
+    },
+    /// An operator has resumed the source, and no reader has started it yet.
+    Resumed {
+        /// Whether the calls that this cluster lacks are skipped instead of replayed.
+        skips_history: bool,
+    },
+}
+
+/// Where a cursor came from, which decides whether it may take the outbox over without an operator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lineage {
+    /// No takeover is pending.
+    #[default]
+    Own,
+    /// It was restored from a cluster that may still run. Until it starts, not even a promotion takes the outbox over.
+    Restored,
+    /// This cluster is a promoted standby, and takes the outbox over by itself. That ends with the next batch or stop.
+    Promoted,
+}
+
+/// The encoding of a [`Cursor`], in the state file and between members.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct CursorRow {
+    #[prost(string, tag = "1")]
+    owner: String,
+    #[prost(uint64, tag = "2")]
+    batch: u64,
+    #[prost(uint64, tag = "3")]
+    floor: u64,
+    #[prost(message, optional, tag = "4")]
+    adopted: Option<OutboxPosition>,
+    #[prost(string, optional, tag = "5")]
+    stopped: Option<String>,
+    #[prost(bool, tag = "6")]
+    is_resumed: bool,
+    #[prost(uint64, tag = "7")]
+    applied: u64,
+    #[prost(uint64, tag = "8")]
+    rejected: u64,
+    #[prost(message, optional, tag = "9")]
+    rewind: Option<OutboxPosition>,
+    #[prost(bool, tag = "10")]
+    was_started: bool,
     #[prost(bool, tag = "11")]
-    pub is_promoted: bool,
-    /// The operator has resumed the source without the calls that the cluster lacks. It is cleared with `is_resumed`.
+    is_promoted: bool,
     #[prost(bool, tag = "12")]
-    pub skips_history: bool,
-    /// The cursor was restored from a cluster that may still run, and has not started since. A promotion does not take
-    /// the database over then.
+    skips_history: bool,
     #[prost(bool, tag = "13")]
-    pub is_foreign: bool,
+    is_foreign: bool,
 }
 
 impl Cursor {
@@ -72,7 +114,26 @@ impl Cursor {
     }
 
     pub(super) const fn is_running(&self) -> bool {
-        self.stopped.is_none() && !self.is_resumed
+        matches!(self.state, CursorState::Running)
+    }
+
+    pub(super) const fn is_stopped(&self) -> bool {
+        matches!(self.state, CursorState::Stopped { .. })
+    }
+
+    pub(super) const fn is_resumed(&self) -> bool {
+        matches!(self.state, CursorState::Resumed { .. })
+    }
+
+    /// Makes the next conflict wait for an operator again.
+    pub(super) fn end_promotion(&mut self) {
+        if self.lineage == Lineage::Promoted {
+            self.lineage = Lineage::Own;
+        }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        CursorRow::from(self.clone()).encode_to_vec()
     }
 
     /// Whether the cursor has accepted this mark without proof.
@@ -85,12 +146,12 @@ impl Cursor {
         let follows = |adopted: &OutboxPosition| {
             adopted.cluster == position.cluster && (adopted.batch..self.batch).contains(&position.batch)
         };
-        self.is_promoted && self.adopted.as_ref().is_some_and(follows)
+        self.lineage == Lineage::Promoted && self.adopted.as_ref().is_some_and(follows)
     }
 
     /// Whether a promoted cluster may adopt this mark by itself: the old cluster has written it, and it loses nothing.
     pub(super) fn may_inherit(&self, position: &OutboxPosition) -> bool {
-        self.is_promoted && matches!(self.settled_until(position), Ok(_) | Err(Conflict::Ahead { .. }))
+        self.lineage == Lineage::Promoted && matches!(self.settled_until(position), Ok(_) | Err(Conflict::Ahead { .. }))
     }
 
     /// Returns the batch after which a database with this mark may still have rows.
@@ -104,6 +165,43 @@ impl Cursor {
             _ if position.batch < self.floor => Err(Conflict::Behind { position: position.batch, floor: self.floor }),
             _ => Ok(position.batch),
         }
+    }
+}
+
+impl From<Cursor> for CursorRow {
+    fn from(cursor: Cursor) -> Self {
+        Self {
+            is_resumed: cursor.is_resumed(),
+            skips_history: matches!(cursor.state, CursorState::Resumed { skips_history: true }),
+            stopped: if let CursorState::Stopped { reason } = cursor.state { Some(reason) } else { None },
+            is_promoted: cursor.lineage == Lineage::Promoted,
+            is_foreign: cursor.lineage == Lineage::Restored,
+            owner: cursor.owner,
+            batch: cursor.batch,
+            floor: cursor.floor,
+            adopted: cursor.adopted,
+            applied: cursor.applied,
+            rejected: cursor.rejected,
+            rewind: cursor.rewind,
+            was_started: cursor.was_started,
+        }
+    }
+}
+
+impl From<CursorRow> for Cursor {
+    fn from(row: CursorRow) -> Self {
+        let lineage = match row {
+            CursorRow { is_foreign: true, .. } => Lineage::Restored,
+            CursorRow { is_promoted: true, .. } => Lineage::Promoted,
+            _ => Lineage::Own,
+        };
+        let state = match row.stopped {
+            Some(reason) => CursorState::Stopped { reason },
+            None if row.is_resumed => CursorState::Resumed { skips_history: row.skips_history },
+            None => CursorState::Running,
+        };
+        let CursorRow { owner, batch, floor, adopted, applied, rejected, rewind, was_started, .. } = row;
+        Self { owner, batch, floor, adopted, state, applied, rejected, rewind, was_started, lineage }
     }
 }
 
@@ -133,8 +231,8 @@ pub(super) enum Conflict {
     )]
     Ahead { position: u64, cursor: u64 },
     #[error(
-        "the database is at batch {position}, but this cluster remembers only the transactions after batch {floor}; it is \
-         an old backup or another database, and what waits in it may have been applied before"
+        "the database is at batch {position}, but this cluster remembers only the transactions after batch {floor}; \
+         it is an old backup or another database, and what waits in it may have been applied before"
     )]
     Behind { position: u64, floor: u64 },
 }
@@ -150,6 +248,26 @@ impl Conflict {
             // Even if the numbers agree: a copy for testing would otherwise take transactions away from the original.
             (Some(cursor), _) if cursor.owner != owner => Some(Self::Restored { other: cursor.owner.clone() }),
             (Some(cursor), _) => cursor.settled_until(position).err(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_state_keeps_its_released_bytes() {
+        let cases: [(_, _, &[u8]); 4] = [
+            (CursorState::Running, Lineage::Own, b""),
+            (CursorState::Stopped { reason: "why".into() }, Lineage::Restored, b"\x2a\x03why\x68\x01"),
+            (CursorState::Resumed { skips_history: false }, Lineage::Promoted, b"\x30\x01\x58\x01"),
+            (CursorState::Resumed { skips_history: true }, Lineage::Own, b"\x30\x01\x60\x01"),
+        ];
+        for (state, lineage, bytes) in cases {
+            let cursor = Cursor { state, lineage, ..Cursor::default() };
+            assert_eq!(cursor.encode(), bytes);
+            assert_eq!(Cursor::from(CursorRow::decode(bytes).unwrap()), cursor);
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  database                              reader                     group 0
-//!  mark m, transactions by seq ─ read ──▶       ─ look ───────────▶ cursor n, ids of recent batches
+//!  mark m, transactions by seq ─ read ──▶       ─ view ───────────▶ cursor n, ids of recent batches
 //!                                         m = n ─ one entry ──────▶ if the cursor is n: the effects, the ids, n + 1
 //!  delete the ids, set the mark ◀─ settle ─ m < n
 //! ```
@@ -18,15 +18,16 @@
 //! 6. A cluster that was restored from a backup has the database repeat its history from the backup's cursor on.
 //!    It waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
 //! 7. A cluster on a copy of another's disks cannot be told from it by any number. So a reader of a cluster that has
-//!    just started knocks at the database first, and a running original answers. Only this depends on a clock.
+//!    just started probes the database first, and a running original answers. Only this depends on a clock.
 //!
 //! This is the transactional outbox (Richardson, *Microservices Patterns*, section 3.3.7) with a polling publisher. The
 //! consumer's record of what it has seen is in the same commit as the effects, so the consumer sees no duplicates.
 //!
 //! It does not read a replication stream, and it names no store: a [`Sink`] turns calls into a commit.
 //!
-//! [`SourceStore`] and the reader are pure. [`Sources`] runs them on a member.
+//! [`SourceStore`] and the reader are deterministic. [`Sources`] runs them on a member.
 
+mod client;
 mod cursor;
 mod outbox;
 mod reader;
@@ -37,7 +38,7 @@ mod task;
 mod tests;
 mod waits;
 
-pub use cursor::Cursor;
+pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
     Backlog, Call, Error, FailedCall, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId, Waiting,
 };

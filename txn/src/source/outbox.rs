@@ -23,7 +23,7 @@ pub trait Outbox: Send {
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
     /// In one durable SQL transaction: locks the mark and, if it equals `from`, carries out `settlement`, clears the
-    /// knock, and sets the mark to `to`. Returns whether it did.
+    /// clone probe, and sets the mark to `to`. Returns whether it did.
     ///
     /// Ids that are not in the outbox are skipped. A settlement can have 100,000 ids.
     async fn settle(
@@ -115,7 +115,7 @@ pub struct Page {
     pub transactions: Vec<Waiting>,
     /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
     pub more_until: Option<u64>,
-    /// Whether a reader has knocked since the last settlement.
+    /// Whether a reader has written a clone probe since the last settlement.
     pub is_probed: bool,
 }
 

@@ -1,63 +1,42 @@
-//! The round of a source, as a pure state machine. It asks for one [`Action`] at a time, and takes its result.
-//!
-//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. A
-//! *round* moves one numbered batch of them. The *cursor* is the number of the last applied batch in Triune's
-//! replicated store. The *mark* is the number of the last batch that was deleted from the database. A batch is
-//! committed only if the cursor still equals the mark of its page; this is the *guard*.
-//!
-//! A *wait* is a client's numbered request to be told when all earlier SQL commits are applied. *Invalidations* are the
-//! cache deletions among the calls, which run even if their transaction is rejected.
+//! One round of a source: moves a batch of transactions from the outbox into Triune.
 //!
 //! ```text
-//! read ─┬─ empty, and the mark is unchanged ─▶ end
-//!       └─ look ─┬─ new, resumed or promoted ─▶ write "start"
+//! read ─┬─ empty, and the position is unchanged ─▶ end
+//!       └─ view ─┬─ new, resumed or promoted ─▶ write "start"
 //!                ├─ conflict, twice ─▶ write "stop"
-//!                ├─ not established ─▶ knock ─▶ pause ─▶ read
-//!                ├─ the mark is behind ─▶ flush ─▶ settle
-//!                ├─ knocked ─▶ write an empty batch ─▶ settle
+//!                ├─ may be a clone ─▶ probe ─▶ read
+//!                ├─ the position is behind ─▶ flush ─▶ settle
+//!                ├─ probed ─▶ write an empty batch ─▶ settle
 //!                └─ commit ─┬─ applied ─▶ settle
 //!                     ▲     └─ refused ─┬─ one transaction ─▶ reject ─▶ settle
 //!                     └─── first half ──┘
 //! ```
-//! A round may be abandoned after any action, whether that took effect or not. The next one starts with what the
-//! database and the store say, so nothing here has to survive a crash.
-//!
-//! A *page* is what one snapshot of the outbox shows. A *view* is what the store knows about that page. To *settle* is
-//! to delete a batch's rows from the outbox and advance its mark. A *conflict* is a mark that does not fit the cursor,
-//! for example because another cluster owns it or it is ahead. It stops the source until an operator resumes it.
-//! `task.rs` performs the actions.
-//!
-//! A cluster on a copy of another's disks has the same id and the same cursor, and would take transactions away from
-//! it. So a reader changes no row until it is *established* (see [`CloneCheck`]). It *knocks* at the database and pauses.
-//! An established reader answers with an empty batch, which puts the mark ahead of the copy's cursor and so stops the
-//! copy. An original that does not answer within the pause is not protected.
+//! A round may fail or be dropped at any `await`, whether that call took effect or not. The next one starts from the
+//! state of the database and the store, so nothing here has to survive a crash.
 
-use super::cursor::{Conflict, Cursor};
+use async_trait::async_trait;
+
+use super::cursor::{Conflict, Cursor, CursorState};
 use super::outbox::{Call, FailedCall, OutboxPosition, Page, Settlement, TxnId, Waiting};
-use super::store::{Advance, Batch, Change, Op, Query, Start, Stop, View};
+use super::store::{Advance, Batch, Change, Op, Start, Stop, View};
 use super::waits::Waits;
 
 /// Reads one source.
 #[derive(Debug)]
 pub(super) struct Reader {
-    /// What an operator should learn. The caller drains it.
-    pub(super) notes: Vec<Note>,
     name: String,
-    /// The cluster's id and the source's name. The database's mark carries this text, to show who reads it.
+    /// The cluster's id and the source's name. The outbox position carries this text, to show who reads it.
     owner: String,
     limits: Limits,
     /// The most transactions in the next batch. A refusal halves it, and a batch doubles it.
     window: usize,
-    phase: Phase,
-    /// The cursor that the previous look found. It tells a real conflict from a race with another reader.
+    /// The cursor that the previous view showed. It tells a real conflict from a race with another reader.
     previous: Option<View>,
-    /// The last mark that was known to equal the cursor.
+    /// The last position that was known to equal the cursor.
     settled: Option<OutboxPosition>,
     waits: Waits,
     clone_check: CloneCheck,
-    /// The mark at which this round has knocked, once the pause is over.
-    knocked: Option<OutboxPosition>,
-    /// Whether this round has found the reader established, the source running, and the mark equal to the cursor.
+    /// Whether this round has passed the clone check, and found the source running and the outbox at the cursor.
     is_serving: bool,
     /// The number of the last batch whose replies this reader has seen.
     replied_batch: Option<u64>,
@@ -66,19 +45,28 @@ pub(super) struct Reader {
 }
 
 /// Whether a process knows that no other cluster with the same id reads the database. It outlives a reader.
+///
+/// A cluster on a copy of another's disks has the same id and cursor, and would take transactions away from it. So a
+/// reader changes no row until it has passed this check. It writes a probe to the database, and waits. A running
+/// original answers with an empty batch, which puts the outbox ahead of the clone's cursor and so stops the clone.
+/// An original that does not answer in time is not protected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloneCheck {
-    /// The cursor was at this batch when the process started. A higher one is the work of an established reader of
-    /// this cluster.
+    /// The cursor was at this batch when the process started. A higher one is the work of a reader of this cluster
+    /// that has passed the check.
     Unproven { first_batch: u64 },
-    /// The cursor was started or has moved during the life of the process, or a knock has gone unanswered.
-    Established,
+    /// The cursor was started or has moved during the life of the process, or a probe has gone unanswered.
+    Passed,
 }
 
 impl CloneCheck {
-    /// Returns the standing of a process that has found this cursor with its first linearizable read.
+    /// Returns the state of a process that has found this cursor with its first linearizable read.
     pub(super) fn at_start(cursor: Option<&Cursor>) -> Self {
-        cursor.map_or(Self::Established, |cursor| Self::Unproven { first_batch: cursor.batch })
+        cursor.map_or(Self::Passed, |cursor| Self::Unproven { first_batch: cursor.batch })
+    }
+
+    const fn needs_probe(self, cursor: &Cursor) -> bool {
+        matches!(self, Self::Unproven { first_batch } if cursor.batch <= first_batch)
     }
 }
 
@@ -99,42 +87,42 @@ impl Limits {
         Self { transactions_max: 1_000, bytes_max: 1 << 20, calls_max: 4_000, kept_max: 100_000 };
 }
 
-/// What the reader needs next.
-#[derive(Debug)]
-pub(super) enum Action {
-    /// Read a page of the outbox, and answer with [`Input::Page`].
-    Read { transactions_max: usize, bytes_max: usize },
-    /// Query the store, linearizably, and answer with [`Input::View`].
-    Look(Query),
-    /// Log this alone, and answer with [`Input::Outcome`].
-    Write(Op),
-    /// Commit the operation and the calls together, and answer with [`Input::Outcome`].
-    Commit(Op, Vec<Call>),
-    /// Commit the operation with only the invalidations of the calls, and answer with [`Input::Outcome`].
-    Reject(Op, Vec<Call>),
-    /// Answer with [`Input::Flushed`] when the effects of all earlier commits are readable.
-    Flush,
-    /// Settle in the outbox, and answer with [`Input::Settled`].
-    Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
-    /// Knock at the outbox, and answer with [`Input::Knocked`].
-    Knock,
-    /// Answer with [`Input::Paused`] when a running reader of another cluster has had the time to answer a knock.
-    Pause,
-    /// The round is over.
-    End(End),
-}
+/// The I/O of a round. The server and the simulator each implement it. An error ends the round.
+#[async_trait]
+pub(super) trait ReaderIo {
+    /// Reads a page of the outbox.
+    async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, String>;
 
-/// The result of an [`Action`]. After an error, begin a new round instead.
-#[derive(Debug)]
-pub(super) enum Input {
-    Page(Page),
-    View(View),
-    Outcome(Outcome),
-    Flushed,
-    /// Whether the database still had the expected mark, and so was changed.
-    Settled(bool),
-    Knocked,
-    Paused,
+    /// Reads, linearizably, what the store knows about a page with this position and these transactions.
+    async fn view(&mut self, position: OutboxPosition, ids: Vec<TxnId>) -> Result<View, String>;
+
+    /// Commits the operation alone.
+    async fn write(&mut self, op: Op) -> Outcome;
+
+    /// Commits the operation and the calls atomically.
+    async fn commit(&mut self, op: Op, calls: Vec<Call>) -> Outcome;
+
+    /// Commits the operation with only the cache invalidations among the calls.
+    async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome;
+
+    /// Waits until the effects of all earlier commits are readable.
+    async fn flush(&mut self) -> Result<(), String>;
+
+    /// Removes finished transactions from the outbox and moves it to `to`. Returns false if it is no longer at `from`.
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, String>;
+
+    /// Writes a clone probe, and waits long enough for a running reader of another cluster to answer it.
+    async fn probe(&mut self) -> Result<(), String>;
+
+    /// Completes the waits up to this number: what was committed before them is applied or rejected.
+    fn complete_waits(&mut self, answered: u64);
+
+    fn log(&mut self, note: Note);
 }
 
 /// What became of a commit.
@@ -185,118 +173,68 @@ pub(super) enum Note {
     },
 }
 
-#[derive(Debug, Default)]
-enum Phase {
-    #[default]
-    Resting,
-    Reading,
-    Looking(Page),
-    Starting,
-    Stopping,
-    Knocking(OutboxPosition),
-    Pausing(OutboxPosition),
-    /// The page is cut down to nothing.
-    Answering(Page),
-    /// The page is cut down to the batch.
-    Committing(Page),
-    Rejecting {
-        page: Page,
-        op: Op,
-        /// Whether the rejection is logged without the invalidations.
-        skips_invalidations: bool,
-    },
-    Flushing {
-        from: OutboxPosition,
-        to: OutboxPosition,
-        settlement: Settlement,
-        note: Option<Note>,
-    },
-    Settling {
-        to: OutboxPosition,
-        has_more: bool,
-        note: Option<Note>,
-    },
+/// What follows from comparing the cursor with the outbox position.
+enum Verdict {
+    /// They agree, and the source is running.
+    Serve(Cursor),
+    Start(Op),
+    Stop(Op),
+    End(End),
 }
 
 impl Reader {
     pub(super) fn new(cluster_id: u64, name: &str, limits: Limits, clone_check: CloneCheck) -> Self {
         Self {
-            notes: Vec::new(),
             name: name.to_owned(),
             owner: format!("{cluster_id:016x}/{name}"),
             limits,
             window: limits.transactions_max,
-            phase: Phase::Resting,
             previous: None,
             settled: None,
             waits: Waits::default(),
             clone_check,
-            knocked: None,
             is_serving: false,
             replied_batch: None,
             failed: Vec::new(),
         }
     }
 
-    /// Begins a round, and abandons any other. The waits up to the number `asked` have arrived.
-    pub(super) fn begin(&mut self, asked: u64) -> Action {
+    /// Runs one round. The waits up to the number `asked` have arrived.
+    pub(super) async fn round(&mut self, io: &mut impl ReaderIo, asked: u64) -> Result<End, String> {
         self.waits.asked = asked;
-        // If the round of a knock has failed, the database may have been unavailable to the original as well.
-        self.knocked = None;
         self.is_serving = false;
-        self.read()
-    }
+        // A probe counts only in its own round. If that fails, the original may have lost the database as well.
+        let mut probed_at = None;
+        loop {
+            let page = io.read(self.window, self.limits.bytes_max).await?;
+            // An idle source costs one query, and nothing in the cluster.
+            if page.transactions.is_empty() && !page.is_probed && self.settled.as_ref() == Some(&page.position) {
+                return self.serve(io, page).await;
+            }
 
-    /// Takes the result of the last action.
-    ///
-    /// # Panics
-    /// If `input` does not answer it.
-    pub(super) fn step(&mut self, input: Input) -> Action {
-        match (std::mem::take(&mut self.phase), input) {
-            (Phase::Reading, Input::Page(page)) => self.on_page(page),
-            (Phase::Looking(page), Input::View(view)) => self.on_view(page, view),
-            (Phase::Committing(page), Input::Outcome(outcome)) => self.on_commit(page, outcome),
-            (Phase::Rejecting { page, op, skips_invalidations }, Input::Outcome(outcome)) => {
-                self.on_reject(page, op, skips_invalidations, outcome)
+            let View { cursor, unsettled } = io.view(page.position.clone(), ids_of(&page)).await?;
+            let cursor = match self.compare(cursor, &page.position) {
+                Verdict::Serve(cursor) => cursor,
+                Verdict::Start(op) => return Ok(self.start(io, op).await),
+                Verdict::Stop(op) => return Ok(end(io.write(op).await)),
+                Verdict::End(end) => return Ok(end),
+            };
+
+            // A position that has changed since the probe, without a conflict, may be the original's cleanup of the
+            // clone's last batch. That has cleared the probe, so another is needed.
+            if self.clone_check.needs_probe(&cursor) && probed_at.as_ref() != Some(&page.position) {
+                io.probe().await?;
+                probed_at = Some(page.position);
+                continue;
             }
-            (Phase::Starting, Input::Outcome(outcome @ Outcome::Applied { .. })) => {
-                self.clone_check = CloneCheck::Passed;
-                end(outcome)
+            self.clone_check = CloneCheck::Passed;
+
+            if page.position != cursor.position() || unsettled.len() > 0 {
+                return self.catch_up(io, &page.position, &cursor, unsettled).await;
             }
-            (Phase::Answering(page), Input::Outcome(Outcome::Applied { .. })) => {
-                self.settle(&page, Settlement::default())
-            }
-            (Phase::Starting | Phase::Stopping | Phase::Answering(_), Input::Outcome(outcome)) => end(outcome),
-            (Phase::Knocking(position), Input::Knocked) => {
-                self.phase = Phase::Pausing(position);
-                Action::Pause
-            }
-            (Phase::Pausing(position), Input::Paused) => {
-                self.knocked = Some(position);
-                self.read()
-            }
-            (Phase::Flushing { from, to, settlement, note }, Input::Flushed) => {
-                // This round has only cleaned up and applies no batch, so the next one starts at once.
-                self.phase = Phase::Settling { to: to.clone(), has_more: true, note };
-                Action::Settle { from, to, settlement }
-            }
-            (Phase::Settling { to, has_more, note }, Input::Settled(true)) => {
-                self.settled = Some(to);
-                self.failed.clear();
-                if let Some(note) = note {
-                    self.notes.push(note);
-                }
-                Action::End(if has_more || self.waits.are_open() { End::Again } else { End::Idle })
-            }
-            // Another reader was faster, or the database has failed over.
-            (Phase::Settling { .. }, Input::Settled(false)) => Action::End(End::Idle),
-            (phase, input) => unreachable!("{input:?} does not answer {phase:?}"),
+            self.settled = Some(cursor.position());
+            return self.serve(io, page).await;
         }
-    }
-
-    /// The waits up to this number are over: what was committed before them is applied or rejected.
-    pub(super) const fn answered(&self) -> u64 {
-        self.waits.answered
     }
 
     pub(super) const fn clone_check(&self) -> CloneCheck {
@@ -308,196 +246,188 @@ impl Reader {
         self.is_serving
     }
 
-    fn read(&mut self) -> Action {
-        self.phase = Phase::Reading;
-        Action::Read { transactions_max: self.window, bytes_max: self.limits.bytes_max }
-    }
-
-    fn on_page(&mut self, page: Page) -> Action {
-        // An idle source costs one query, and nothing in the cluster.
-        if page.transactions.is_empty() && !page.is_probed && self.settled.as_ref() == Some(&page.position) {
-            self.is_serving = true;
-            self.waits.observe(&page);
-            return Action::End(End::Idle);
-        }
-        let ids = page.transactions.iter().map(|waiting| waiting.id).collect();
-        let query = Query::View { name: self.name.clone(), position: page.position.clone(), ids };
-        self.phase = Phase::Looking(page);
-        Action::Look(query)
-    }
-
-    fn on_view(&mut self, page: Page, View { cursor, unsettled }: View) -> Action {
+    fn compare(&mut self, cursor: Option<Cursor>, position: &OutboxPosition) -> Verdict {
         let previous = self.previous.replace(View { cursor: cursor.clone(), ..View::default() });
         let is_unchanged = previous.is_some_and(|previous| previous.cursor == cursor);
-        let conflict = Conflict::find(&self.owner, cursor.as_ref(), &page.position);
+        let conflict = Conflict::find(&self.owner, cursor.as_ref(), position);
         let batch = cursor.as_ref().map_or(0, |cursor| cursor.batch);
         let owner = self.owner.clone();
 
-        let change = match (cursor, conflict) {
-            (Some(Cursor { stopped: Some(reason), .. }), _) => {
+        let verdict = match (cursor, conflict) {
+            (Some(Cursor { state: CursorState::Stopped { reason }, .. }), _) => {
                 // A stopped source applies nothing, so later rounds read as little as possible.
                 self.window = 1;
-                self.settled = None;
-                return Action::End(End::Stopped(reason));
+                Verdict::End(End::Stopped(reason))
             }
-            // An operator has resumed the source. If the conflict remains, the cursor adopts the database's mark. If
-            // its cause was corrected, such as a wrong URL, nothing is adopted and all guarantees hold.
-            (Some(Cursor { is_resumed: true, .. }), conflict) => {
-                Change::Start(Start { owner, adopts: conflict.map(|_| page.position) })
+            // If the conflict remains, the cursor adopts the outbox position. If its cause was corrected, such as a
+            // wrong URL, nothing is adopted and all guarantees hold.
+            (Some(Cursor { state: CursorState::Resumed { .. }, .. }), conflict) => {
+                let adopts = conflict.map(|_| position.clone());
+                Verdict::Start(self.op(batch, Change::Start(Start { owner, adopts })))
             }
-            (Some(cursor), Some(Conflict::Restored { .. })) if cursor.may_inherit(&page.position) => {
-                Change::Start(Start { owner, adopts: Some(page.position) })
+            (Some(cursor), Some(Conflict::Restored { .. })) if cursor.may_inherit(position) => {
+                Verdict::Start(self.op(batch, Change::Start(Start { owner, adopts: Some(position.clone()) })))
             }
-            (None, None) => Change::Start(Start { owner, adopts: None }),
-            (Some(cursor), None) => return self.knock_or_serve(page, &cursor, unsettled),
+            (None, None) => Verdict::Start(self.op(batch, Change::Start(Start { owner, adopts: None }))),
+            (Some(cursor), None) => return Verdict::Serve(cursor),
             // Another reader may have moved the cursor since the page was read, which looks like a conflict. The
             // conflict is real only if the cursor was the same before and after the read.
-            (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
-            (_, Some(conflict)) => Change::Stop(Stop { owner, reason: conflict.to_string() }),
+            (_, Some(_)) if !is_unchanged => return Verdict::End(End::Again),
+            (_, Some(conflict)) => {
+                Verdict::Stop(self.op(batch, Change::Stop(Stop { owner, reason: conflict.to_string() })))
+            }
         };
-        self.phase = if matches!(change, Change::Start(_)) { Phase::Starting } else { Phase::Stopping };
         self.settled = None;
-        Action::Write(self.op(batch, change))
+        verdict
     }
 
-    fn knock_or_serve(&mut self, page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
-        if let CloneCheck::Unproven { first_batch } = self.clone_check {
-            // A mark that has changed without a conflict may be the original's cleanup of the copy's last batch. That
-            // has cleared the knock, so another is needed.
-            let is_unanswered = self.knocked.take().is_some_and(|position| position == page.position);
-            if cursor.batch <= first_batch && !is_unanswered {
-                self.phase = Phase::Knocking(page.position);
-                return Action::Knock;
-            }
+    async fn start(&mut self, io: &mut impl ReaderIo, op: Op) -> End {
+        let outcome = io.write(op).await;
+        if matches!(outcome, Outcome::Applied { .. }) {
             self.clone_check = CloneCheck::Passed;
         }
-        self.settle_or_commit(page, cursor, settlement)
+        end(outcome)
     }
 
-    /// Settles what earlier batches left in the database, or else commits the next batch of the page.
-    fn settle_or_commit(&mut self, mut page: Page, cursor: &Cursor, mut settlement: Settlement) -> Action {
-        let to = cursor.position();
-        if page.position != to || settlement.len() > 0 {
-            // Find the mark that the database is known to have had. The cursor's own batch may not be settled yet, but
-            // the one before it was: a batch is committed only after its predecessor is settled.
-            let known_batch =
-                self.settled.take().map_or(0, |position| position.batch).max(cursor.batch.saturating_sub(1));
-            // An operator has already accepted an adopted mark, so a low one needs no warning.
-            let is_adopted = cursor.has_adopted(&page.position);
-            let went_back = page.position.batch < known_batch && !is_adopted;
-            let is_unseen = page.position.batch < cursor.batch
-                && self.replied_batch != Some(cursor.batch)
-                && !settlement.applied.is_empty()
-                && !is_adopted;
-            let note = if went_back {
-                Some(Note::WentBack { from: known_batch, to: page.position.batch })
-            } else {
-                is_unseen.then_some(Note::RepliesUnseen { batch: cursor.batch })
-            };
-            settlement.failed.extend(self.failed.iter().filter(|call| settlement.applied.contains(&call.id)).cloned());
-            // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
-            self.phase = Phase::Flushing { from: page.position, to, settlement, note };
-            return Action::Flush;
+    /// Settles what earlier batches left in the outbox.
+    async fn catch_up(
+        &mut self,
+        io: &mut impl ReaderIo,
+        from: &OutboxPosition,
+        cursor: &Cursor,
+        mut settlement: Settlement,
+    ) -> Result<End, String> {
+        // Find the position that the outbox is known to have had. The cursor's own batch may not be settled yet, but
+        // the one before it was: a batch is committed only after its predecessor is settled.
+        let known_batch = self.settled.take().map_or(0, |settled| settled.batch).max(cursor.batch.saturating_sub(1));
+        settlement.failed.extend(self.failed.iter().filter(|call| settlement.applied.contains(&call.id)).cloned());
+
+        // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
+        io.flush().await?;
+        if !self.settle(io, from, cursor.position(), &settlement).await? {
+            return Ok(End::Idle);
         }
 
-        self.settled = Some(to);
+        // An operator has already accepted an adopted position, so a low one needs no warning.
+        if !cursor.has_adopted(from) {
+            let is_unseen = from.batch < cursor.batch && self.replied_batch != Some(cursor.batch);
+            if from.batch < known_batch {
+                io.log(Note::WentBack { from: known_batch, to: from.batch });
+            } else if is_unseen && !settlement.applied.is_empty() {
+                io.log(Note::RepliesUnseen { batch: cursor.batch });
+            }
+        }
+        Ok(End::Again)
+    }
+
+    /// Handles a page whose position equals the cursor.
+    async fn serve(&mut self, io: &mut impl ReaderIo, mut page: Page) -> Result<End, String> {
         self.is_serving = true;
         self.waits.observe(&page);
-        // The answer has no calls, so that a full store cannot hinder it.
+        io.complete_waits(self.waits.answered);
+
         if page.is_probed {
+            // The answer has no calls, so that a full store cannot block it.
             cut(&mut page, 0);
-            let rejection = None;
-            let action = Action::Write(self.advance(&page, rejection));
-            self.phase = Phase::Answering(page);
-            return action;
+            return match io.write(self.advance(&page, Batch::default())).await {
+                Outcome::Applied { .. } => self.settle_batch(io, &page, Settlement::default()).await,
+                outcome => Ok(end(outcome)),
+            };
         }
         if page.transactions.is_empty() {
-            return Action::End(End::Idle);
+            return Ok(End::Idle);
         }
-
-        let mut calls = 0;
-        let mut count = 0;
-        for waiting in &page.transactions {
-            calls += waiting.calls.len();
-            if calls > self.limits.calls_max {
-                break;
-            }
-            count += 1;
-        }
-        cut(&mut page, count.max(1));
-        self.commit(page)
+        limit_calls(&mut page, self.limits.calls_max);
+        self.commit(io, page).await
     }
 
-    fn commit(&mut self, page: Page) -> Action {
-        let rejection = None;
-        let action = Action::Commit(self.advance(&page, rejection), calls_of(&page));
-        self.phase = Phase::Committing(page);
-        action
-    }
-
-    fn on_commit(&mut self, mut page: Page, outcome: Outcome) -> Action {
-        let half = page.transactions.len().div_ceil(2);
-        match outcome {
-            Outcome::Applied { errors } => {
-                self.window = (self.window * 2).min(self.limits.transactions_max);
-                self.waits.pass(&page);
-                self.replied_batch = Some(page.position.batch.saturating_add(1));
-                self.failed = failed_calls(&page, errors);
-                self.notes.extend(self.failed.iter().cloned().map(Note::CallFailed));
-                let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
-                self.settle(&page, Settlement { applied, failed: self.failed.clone(), ..Settlement::default() })
-            }
-            // The reason may lie in one transaction, or in the size of the batch. Either way, less of it may pass.
-            Outcome::Refused(_) if page.transactions.len() > 1 => {
-                self.window = half;
-                cut(&mut page, half);
-                self.commit(page)
-            }
-            Outcome::Refused(reason) => {
-                let op = self.advance(&page, Some(storable(reason)));
-                let action = Action::Reject(op.clone(), calls_of(&page));
-                self.phase = Phase::Rejecting { page, op, skips_invalidations: false };
-                action
-            }
-            // A smaller batch may fit the space that is left, or finish in time.
-            Outcome::Failed(_) => {
-                self.window = half;
-                end(outcome)
-            }
-            Outcome::Overtaken => end(outcome),
-        }
-    }
-
-    fn on_reject(&mut self, page: Page, op: Op, skips_invalidations: bool, outcome: Outcome) -> Action {
-        match (outcome, &op.change) {
-            (Outcome::Applied { .. }, Some(Change::Advance(Advance { batch, .. }))) => {
-                let mut settlement = Settlement::default();
-                settlement.add(batch, batch.ids());
-                for (id, reason) in &settlement.rejected {
-                    self.notes.push(Note::Rejected { id: *id, reason: reason.clone() });
+    /// Commits the page as the next batch, or the first part of it that the stores accept.
+    async fn commit(&mut self, io: &mut impl ReaderIo, mut page: Page) -> Result<End, String> {
+        let errors = loop {
+            let half = page.transactions.len().div_ceil(2);
+            let op = self.advance(&page, Batch::applied(&ids_of(&page)));
+            match io.commit(op, calls_of(&page)).await {
+                Outcome::Applied { errors } => break errors,
+                // The cause may be one transaction, or the size of the batch. Either way, less of it may pass.
+                Outcome::Refused(_) if page.transactions.len() > 1 => {
+                    self.window = half;
+                    cut(&mut page, half);
                 }
-                self.settle(&page, settlement)
+                Outcome::Refused(reason) => return self.reject(io, &page, storable(reason)).await,
+                // A smaller batch may fit the space that is left, or finish in time.
+                Outcome::Failed(reason) => {
+                    self.window = half;
+                    return Err(reason);
+                }
+                Outcome::Overtaken => return Ok(End::Idle),
             }
-            // Not even the invalidations are possible. They must not block all later transactions.
-            (Outcome::Refused(_), _) if !skips_invalidations => {
-                self.phase = Phase::Rejecting { page, op: op.clone(), skips_invalidations: true };
-                Action::Write(op)
-            }
-            (outcome, _) => end(outcome),
+        };
+
+        self.window = (self.window * 2).min(self.limits.transactions_max);
+        self.replied_batch = Some(page.position.batch.saturating_add(1));
+        self.failed = failed_calls(&page, errors);
+        for call in &self.failed {
+            io.log(Note::CallFailed(call.clone()));
         }
+        self.waits.pass(&page);
+        io.complete_waits(self.waits.answered);
+
+        let settlement = Settlement { applied: ids_of(&page), failed: self.failed.clone(), ..Settlement::default() };
+        self.settle_batch(io, &page, settlement).await
+    }
+
+    /// Moves the cursor past the page's only transaction, and applies only its cache invalidations.
+    async fn reject(&mut self, io: &mut impl ReaderIo, page: &Page, reason: String) -> Result<End, String> {
+        let batch = Batch::rejected(&ids_of(page), reason);
+        let mut settlement = Settlement::default();
+        settlement.add(&batch, batch.ids());
+
+        let op = self.advance(page, batch);
+        let outcome = match io.reject(op.clone(), calls_of(page)).await {
+            // Not even the invalidations are possible. They must not block all later transactions.
+            Outcome::Refused(_) => io.write(op).await,
+            outcome => outcome,
+        };
+        if !matches!(outcome, Outcome::Applied { .. }) {
+            return Ok(end(outcome));
+        }
+        for (id, reason) in &settlement.rejected {
+            io.log(Note::Rejected { id: *id, reason: reason.clone() });
+        }
+        self.settle_batch(io, page, settlement).await
     }
 
     /// Cleans up after this reader's own batch.
-    fn settle(&mut self, page: &Page, settlement: Settlement) -> Action {
+    async fn settle_batch(
+        &mut self,
+        io: &mut impl ReaderIo,
+        page: &Page,
+        settlement: Settlement,
+    ) -> Result<End, String> {
         let to = OutboxPosition { batch: page.position.batch.saturating_add(1), ..page.position.clone() };
-        self.phase = Phase::Settling { to: to.clone(), has_more: page.more_until.is_some(), note: None };
-        Action::Settle { from: page.position.clone(), to, settlement }
+        let is_settled = self.settle(io, &page.position, to, &settlement).await?;
+        let has_more = page.more_until.is_some() || self.waits.are_open();
+        Ok(if is_settled && has_more { End::Again } else { End::Idle })
     }
 
-    /// Returns the operation that moves the cursor past the page's transactions. With `rejection`, they count as
-    /// rejected.
-    fn advance(&self, page: &Page, rejection: Option<String>) -> Op {
-        let batch = Batch::new(page.transactions.iter().map(|waiting| waiting.id), rejection);
+    /// Moves the outbox to `to`. Returns false if another reader was faster, or if the database has failed over.
+    async fn settle(
+        &mut self,
+        io: &mut impl ReaderIo,
+        from: &OutboxPosition,
+        to: OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, String> {
+        let is_settled = io.settle(from, &to, settlement).await?;
+        if is_settled {
+            self.settled = Some(to);
+            self.failed.clear();
+        }
+        Ok(is_settled)
+    }
+
+    /// Returns the operation that adds `batch`, if the cursor is still at the page's position.
+    fn advance(&self, page: &Page, batch: Batch) -> Op {
         self.op(page.position.batch, Change::Advance(Advance { batch, kept_max: self.limits.kept_max }))
     }
 
@@ -506,18 +436,36 @@ impl Reader {
     }
 }
 
-fn end(outcome: Outcome) -> Action {
-    Action::End(match outcome {
+fn end(outcome: Outcome) -> End {
+    match outcome {
         Outcome::Applied { .. } => End::Again,
         Outcome::Overtaken => End::Idle,
         Outcome::Refused(reason) | Outcome::Failed(reason) => End::Failed(reason),
-    })
+    }
+}
+
+/// Keeps the first transactions that have at most `calls_max` calls in total, and at least one.
+fn limit_calls(page: &mut Page, calls_max: usize) {
+    let mut calls = 0;
+    let mut count = 0;
+    for waiting in &page.transactions {
+        calls += waiting.calls.len();
+        if calls > calls_max {
+            break;
+        }
+        count += 1;
+    }
+    cut(page, count.max(1));
 }
 
 /// Keeps the first `count` transactions. `more_until` still names the highest `seq` of the whole snapshot.
 fn cut(page: &mut Page, count: usize) {
     let dropped = page.transactions.drain(count..).next_back();
     page.more_until = page.more_until.or(dropped.map(|last| last.seq));
+}
+
+fn ids_of(page: &Page) -> Vec<TxnId> {
+    page.transactions.iter().map(|waiting| waiting.id).collect()
 }
 
 fn calls_of(page: &Page) -> Vec<Call> {

@@ -16,14 +16,14 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use triune_member::MemberClient;
 use triune_member::host::{Host, Relay};
-use triune_member::{Handle, MemberClient};
 use triune_transport::{Channel, ServiceId};
 
-use super::cursor::Cursor;
+use super::client::StoreClient;
+use super::cursor::{Cursor, CursorRow, CursorState};
 use super::outbox::{Backlog, Error, Keep, Outbox};
 use super::reader::CloneCheck;
-use super::store::{Answer, Query, SourceStore};
 use super::task::{Signals, Sink, Task, leads};
 
 /// Creates an [`Outbox`] for one database. It must not connect yet.
@@ -37,7 +37,7 @@ pub struct Sources(Arc<Shared>);
 
 struct Shared {
     member_client: Arc<MemberClient>,
-    store: Handle<SourceStore>,
+    store: StoreClient,
     /// Carries requests from this member to the leader, and repeats them until they are answered.
     relay: Arc<Relay>,
     databases: BTreeMap<String, Arc<Database>>,
@@ -51,22 +51,17 @@ struct Database {
 }
 
 /// The state of one source.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The source's name in the settings.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// Whether the leader has a database of this name.
-    #[prost(bool, tag = "2")]
     pub is_configured: bool,
     /// The source's position. `None` until the database has been reached once.
-    #[prost(message, optional, tag = "3")]
     pub cursor: Option<Cursor>,
     /// What waits in the database. `None` if it does not answer.
-    #[prost(message, optional, tag = "4")]
     pub backlog: Option<Backlog>,
     /// Why the last round failed, or why there is no backlog. The source tries again by itself.
-    #[prost(string, optional, tag = "5")]
     pub failure: Option<String>,
 }
 
@@ -78,7 +73,7 @@ impl Report {
     pub fn state(&self) -> (&'static str, Option<&str>) {
         match (&self.cursor, &self.failure) {
             _ if !self.is_configured => ("removed", None),
-            (Some(Cursor { stopped: Some(reason), .. }), _) => ("stopped", Some(reason)),
+            (Some(Cursor { state: CursorState::Stopped { reason }, .. }), _) => ("stopped", Some(reason)),
             (_, Some(reason)) => ("waiting", Some(reason)),
             (Some(cursor), None) if cursor.is_running() => ("running", None),
             (_, None) => ("starting", None),
@@ -110,6 +105,14 @@ struct Request {
     timeout_ms: u64,
 }
 
+impl Request {
+    const REPORTS: Self = Self { wait_for: None, timeout_ms: 0 };
+
+    fn wait(source: &str) -> Self {
+        Self { wait_for: Some(source.to_owned()), timeout_ms: 0 }
+    }
+}
+
 #[derive(Clone, PartialEq, Message)]
 struct Response {
     #[prost(bool, tag = "1")]
@@ -118,7 +121,34 @@ struct Response {
     #[prost(string, optional, tag = "2")]
     failure: Option<String>,
     #[prost(message, repeated, tag = "3")]
-    reports: Vec<Report>,
+    reports: Vec<WireReport>,
+}
+
+/// The encoding of a [`Report`].
+#[derive(Clone, PartialEq, Eq, Message)]
+struct WireReport {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(bool, tag = "2")]
+    is_configured: bool,
+    #[prost(message, optional, tag = "3")]
+    cursor: Option<CursorRow>,
+    #[prost(message, optional, tag = "4")]
+    backlog: Option<Backlog>,
+    #[prost(string, optional, tag = "5")]
+    failure: Option<String>,
+}
+
+impl From<Report> for WireReport {
+    fn from(Report { name, is_configured, cursor, backlog, failure }: Report) -> Self {
+        Self { name, is_configured, cursor: cursor.map(CursorRow::from), backlog, failure }
+    }
+}
+
+impl From<WireReport> for Report {
+    fn from(WireReport { name, is_configured, cursor, backlog, failure }: WireReport) -> Self {
+        Self { name, is_configured, cursor: cursor.map(Cursor::from), backlog, failure }
+    }
 }
 
 impl Sources {
@@ -131,7 +161,7 @@ impl Sources {
         };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
         let member_client = Arc::clone(host.member_client());
-        let store = host.add_store(());
+        let store = StoreClient(host.add_store(()));
         let relay = Relay::add(host, SERVICE);
         let sources = Self(Arc::new(Shared { member_client, store, relay: Arc::clone(&relay), databases }));
         let served = sources.clone();
@@ -154,7 +184,7 @@ impl Sources {
     /// # Errors
     /// If `limit` passes first, or if the source is unknown or stopped.
     pub async fn wait(&self, name: &str, limit: Duration) -> Result<(), SourceError> {
-        self.ask_leader(Some(name), limit).await.map(drop)
+        self.ask_leader(Request::wait(name), limit).await.map(drop)
     }
 
     /// Describes every source that has a cursor or that the leader has a database for, in the order of their names.
@@ -164,8 +194,7 @@ impl Sources {
     /// # Errors
     /// If no leader answers within four seconds.
     pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
-        let wait_for = None;
-        self.ask_leader(wait_for, 2 * BACKLOG_TIMEOUT).await
+        self.ask_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
     }
 
     /// Puts what the source has rejected back into its outbox, and returns the number of transactions.
@@ -182,9 +211,9 @@ impl Sources {
 
     async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Keep) {
         let mut topology = self.0.member_client.topology();
-        // A follower reads the cursor too. If that has moved by the time it leads, it does not have to knock.
+        // A follower reads the cursor too. If that has moved by the time it leads, it does not have to probe.
         let mut clone_check = loop {
-            if let Ok(Answer::Cursors(cursors)) = self.0.store.read(Query::Cursors).await {
+            if let Ok(cursors) = self.0.store.cursors().await {
                 break CloneCheck::at_start(cursors.get(&name));
             }
             if topology.has_changed().is_err() {
@@ -201,9 +230,8 @@ impl Sources {
         }
     }
 
-    /// Has the leader wait for the source `wait_for`, or with `None` collect the reports. If the leader changes, the
-    /// request goes to the new one.
-    async fn ask_leader(&self, wait_for: Option<&str>, limit: Duration) -> Result<Vec<Report>, SourceError> {
+    /// Sends the request to the leader with the time that is left, and again whenever the leader changes.
+    async fn ask_leader(&self, request: Request, limit: Duration) -> Result<Vec<Report>, SourceError> {
         let began = Instant::now();
         let mut topology = self.0.member_client.topology();
         let ask = async {
@@ -213,7 +241,7 @@ impl Sources {
                     (topology.leader, topology.node)
                 };
                 let timeout_ms = limit.saturating_sub(began.elapsed()).as_millis().try_into().unwrap_or(u64::MAX);
-                let request = Request { wait_for: wait_for.map(str::to_owned), timeout_ms }.encode_to_vec().into();
+                let request = Request { timeout_ms, ..request.clone() }.encode_to_vec().into();
                 let response = async {
                     match leader {
                         Some(leader) if leader == node => self.clone().respond(request).await,
@@ -228,7 +256,7 @@ impl Sources {
             }
         };
         match timeout(limit, ask).await.ok().and_then(|response| Response::decode(response).ok()) {
-            Some(Response { is_done: true, reports, .. }) => Ok(reports),
+            Some(Response { is_done: true, reports, .. }) => Ok(reports.into_iter().map(Report::from).collect()),
             Some(Response { failure: Some(text), .. }) => Err(SourceError::Failed(text)),
             _ => Err(SourceError::TimedOut),
         }
@@ -244,7 +272,9 @@ impl Sources {
             }
         };
         let response = match timeout(Duration::from_millis(timeout_ms), work).await {
-            Ok(Ok(reports)) => Response { is_done: true, failure: None, reports },
+            Ok(Ok(reports)) => {
+                Response { is_done: true, failure: None, reports: reports.into_iter().map(WireReport::from).collect() }
+            }
             Ok(Err(text)) => Response { failure: Some(text), ..Response::default() },
             Err(_) => Response::default(),
         };
@@ -278,17 +308,15 @@ impl Sources {
     }
 
     async fn report_here(&self) -> Result<Vec<Report>, String> {
-        let mut reports: BTreeMap<_, _> = JoinSet::from_iter(self.0.databases.clone().into_iter().map(report))
-            .join_all()
-            .await
-            .into_iter()
-            .map(|report| (report.name.clone(), report))
-            .collect();
-        if let Answer::Cursors(cursors) = self.0.store.read(Query::Cursors).await.map_err(|it| it.to_string())? {
-            for (name, cursor) in cursors {
-                let report = reports.entry(name.clone()).or_insert_with(|| Report { name, ..Report::default() });
-                report.cursor = Some(cursor);
-            }
+        let mut queries = JoinSet::new();
+        for (name, database) in &self.0.databases {
+            queries.spawn(report(name.clone(), Arc::clone(database)));
+        }
+        let mut reports: BTreeMap<_, _> =
+            queries.join_all().await.into_iter().map(|report| (report.name.clone(), report)).collect();
+        for (name, cursor) in self.0.store.cursors().await.map_err(|it| it.to_string())? {
+            let report = reports.entry(name.clone()).or_insert_with(|| Report { name, ..Report::default() });
+            report.cursor = Some(cursor);
         }
         Ok(reports.into_values().collect())
     }
@@ -300,7 +328,7 @@ impl fmt::Debug for Sources {
     }
 }
 
-async fn report((name, database): (String, Arc<Database>)) -> Report {
+async fn report(name: String, database: Arc<Database>) -> Report {
     let query = async {
         let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
         // The query goes on after the timeout. Otherwise it would never get past a silent host to the new primary.

@@ -36,7 +36,7 @@ use triune_member::store::{
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use super::cursor::Cursor;
+use super::cursor::{Cursor, CursorRow, CursorState, Lineage};
 use super::outbox::{OutboxPosition, Settlement, TxnId};
 use crate::global::{Branch, Participant};
 
@@ -110,7 +110,7 @@ pub(super) struct Stop {
     pub(super) reason: String,
 }
 
-/// Transactions that were applied together, or one that was rejected. The answer to a knock has none.
+/// Transactions that were applied together, or one that was rejected. The answer to a clone probe has none.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Batch {
     /// The ids of the transactions, 16 big-endian bytes each.
@@ -192,8 +192,12 @@ impl Op {
 }
 
 impl Batch {
-    pub(super) fn new(ids: impl Iterator<Item = TxnId>, rejection: Option<String>) -> Self {
-        Self { ids: ids.flat_map(|id| id.0.to_be_bytes()).collect(), rejection }
+    pub(super) fn applied(ids: &[TxnId]) -> Self {
+        Self { ids: ids.iter().flat_map(|id| id.0.to_be_bytes()).collect(), rejection: None }
+    }
+
+    pub(super) fn rejected(ids: &[TxnId], reason: String) -> Self {
+        Self { rejection: Some(reason), ..Self::applied(ids) }
     }
 
     pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = TxnId> {
@@ -231,8 +235,8 @@ impl Source {
             // Without a batch since the last adoption, the cluster still lacks what it lacked then.
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
             // A skip has given up only the calls that were lost before it.
-            let was_rewound_since_skip = cursor.rewind.is_none() && (cursor.is_foreign || cursor.is_promoted);
-            if cursor.skips_history {
+            let was_rewound_since_skip = cursor.rewind.is_none() && cursor.lineage != Lineage::Own;
+            if matches!(cursor.state, CursorState::Resumed { skips_history: true }) {
                 cursor.rewind = None;
             } else if !is_adopted_again || was_rewound_since_skip {
                 // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
@@ -240,15 +244,16 @@ impl Source {
             }
             // Go on from a number that neither the cursor nor the database has used. If the database is later restored
             // to a state from before the adoption, its mark cannot be mistaken for the current one.
-            let distance = if cursor.is_promoted { TAKEOVER_BATCHES } else { 1 };
+            let distance = if cursor.lineage == Lineage::Promoted { TAKEOVER_BATCHES } else { 1 };
             cursor.batch = cursor.batch.max(position.batch).saturating_add(distance);
             cursor.floor = cursor.batch;
             cursor.adopted = Some(position);
         }
         cursor.owner = owner;
-        cursor.is_resumed = false;
-        cursor.skips_history = false;
-        cursor.is_foreign = false;
+        cursor.state = CursorState::Running;
+        if cursor.lineage == Lineage::Restored {
+            cursor.lineage = Lineage::Own;
+        }
         cursor.was_started = true;
     }
 
@@ -257,7 +262,7 @@ impl Source {
         let total = if batch.rejection.is_some() { &mut self.cursor.rejected } else { &mut self.cursor.applied };
         *total += batch.ids().len() as u64;
         self.cursor.batch = self.cursor.batch.saturating_add(1);
-        self.cursor.is_promoted = false;
+        self.cursor.end_promotion();
         self.keep(self.cursor.batch, batch);
         let mut changed = vec![self.cursor.batch];
         // The last batch always stays, because it is not settled yet.
@@ -326,7 +331,7 @@ impl Stored {
         let corrupt = || StateError::Corrupt { key: key.to_vec() };
         if table == CURSORS {
             let name = str::from_utf8(key).map_err(|_| corrupt())?;
-            let cursor = Cursor::decode(row).map_err(|_| corrupt())?;
+            let cursor = CursorRow::decode(row).map_err(|_| corrupt())?.into();
             self.0.insert(name.to_owned(), Source { cursor, ..Source::default() });
         } else {
             let (name, number) = key.split_last_chunk().ok_or_else(corrupt)?;
@@ -349,14 +354,10 @@ impl SourceStore {
                 if source.cursor.owner.is_empty() {
                     source.cursor.owner = owner;
                 }
-                source.cursor.stopped = Some(reason);
-                source.cursor.is_promoted = false;
+                source.cursor.state = CursorState::Stopped { reason };
+                source.cursor.end_promotion();
             }
-            Change::Resume(skips_history) => {
-                source.cursor.skips_history = skips_history;
-                source.cursor.stopped = None;
-                source.cursor.is_resumed = true;
-            }
+            Change::Resume(skips_history) => source.cursor.state = CursorState::Resumed { skips_history },
             Change::Forget(()) => {
                 batches.extend(source.batches.keys());
                 self.sources.remove(&name);
@@ -414,12 +415,12 @@ impl Engine for SourceStore {
         Ok(match (&op.change, cursor) {
             (Some(Change::Start(_) | Change::Stop(_)), None) => op.batch == 0,
             (Some(Change::Start(_)), Some(cursor)) => {
-                (cursor.is_resumed || cursor.is_promoted) && cursor.batch == op.batch
+                (cursor.is_resumed() || cursor.lineage == Lineage::Promoted) && cursor.batch == op.batch
             }
             (Some(Change::Advance(_) | Change::Stop(_)), Some(cursor)) => {
                 cursor.is_running() && cursor.batch == op.batch
             }
-            (Some(Change::Resume(_)), Some(cursor)) => cursor.stopped.is_some(),
+            (Some(Change::Resume(_)), Some(cursor)) => cursor.is_stopped(),
             (Some(Change::Forget(())), Some(_)) => true,
             _ => false,
         })
@@ -456,13 +457,15 @@ impl Engine for SourceStore {
     fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
         let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
         for (name, Source { cursor, .. }) in &mut self.sources {
-            // A stop waits for an operator here as it did in the old cluster.
-            cursor.is_promoted = is_promotion && cursor.stopped.is_none() && !cursor.is_foreign;
-            // The operator has resumed the old cluster's source, which does not allow a copy to take the outbox over.
             if !is_promotion {
-                cursor.is_foreign = true;
-                cursor.is_resumed = false;
-                cursor.skips_history = false;
+                cursor.lineage = Lineage::Restored;
+                // The operator has resumed the old cluster's source, which does not let a copy take the outbox over.
+                if cursor.is_resumed() {
+                    cursor.state = CursorState::Running;
+                }
+            } else if cursor.lineage == Lineage::Own && !cursor.is_stopped() {
+                // A stopped source waits for an operator here, as it did in the old cluster.
+                cursor.lineage = Lineage::Promoted;
             }
             self.changed.insert((name.clone(), None));
         }
@@ -472,7 +475,7 @@ impl Engine for SourceStore {
         for (name, number) in std::mem::take(&mut self.changed) {
             let source = self.sources.get(&name);
             rows.ops.push(match number {
-                None => (CURSORS, name.into(), source.map(|source| source.cursor.encode_to_vec().into())),
+                None => (CURSORS, name.into(), source.map(|source| source.cursor.encode().into())),
                 Some(number) => {
                     let key = [name.as_bytes(), &number.to_be_bytes()].concat();
                     let batch = source.and_then(|it| it.batches.get(&number));
@@ -484,7 +487,7 @@ impl Engine for SourceStore {
 
     fn digest(&self) -> u64 {
         self.sources.iter().fold(0, |digest, (name, source)| {
-            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &source.cursor.encode_to_vec());
+            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &source.cursor.encode());
             digest.wrapping_add(u64::from(cursor) << 32).wrapping_add(source.checksum)
         })
     }

@@ -1,9 +1,5 @@
-//! Runs the rounds of one source while this member leads group 0: performs the reader's actions, and keeps the pace.
-//!
-//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. In
-//! a *round*, the pure `Reader` asks for one action at a time: read the outbox, commit a batch to the `Sink`, delete
-//! its rows. A *wait* is a client's numbered request to be told when all earlier SQL commits are applied. `Sources`
-//! starts the task, and drops it when the leadership ends.
+//! Runs the rounds of one source while this member leads group 0: provides the reader's I/O, and paces it.
+//! `Sources` starts the task, and drops it when the leadership ends.
 //!
 //! While the sink holds a round up, the task applies the *invalidations* of all waiting transactions early, so that
 //! the cache does not stay stale. They are applied again in their place. Between rounds it does the *chores*: it
@@ -15,11 +11,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use triune_member::{Handle, MemberClient, Topology};
+use triune_member::{MemberClient, Topology};
 
-use super::outbox::{Call, Error, FailedCall, Keep, Outbox};
-use super::reader::{Action, CloneCheck, End, Input, Limits, Note, Outcome, Reader};
-use super::store::{Answer, Op, Part, SourceStore};
+use super::client::StoreClient;
+use super::outbox::{Call, Error, FailedCall, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId};
+use super::reader::{CloneCheck, End, Limits, Note, Outcome, Reader, ReaderIo};
+use super::store::{Op, Part, View};
 use crate::global::Transaction;
 
 /// The stores that the calls of sources go to.
@@ -70,7 +67,7 @@ pub(super) struct Task<'a> {
     name: &'a str,
     signals: &'a Signals,
     outbox: Box<dyn Outbox>,
-    store: Handle<SourceStore>,
+    store: StoreClient,
     sink: &'a dyn Sink,
     /// Where the early invalidations go on. `None` starts with the first waiting transaction.
     bookmark: Option<String>,
@@ -99,13 +96,13 @@ impl<'a> Task<'a> {
         name: &'a str,
         signals: &'a Signals,
         outbox: Box<dyn Outbox>,
-        store: Handle<SourceStore>,
+        store: StoreClient,
         sink: &'a dyn Sink,
     ) -> Self {
         Self { name, signals, outbox, store, sink, bookmark: None, sink_state: SinkState::Idle }
     }
 
-    /// Runs until it is dropped. It keeps `standing` up to date, for the next term.
+    /// Runs until it is dropped. It keeps `clone_check` up to date, for the next term.
     pub(super) async fn run(mut self, member_client: &Arc<MemberClient>, clone_check: &mut CloneCheck, keep: Keep) {
         let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
@@ -161,76 +158,11 @@ impl<'a> Task<'a> {
 
     async fn round(&mut self, reader: &mut Reader, asked: u64) -> Result<End, String> {
         self.sink_state = SinkState::Idle;
-        let mut action = reader.begin(asked);
-        loop {
-            let input = match action {
-                Action::Read { transactions_max, bytes_max } => {
-                    Input::Page(self.outbox.read(transactions_max, bytes_max).await.map_err(|it| it.to_string())?)
-                }
-                Action::Look(query) => match self.store.read(query).await.map_err(|refusal| refusal.to_string())? {
-                    Answer::View(view) => Input::View(*view),
-                    other => unreachable!("{other:?} is no view"),
-                },
-                Action::Write(op) => Input::Outcome(match self.store.write(op).await {
-                    Ok(Answer::Changed(true)) => Outcome::Applied { errors: Vec::new() },
-                    Ok(_) => Outcome::Overtaken,
-                    Err(refusal) => Outcome::Failed(refusal.to_string()),
-                }),
-                Action::Commit(op, calls) => Input::Outcome(self.commit(op, calls).await),
-                Action::Reject(op, calls) => {
-                    let calls = self.sink.invalidations(self.name, calls).await?;
-                    Input::Outcome(self.commit(op, calls).await)
-                }
-                Action::Flush => self.flush().await.map(|()| Input::Flushed)?,
-                Action::Settle { from, to, settlement } => {
-                    Input::Settled(self.outbox.settle(&from, &to, &settlement).await.map_err(|it| it.to_string())?)
-                }
-                Action::Knock => self.outbox.probe().await.map(|()| Input::Knocked).map_err(|it| it.to_string())?,
-                Action::Pause => {
-                    tracing::info!(
-                        source = self.name,
-                        "checking that no other cluster with this id reads the database"
-                    );
-                    sleep(PROBE_TIMEOUT).await;
-                    Input::Paused
-                }
-                Action::End(End::Idle) => return self.sink.check(self.name).await.map(|()| End::Idle),
-                Action::End(end) => return Ok(end),
-            };
-            action = reader.step(input);
-            for note in reader.notes.drain(..) {
-                log(self.name, &note);
-            }
-            let answered = reader.answered();
-            self.signals.progress.send_if_modified(|progress| {
-                let is_new = progress.answered != answered;
-                progress.answered = answered;
-                is_new
-            });
+        let end = reader.round(self, asked).await?;
+        if end == End::Idle {
+            self.sink.check(self.name).await?;
         }
-    }
-
-    async fn commit(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
-        let commit = self.sink.commit(self.name, guarded(op), calls);
-        let outcome = self.invalidate_during(commit, INVALIDATION_INTERVAL).await;
-        match outcome {
-            Outcome::Applied { .. } => {
-                self.sink_state = SinkState::Applied;
-                self.bookmark = None;
-            }
-            Outcome::Failed(_) => self.sink_state = SinkState::Failed,
-            Outcome::Overtaken | Outcome::Refused(_) => {}
-        }
-        outcome
-    }
-
-    async fn flush(&mut self) -> Result<(), String> {
-        let flush = self.sink.flush();
-        let result = self.invalidate_during(flush, INVALIDATION_INTERVAL).await;
-        if result.is_err() {
-            self.sink_state = SinkState::Failed;
-        }
-        result
+        Ok(end)
     }
 
     /// Awaits `blocked`. From `delay` on, it applies waiting invalidations meanwhile.
@@ -294,6 +226,83 @@ impl<'a> Task<'a> {
             // Only a stop wakes the waits. Reports read the failure when they need it.
             matches!(end, End::Stopped(_))
         });
+    }
+}
+
+#[async_trait]
+impl ReaderIo for Task<'_> {
+    async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, String> {
+        self.outbox.read(transactions_max, bytes_max).await.map_err(|error| error.to_string())
+    }
+
+    async fn view(&mut self, position: OutboxPosition, ids: Vec<TxnId>) -> Result<View, String> {
+        self.store.view(self.name, position, ids).await.map_err(|refusal| refusal.to_string())
+    }
+
+    async fn write(&mut self, op: Op) -> Outcome {
+        match self.store.change(op).await {
+            Ok(true) => Outcome::Applied { errors: Vec::new() },
+            Ok(false) => Outcome::Overtaken,
+            Err(refusal) => Outcome::Failed(refusal.to_string()),
+        }
+    }
+
+    async fn commit(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
+        let commit = self.sink.commit(self.name, guarded(op), calls);
+        let outcome = self.invalidate_during(commit, INVALIDATION_INTERVAL).await;
+        match outcome {
+            Outcome::Applied { .. } => {
+                self.sink_state = SinkState::Applied;
+                self.bookmark = None;
+            }
+            Outcome::Failed(_) => self.sink_state = SinkState::Failed,
+            Outcome::Overtaken | Outcome::Refused(_) => {}
+        }
+        outcome
+    }
+
+    async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
+        match self.sink.invalidations(self.name, calls).await {
+            Ok(invalidations) => self.commit(op, invalidations).await,
+            Err(reason) => Outcome::Failed(reason),
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), String> {
+        let flush = self.sink.flush();
+        let result = self.invalidate_during(flush, INVALIDATION_INTERVAL).await;
+        if result.is_err() {
+            self.sink_state = SinkState::Failed;
+        }
+        result
+    }
+
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, String> {
+        self.outbox.settle(from, to, settlement).await.map_err(|error| error.to_string())
+    }
+
+    async fn probe(&mut self) -> Result<(), String> {
+        self.outbox.probe().await.map_err(|error| error.to_string())?;
+        tracing::info!(source = self.name, "checking that no other cluster with this id reads the database");
+        sleep(PROBE_TIMEOUT).await;
+        Ok(())
+    }
+
+    fn complete_waits(&mut self, answered: u64) {
+        self.signals.progress.send_if_modified(|progress| {
+            let is_new = progress.answered != answered;
+            progress.answered = answered;
+            is_new
+        });
+    }
+
+    fn log(&mut self, note: Note) {
+        log(self.name, &note);
     }
 }
 
@@ -367,7 +376,7 @@ fn log(source: &str, note: &Note) {
 /// The time between the starts of two rounds, unless a backlog remains. A commit waits half of it on average.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a knock waits for its answer. A running reader looks at least once in [`PAUSE_MAX`].
+/// How long a clone probe waits for its answer. A running reader looks at least once in [`PAUSE_MAX`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the sink may take before invalidations are applied early, and how often they are then looked for.
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);

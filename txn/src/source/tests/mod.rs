@@ -3,16 +3,17 @@
 //! `SEED` is the first seed or `fresh`, and `SEEDS` their number.
 
 mod database;
+mod io;
 mod world;
 
 use triune_member::store::{Engine as _, conformance};
 use triune_sim::{Plan, Rng, SeedRun, Summary};
 
-use self::world::{Mistake, NAME, World};
+use self::world::{Mistake, NAME, Recovery, World};
 use super::reader::{End, Limits, Note};
 use super::store::SOURCES_MAX;
 use super::store::{Advance, Batch, Change, Start, Stop};
-use super::{Op, OutboxPosition, Query, SourceStore, TxnId};
+use super::{Lineage, Op, OutboxPosition, Query, SourceStore, TxnId};
 
 const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
 
@@ -52,7 +53,7 @@ fn nothing_is_lost_repeated_torn_or_out_of_order() {
         "went back",
         "a lost COMMIT PREPARED",
         "adopted",
-        "knocked",
+        "probed",
         "waits",
     ];
     check_seeds(World::run, &events);
@@ -60,7 +61,7 @@ fn nothing_is_lost_repeated_torn_or_out_of_order() {
 
 #[test]
 fn a_copy_of_the_cluster_stops_and_the_original_goes_on() {
-    check_seeds(World::run_with_copy, &["a copy knocked"]);
+    check_seeds(World::run_with_copy, &["a copy probed"]);
 }
 
 #[test]
@@ -175,8 +176,10 @@ fn only_the_first_of_the_restarted_processes_probes() {
     (0..2).for_each(|at| world.restart(at));
     let writes = world.writes;
     assert_eq!([world.drain(0), world.drain(1)], [End::Idle, End::Idle]);
-    // The knock, the empty batch that clears it, and its settlement.
-    assert_eq!((world.writes - writes, world.database.position.batch, world.database.is_probed), (3, 3, false));
+    // The probe, the empty batch that clears it, and its settlement.
+    assert_eq!(world.writes - writes, 3);
+    assert_eq!(world.database.position.batch, 3);
+    assert!(!world.database.is_probed);
 }
 
 #[test]
@@ -266,13 +269,14 @@ fn a_restored_cluster_stops_and_then_repeats_nothing_that_it_remembers() {
 fn a_promoted_cluster_outruns_an_old_one_that_keeps_moving_the_position() {
     let mut world = after_batches(2);
     let (old, id) = (world.database.position.cluster.clone(), world.commit(false));
-    world.rewind(true);
+    world.rewind(Recovery::Promotion);
     for _ in 0..100 {
         world.database.position.batch += u64::from(world.database.position.cluster == old);
         world.step(0, false);
     }
-    assert!(world.is_done(id) && world.database.position.cluster != old);
-    assert!(!world.cursor().unwrap().is_promoted, "the next conflict needs an operator again");
+    assert!(world.is_done(id));
+    assert_ne!(world.database.position.cluster, old);
+    assert_eq!(world.cursor().unwrap().lineage, Lineage::Own, "the next conflict needs an operator again");
 }
 
 #[test]
@@ -280,7 +284,7 @@ fn the_operator_may_skip_what_came_after_the_backup() {
     for (op, replayed) in [(Op::resume(NAME.into()), Some(2)), (Op::skip(NAME.into()), None)] {
         let mut world = after_batches(2);
         world.database.position.batch = 7;
-        world.rewind(false);
+        world.rewind(Recovery::Restore);
         assert!(matches!(world.drain(0), End::Stopped(_)));
         assert!(world.apply(op));
         world.drain(0);
@@ -330,8 +334,8 @@ fn the_store_conforms() {
             6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(OutboxPosition::default) }),
             _ => {
                 let first = below(20);
-                let rejection = (below(4) == 0).then(|| "no".to_owned());
-                let batch = Batch::new((first..first + 2).map(|id| TxnId(id.into())), rejection);
+                let ids = [first, first + 1].map(|id| TxnId(id.into()));
+                let batch = if below(4) == 0 { Batch::rejected(&ids, "no".into()) } else { Batch::applied(&ids) };
                 Change::Advance(Advance { batch, kept_max: 4 })
             }
         };

@@ -1,7 +1,7 @@
 //! The real reader and the real store, between a model database and a checker.
 //!
-//! Each action of a reader takes two steps: it is performed, and later its result arrives. Anything can happen before
-//! and between them. An action whose reader has died or given up may still be performed, much later.
+//! Each I/O request of a reader takes two steps: it is performed, and later its result arrives. Anything can happen
+//! before and between them. A request whose reader has died or given up may still be performed, much later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,8 @@ use triune_storage::Index;
 use triune_transport::Nanos;
 
 use super::database::{Committing, Database, original};
-use crate::source::reader::{Action, CloneCheck, End, Input, Limits, Note, Outcome, Reader};
+use super::io::{Polled, Request, Response, SimReader};
+use crate::source::reader::{CloneCheck, End, Limits, Note, Outcome, Reader};
 use crate::source::store::{Advance, Change, Start};
 use crate::source::{Answer, Call, Cursor, Op, OutboxPosition, Query, Settlement, SourceStore, TxnId, Waiting};
 
@@ -37,6 +38,13 @@ pub(super) enum Mistake {
     NoRewind,
 }
 
+/// How a new cluster replaces the old one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recovery {
+    Restore,
+    Promotion,
+}
+
 pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) database: Database,
@@ -58,7 +66,7 @@ pub(super) struct World {
     backup: Database,
     /// Transactions that have made their calls, with the `seq` of [`Mistake::SeqAtCall`].
     open: Vec<(TxnId, Option<u64>)>,
-    late: Vec<Action>,
+    late: Vec<Request>,
     transactions: BTreeMap<TxnId, Facts>,
     undelivered: BTreeSet<TxnId>,
     highest_seq: u64,
@@ -67,7 +75,7 @@ pub(super) struct World {
 }
 
 pub(super) struct Process {
-    reader: Reader,
+    reader: SimReader,
     next: Next,
     /// For each wait, what was committed before it.
     waits: Vec<Vec<TxnId>>,
@@ -79,8 +87,8 @@ pub(super) struct Process {
 enum Next {
     #[default]
     Begin,
-    Perform(Action),
-    Deliver(Input),
+    Perform(Request),
+    Deliver(Response),
 }
 
 /// What the checker knows about a transaction.
@@ -141,41 +149,41 @@ impl World {
         self.take_steps(steps / 2, false);
         let mut store = store_after(&self.entries);
         let Answer::Cursors(cursors) = read(&mut store, Query::Cursors) else { unreachable!() };
-        let knocks = self.mistake != Some(Mistake::NoProbe);
-        let clone_check = if knocks { CloneCheck::at_start(cursors.get(NAME)) } else { CloneCheck::Passed };
-        let mut reader = Reader::new(self.cluster_id, NAME, self.limits, clone_check);
-        let mut action = reader.begin(0);
+        let probes = self.mistake != Some(Mistake::NoProbe);
+        let clone_check = if probes { CloneCheck::at_start(cursors.get(NAME)) } else { CloneCheck::Passed };
+        let mut reader = SimReader::new(Reader::new(self.cluster_id, NAME, self.limits, clone_check));
+        let mut polled = reader.begin(0);
         for _ in 0..100 {
             let between = *self.rng.pick(&[0, 0, 0, 5, 30]).unwrap();
             self.take_steps(between, false);
-            let input = match action {
-                Action::End(End::Stopped(reason)) => {
+            let request = match polled {
+                Polled::Waiting(request) => request,
+                Polled::Ended(End::Stopped(reason)) => {
                     assert!(reason.contains("a copy of another's disks"), "{reason}");
                     self.take_steps(steps / 2, false);
                     return self.conclude();
                 }
-                Action::End(_) => {
-                    action = reader.begin(0);
+                Polled::Ended(_) => {
+                    polled = reader.begin(0);
                     continue;
                 }
-                Action::Look(query) => {
-                    let Answer::View(view) = read(&mut store, query) else { unreachable!() };
-                    Input::View(*view)
-                }
-                Action::Write(op @ Op { change: Some(Change::Stop(_)), .. }) => {
+            };
+            let response = match request {
+                Request::View { position, ids } => view(&mut store, position, ids),
+                Request::Write(op @ Op { change: Some(Change::Stop(_)), .. }) => {
                     assert!(apply(&mut store, 1, op));
-                    Input::Outcome(Outcome::Applied { errors: Vec::new() })
+                    Response::Outcome(Outcome::Applied { errors: Vec::new() })
                 }
                 // The one assumption about time: the original gets to run during the pause.
-                Action::Pause => {
-                    self.counters.hit("a copy knocked");
+                Request::ProbeTimeout => {
+                    self.counters.hit("a copy probed");
                     self.drain(0);
-                    Input::Paused
+                    Response::Done
                 }
-                Action::Read { .. } | Action::Knock => self.perform(action, false),
-                _ => panic!("the copy takes part: {action:?}"),
+                Request::Read { .. } | Request::Probe => self.perform(request, false),
+                _ => panic!("the copy takes part: {request:?}"),
             };
-            action = reader.step(input);
+            polled = reader.resume(response);
         }
         panic!("the copy never stops");
     }
@@ -183,18 +191,17 @@ impl World {
     /// Replaces the cluster with an earlier backup of it, under a new id. The database keeps its history, so the new
     /// cluster must get every transaction once and in order.
     pub(super) fn run_with_restore(&mut self, steps: usize) {
-        let is_promotion = false;
-        self.run_with_rewind(steps, is_promotion);
+        self.run_with_rewind(steps, Recovery::Restore);
     }
 
     /// Like [`Self::run_with_restore`], but the source must not stop, and the old cluster's last settlements may be late.
     pub(super) fn run_with_promotion(&mut self, steps: usize) {
-        let is_promotion = true;
-        self.run_with_rewind(steps, is_promotion);
+        self.run_with_rewind(steps, Recovery::Promotion);
     }
 
     /// Gives the cluster a new id, and tells its store of the rewind.
-    pub(super) fn rewind(&mut self, is_promotion: bool) {
+    pub(super) fn rewind(&mut self, recovery: Recovery) {
+        let is_promotion = recovery == Recovery::Promotion;
         self.cluster_id += 1;
         self.may_stop = !is_promotion;
         let rewound = Rewound { stamp_ms: 0, jump: None, is_promotion, is_forced: false };
@@ -202,7 +209,7 @@ impl World {
         self.readers = vec![self.process(), self.process()];
     }
 
-    fn run_with_rewind(&mut self, steps: usize, is_promotion: bool) {
+    fn run_with_rewind(&mut self, steps: usize, recovery: Recovery) {
         self.database.applied = Some(Vec::new());
         self.drain(0);
         let before = self.rng.below(steps as u64 / 3) as usize;
@@ -217,10 +224,10 @@ impl World {
         (0..self.readers.len()).for_each(|at| self.abandon(at));
         // Only the settlements of an old cluster that still runs can arrive late. Its log is not this one.
         let is_harmless =
-            |action: &Action| matches!(action, Action::Settle { settlement, .. } if settlement.rejected.is_empty());
-        self.late.retain(|action| is_promotion && is_harmless(action));
+            |request: &Request| matches!(request, Request::Settle { settlement, .. } if settlement.rejected.is_empty());
+        self.late.retain(|request| recovery == Recovery::Promotion && is_harmless(request));
         self.undelivered.clear();
-        self.rewind(is_promotion);
+        self.rewind(recovery);
         for (id, facts) in &mut self.transactions {
             // What was rejected stays in its table, and is not part of the history.
             facts.is_done = done.contains(id) || self.database.rejected.contains(id);
@@ -366,7 +373,7 @@ impl World {
     }
 
     pub(super) fn resume(&mut self) {
-        if self.cursor().is_some_and(|cursor| cursor.stopped.is_some()) {
+        if self.cursor().is_some_and(|cursor| cursor.is_stopped()) {
             assert!(self.apply(Op::resume(NAME.into())));
         }
     }
@@ -392,23 +399,23 @@ impl World {
         apply(&mut self.store, self.writes, op)
     }
 
-    /// Performs a reader's action, or hands it the result.
+    /// Performs a reader's request, or hands it the result.
     pub(super) fn step(&mut self, at: usize, has_faults: bool) {
         let process = &mut self.readers[at];
         process.end = None;
-        let action = match std::mem::take(&mut process.next) {
+        let polled = match std::mem::take(&mut process.next) {
             Next::Begin => process.reader.begin(process.waits.len() as u64),
-            Next::Deliver(input) => process.reader.step(input),
-            Next::Perform(action) => {
-                self.readers[at].next = Next::Deliver(self.perform(action, has_faults));
+            Next::Deliver(response) => process.reader.resume(response),
+            Next::Perform(request) => {
+                self.readers[at].next = Next::Deliver(self.perform(request, has_faults));
                 return;
             }
         };
-        match action {
-            Action::End(end) => process.end = Some(end),
-            action => process.next = Next::Perform(action),
+        match polled {
+            Polled::Ended(end) => process.end = Some(end),
+            Polled::Waiting(request) => process.next = Next::Perform(request),
         }
-        for note in process.reader.notes.drain(..) {
+        for note in process.reader.take_notes() {
             self.counters.hit(match note {
                 Note::WentBack { .. } => "went back",
                 Note::Rejected { .. } => "rejected",
@@ -427,7 +434,7 @@ impl World {
 
     fn process(&mut self) -> Process {
         let clone_check = CloneCheck::at_start(self.cursor().as_ref());
-        let reader = Reader::new(self.cluster_id, NAME, self.limits, clone_check);
+        let reader = SimReader::new(Reader::new(self.cluster_id, NAME, self.limits, clone_check));
         Process { reader, next: Next::Begin, waits: Vec::new(), answered: 0, end: None }
     }
 
@@ -451,61 +458,60 @@ impl World {
         self.may_stop |= self.cursor().is_some_and(|cursor| self.database.position.batch < cursor.floor);
     }
 
-    /// A request or its reply is lost, and the round ends with an error.
+    /// A request or its reply is lost, and the round is dropped.
     pub(super) fn abandon(&mut self, at: usize) {
-        if let Next::Perform(action) = std::mem::take(&mut self.readers[at].next) {
-            self.late.push(action);
+        self.readers[at].reader.cancel();
+        if let Next::Perform(request) = std::mem::take(&mut self.readers[at].next) {
+            self.late.push(request);
         }
     }
 
     fn perform_late(&mut self) {
         if let Some(at) = self.rng.index(self.late.len()) {
-            let action = self.late.swap_remove(at);
-            self.perform(action, true);
+            let request = self.late.swap_remove(at);
+            self.perform(request, true);
         }
     }
 
-    fn perform(&mut self, action: Action, has_faults: bool) -> Input {
-        match action {
-            Action::Read { transactions_max, .. } => {
+    fn perform(&mut self, request: Request, has_faults: bool) -> Response {
+        match request {
+            Request::Read { transactions_max } => {
                 let seq_min = if self.mistake == Some(Mistake::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
                 let load = |id, seq| Waiting { id, seq, calls: self.transactions[&original(id)].calls.clone() };
-                Input::Page(self.database.read(seq_min, transactions_max, load))
+                Response::Page(self.database.read(seq_min, transactions_max, load))
             }
-            Action::Look(mut query) => {
-                if let (Some(Mistake::NoKeptIds), Query::View { position, ids, .. }) = (self.mistake, &mut query) {
+            Request::View { mut position, mut ids } => {
+                if self.mistake == Some(Mistake::NoKeptIds) {
                     let cursor = self.cursor().unwrap_or_default();
                     position.batch = position.batch.max(cursor.batch.saturating_sub(1));
                     ids.clear();
                 }
-                let Answer::View(view) = self.read(query) else { unreachable!() };
-                Input::View(*view)
+                view(&mut self.store, position, ids)
             }
-            Action::Commit(..) | Action::Reject(..) if has_faults && self.rng.below(10) == 0 => {
-                Input::Outcome(Outcome::Failed("no space".into()))
+            Request::Commit(..) | Request::Reject(..) if has_faults && self.rng.below(10) == 0 => {
+                Response::Outcome(Outcome::Failed("no space".into()))
             }
-            Action::Reject(..) if has_faults && self.rng.below(4) == 0 => {
-                Input::Outcome(Outcome::Refused("no right to invalidate".into()))
+            Request::Reject(..) if has_faults && self.rng.below(4) == 0 => {
+                Response::Outcome(Outcome::Refused("no right to invalidate".into()))
             }
-            Action::Write(op) | Action::Reject(op, _) => Input::Outcome(self.log(op, &[], has_faults)),
-            Action::Commit(op, calls) => Input::Outcome(self.log(op, &calls, has_faults)),
-            Action::Flush => {
+            Request::Write(op) | Request::Reject(op) => Response::Outcome(self.log(op, &[], has_faults)),
+            Request::Commit(op, calls) => Response::Outcome(self.log(op, &calls, has_faults)),
+            Request::Flush => {
                 self.undelivered.retain(|_| self.mistake == Some(Mistake::NoFlush));
-                Input::Flushed
+                Response::Done
             }
-            Action::Settle { from, to, mut settlement } => {
+            Request::Settle { from, to, mut settlement } => {
                 settlement.rewind.take_if(|_| self.mistake == Some(Mistake::NoRewind));
-                Input::Settled(self.settle(&from, to, &settlement))
+                Response::Settled(self.settle(&from, to, &settlement))
             }
-            Action::Knock => {
+            Request::Probe => {
                 self.writes += 1;
-                self.counters.hit("knocked");
+                self.counters.hit("probed");
                 self.database.is_probed = true;
                 self.history.push(self.database.clone());
-                Input::Knocked
+                Response::Done
             }
-            Action::Pause => Input::Paused,
-            Action::End(_) => unreachable!(),
+            Request::ProbeTimeout => Response::Done,
         }
     }
 
@@ -584,6 +590,11 @@ fn apply(store: &mut SourceStore, index: u64, op: Op) -> bool {
     let command = CommandId { session: 1, seq: index };
     let origin = Origin { index: Index(index), stamp_ms: 0, seed: 0, command, ticket: None };
     store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(Answer::Changed(true)))
+}
+
+fn view(store: &mut SourceStore, position: OutboxPosition, ids: Vec<TxnId>) -> Response {
+    let Answer::View(view) = read(store, Query::View { name: NAME.into(), position, ids }) else { unreachable!() };
+    Response::View(view)
 }
 
 fn read(store: &mut SourceStore, query: Query) -> Answer {

@@ -1,0 +1,168 @@
+//! Polls the real reader without a runtime. Each I/O call suspends the round until the simulator supplies a response.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use async_trait::async_trait;
+
+use crate::source::reader::{End, Note, Outcome, Reader, ReaderIo};
+use crate::source::{Call, Op, OutboxPosition, Page, Settlement, TxnId, View};
+
+/// A reader, and its round in progress.
+pub(super) struct SimReader {
+    /// A round holds the lock until it ends or is dropped.
+    reader: Arc<tokio::sync::Mutex<Reader>>,
+    round: Option<Pin<Box<dyn Future<Output = End>>>>,
+    io: SimIo,
+}
+
+/// Where a round has paused.
+pub(super) enum Polled {
+    Waiting(Request),
+    Ended(End),
+}
+
+/// A call of [`ReaderIo`], as a value that can outlive its round.
+#[derive(Debug)]
+pub(super) enum Request {
+    Read { transactions_max: usize },
+    View { position: OutboxPosition, ids: Vec<TxnId> },
+    Write(Op),
+    Commit(Op, Vec<Call>),
+    Reject(Op),
+    Flush,
+    Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
+    Probe,
+    ProbeTimeout,
+}
+
+pub(super) enum Response {
+    Page(Page),
+    View(Box<View>),
+    Outcome(Outcome),
+    Settled(bool),
+    Done,
+}
+
+#[derive(Clone, Default)]
+struct SimIo(Arc<Mutex<Mailbox>>);
+
+#[derive(Default)]
+struct Mailbox {
+    request: Option<Request>,
+    response: Option<Response>,
+    notes: Vec<Note>,
+    answered: u64,
+}
+
+impl SimReader {
+    pub(super) fn new(reader: Reader) -> Self {
+        Self { reader: Arc::new(tokio::sync::Mutex::new(reader)), round: None, io: SimIo::default() }
+    }
+
+    /// Begins a round. The waits up to the number `asked` have arrived.
+    pub(super) fn begin(&mut self, asked: u64) -> Polled {
+        let mut reader = Arc::clone(&self.reader).try_lock_owned().expect("the last round is over");
+        let mut io = self.io.clone();
+        self.round = Some(Box::pin(async move { reader.round(&mut io, asked).await.unwrap_or_else(End::Failed) }));
+        self.poll()
+    }
+
+    /// Completes the request that the round waits for.
+    pub(super) fn resume(&mut self, response: Response) -> Polled {
+        self.io.0.lock().unwrap().response = Some(response);
+        self.poll()
+    }
+
+    /// Drops the round at its current `await`.
+    pub(super) fn cancel(&mut self) {
+        self.round = None;
+    }
+
+    pub(super) fn take_notes(&self) -> Vec<Note> {
+        std::mem::take(&mut self.io.0.lock().unwrap().notes)
+    }
+
+    /// Returns the number of the last completed wait.
+    pub(super) fn answered(&self) -> u64 {
+        self.io.0.lock().unwrap().answered
+    }
+
+    fn poll(&mut self) -> Polled {
+        let mut round = self.round.take().expect("a round is in progress");
+        if let Poll::Ready(end) = round.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return Polled::Ended(end);
+        }
+        self.round = Some(round);
+        Polled::Waiting(self.io.0.lock().unwrap().request.take().expect("a round awaits only its I/O"))
+    }
+}
+
+impl SimIo {
+    async fn call(&self, request: Request) -> Response {
+        self.0.lock().unwrap().request = Some(request);
+        poll_fn(|_| self.0.lock().unwrap().response.take().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    async fn propose(&self, request: Request) -> Outcome {
+        let Response::Outcome(outcome) = self.call(request).await else { unreachable!() };
+        outcome
+    }
+}
+
+#[async_trait]
+impl ReaderIo for SimIo {
+    async fn read(&mut self, transactions_max: usize, _bytes_max: usize) -> Result<Page, String> {
+        let Response::Page(page) = self.call(Request::Read { transactions_max }).await else { unreachable!() };
+        Ok(page)
+    }
+
+    async fn view(&mut self, position: OutboxPosition, ids: Vec<TxnId>) -> Result<View, String> {
+        let Response::View(view) = self.call(Request::View { position, ids }).await else { unreachable!() };
+        Ok(*view)
+    }
+
+    async fn write(&mut self, op: Op) -> Outcome {
+        self.propose(Request::Write(op)).await
+    }
+
+    async fn commit(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
+        self.propose(Request::Commit(op, calls)).await
+    }
+
+    async fn reject(&mut self, op: Op, _calls: Vec<Call>) -> Outcome {
+        self.propose(Request::Reject(op)).await
+    }
+
+    async fn flush(&mut self) -> Result<(), String> {
+        self.call(Request::Flush).await;
+        Ok(())
+    }
+
+    async fn settle(
+        &mut self,
+        from: &OutboxPosition,
+        to: &OutboxPosition,
+        settlement: &Settlement,
+    ) -> Result<bool, String> {
+        let request = Request::Settle { from: from.clone(), to: to.clone(), settlement: settlement.clone() };
+        let Response::Settled(is_settled) = self.call(request).await else { unreachable!() };
+        Ok(is_settled)
+    }
+
+    async fn probe(&mut self) -> Result<(), String> {
+        self.call(Request::Probe).await;
+        self.call(Request::ProbeTimeout).await;
+        Ok(())
+    }
+
+    fn complete_waits(&mut self, answered: u64) {
+        self.0.lock().unwrap().answered = answered;
+    }
+
+    fn log(&mut self, note: Note) {
+        self.0.lock().unwrap().notes.push(note);
+    }
+}

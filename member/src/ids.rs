@@ -40,6 +40,6 @@ pub enum Ticket {
     Call(RequestId),
     /// A command of this member's session, by its sequence number.
     Command(u64),
-    /// Another member's question to the leader.
+    /// Another member's request to the leader.
     Peer { node: NodeId, req: u64 },
 }

@@ -33,7 +33,7 @@ pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};
 
 /// The table of a group's mark, and in group 0 of the system's rows.
-pub const MARK_TABLE: Table = applied_state::MARK_TABLE;
+pub const META_TABLE: Table = applied_state::META_TABLE;
 /// The table of a group's sessions.
 pub const SESSION_TABLE: Table = applied_state::SESSION_TABLE;
 

@@ -15,7 +15,7 @@ use triune_kv::testing::{Store, StoreLimits};
 use triune_member::StoredState;
 use triune_member::format::snapshot::{self, ReadError};
 use triune_member::system::MemberRecord;
-use triune_member::testing::{self, MARK_TABLE, SESSION_TABLE};
+use triune_member::testing::{self, META_TABLE, SESSION_TABLE};
 use triune_mq::testing::Queue;
 use triune_mq::{Append, Batch, NewTopic, Record, Sequence};
 use triune_node::testing::stores;
@@ -120,7 +120,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         ("ordinal", vec![0, 0, 0, 1]),
         ("groups", [2_u32.encode_to_vec(), field(2, "raft")].concat()),
     ];
-    rows.ops.extend(system.map(|(key, row)| (MARK_TABLE, key.into(), Some(row.into()))));
+    rows.ops.extend(system.map(|(key, row)| (META_TABLE, key.into(), Some(row.into()))));
     let mut sessions = SessionTable::new();
     let session = sessions.open(Index(1), 1, 1).session;
     sessions.check(Index(2), SessionTag { session, seq: Seq(3), acked_below: Seq(1) });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use triune_consensus::SnapshotMeta;
 use triune_member::ClusterVersion;
-use triune_member::testing::{Incoming, MARK_TABLE, Outgoing, StorePair};
+use triune_member::testing::{Incoming, META_TABLE, Outgoing, StorePair};
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::testing::{Queue, SegmentStore};
 use triune_mq::{Append, Batch, NewTopic, Record};
@@ -86,7 +86,7 @@ fn store(batches: usize) -> (SegmentStore<Arc<dyn OrderedStore>>, StoreBatch) {
     }
     // The smallest mark has only field 1, its format.
     let mark = vec![8, ClusterVersion::OLDEST.0];
-    let mut rows = StoreBatch { ops: vec![(MARK_TABLE, "mark".into(), Some(mark.into()))] };
+    let mut rows = StoreBatch { ops: vec![(META_TABLE, "mark".into(), Some(mark.into()))] };
     queue.take_rows(&mut rows);
     let store = SegmentStore::open(no_rows(), Arc::new(MemDisk::new()), "mq").unwrap();
     store.commit(rows.clone()).unwrap();

@@ -22,8 +22,8 @@ use crate::rng::mix;
 use crate::time::Time;
 use crate::version::ClusterVersion;
 
-/// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
-pub(crate) const MARK_TABLE: Table = Table(4);
+/// Holds the mark under the key `applied`. In group 0 the system tables use its other keys.
+pub(crate) const META_TABLE: Table = Table(4);
 /// Holds one row for each open session.
 pub(crate) const SESSION_TABLE: Table = Table(5);
 
@@ -32,23 +32,23 @@ pub(crate) const SESSION_TABLE: Table = Table(5);
 /// # Errors
 /// If the mark cannot be read.
 pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateError> {
-    Ok(Mark::read(view)?.as_ref().map(Mark::snapshot_mark))
+    Ok(AppliedState::read(view)?.as_ref().map(AppliedState::snapshot_mark))
 }
 
 /// Fails if this row of a snapshot is a mark with an older format. Other faults are found when the rows are loaded.
 pub(super) fn check_format(table: Table, key: &[u8], row: &[u8]) -> Result<(), OlderFormat> {
-    if table == MARK_TABLE
-        && key == MARK_KEY
-        && let Ok(mark) = MarkRow::decode(row)
+    if table == META_TABLE
+        && key == APPLIED_STATE_KEY
+        && let Ok(applied) = AppliedStateRow::decode(row)
     {
-        OlderFormat::check(mark.format)?;
+        OlderFormat::check(applied.format)?;
     }
     Ok(())
 }
 
-/// A group's mark in memory. [`MarkRow`] is its encoding.
+/// A group's mark in memory. [`AppliedStateRow`] is its encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct AppliedState {
     /// The highest cluster version of any command applied. It is stored as the format of the rows.
     pub(crate) version: ClusterVersion,
     /// The last applied entry.
@@ -75,17 +75,17 @@ pub(crate) struct Mark {
     pub(crate) chain: u64,
 }
 
-impl Mark {
+impl AppliedState {
     /// Returns `None` if the rows are blank.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Option<Self>, StateError> {
-        let Some(row) = view.get(MARK_TABLE, MARK_KEY)? else { return Ok(None) };
-        let row = MarkRow::decode(row).map_err(|_| corrupt())?;
+        let Some(row) = view.get(META_TABLE, APPLIED_STATE_KEY)? else { return Ok(None) };
+        let row = AppliedStateRow::decode(row).map_err(|_| corrupt())?;
         Ok(Some(row.try_into()?))
     }
 
     pub(crate) fn row(&self) -> (Table, Bytes, Option<Bytes>) {
         let ids = |set: &BTreeSet<NodeId>| set.iter().map(|node| node.0).collect();
-        let row = MarkRow {
+        let row = AppliedStateRow {
             format: self.version.0.into(),
             epoch: self.position.epoch.0,
             index: self.position.index.0,
@@ -103,7 +103,7 @@ impl Mark {
             table_index_min: self.table_index_min.0,
             limits: Some(self.limits.clone()),
         };
-        (MARK_TABLE, Bytes::from_static(MARK_KEY), Some(row.encode_to_vec().into()))
+        (META_TABLE, Bytes::from_static(APPLIED_STATE_KEY), Some(row.encode_to_vec().into()))
     }
 
     pub(crate) fn time(&self) -> Time {
@@ -115,7 +115,7 @@ impl Mark {
     }
 
     /// Like [`Self::snapshot_mark`], but `None` if no entry has been applied.
-    pub(crate) fn applied(&self) -> Option<SnapshotMark> {
+    pub(crate) fn restart_mark(&self) -> Option<SnapshotMark> {
         (self.position.index > Index::ZERO).then(|| self.snapshot_mark())
     }
 
@@ -131,10 +131,10 @@ impl Mark {
     }
 }
 
-impl TryFrom<MarkRow> for Mark {
+impl TryFrom<AppliedStateRow> for AppliedState {
     type Error = StateError;
 
-    fn try_from(row: MarkRow) -> Result<Self, StateError> {
+    fn try_from(row: AppliedStateRow) -> Result<Self, StateError> {
         OlderFormat::check(row.format)?;
         let known = u8::try_from(row.format).ok().map(ClusterVersion).filter(|it| *it <= ClusterVersion::NEWEST);
         let version = known.ok_or(StateError::Newer { found: row.format, known: ClusterVersion::NEWEST.0.into() })?;
@@ -162,7 +162,7 @@ impl TryFrom<MarkRow> for Mark {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-struct MarkRow {
+struct AppliedStateRow {
     /// The [`ClusterVersion`].
     #[prost(uint32, tag = "1")]
     format: u32,
@@ -199,10 +199,10 @@ struct MarkRow {
 }
 
 fn corrupt() -> StateError {
-    StateError::Corrupt { key: MARK_KEY.to_vec() }
+    StateError::Corrupt { key: APPLIED_STATE_KEY.to_vec() }
 }
 
-pub(crate) const MARK_KEY: &[u8] = b"mark";
+pub(crate) const APPLIED_STATE_KEY: &[u8] = b"mark";
 
 #[cfg(test)]
 mod tests {
@@ -212,15 +212,15 @@ mod tests {
 
     const FORMAT: u32 = ClusterVersion::NEWEST.0 as u32;
 
-    fn read(row: Option<Bytes>) -> Result<Option<Mark>, StateError> {
+    fn read(row: Option<Bytes>) -> Result<Option<AppliedState>, StateError> {
         let store = MemStore::new();
-        store.commit(StoreBatch { ops: vec![(MARK_TABLE, MARK_KEY.into(), row)] }).unwrap();
-        Mark::read(&*store.view().unwrap())
+        store.commit(StoreBatch { ops: vec![(META_TABLE, APPLIED_STATE_KEY.into(), row)] }).unwrap();
+        AppliedState::read(&*store.view().unwrap())
     }
 
     #[test]
-    fn a_mark_round_trips() {
-        let mark = Mark {
+    fn an_applied_state_round_trips() {
+        let applied = AppliedState {
             version: ClusterVersion::NEWEST,
             position: Position::new(3, 9),
             config: Arc::new(Configuration::of([NodeId(10), NodeId(20)])),
@@ -234,20 +234,21 @@ mod tests {
             is_fenced: true,
             chain: 5,
         };
-        assert_eq!(read(mark.row().2), Ok(Some(mark)));
+        assert_eq!(read(applied.row().2), Ok(Some(applied)));
         assert_eq!(read(None), Ok(None));
     }
 
     #[test]
-    fn a_mark_of_an_older_format_is_refused() {
-        let older = MarkRow { format: u32::from(ClusterVersion::OLDEST.0) - 1, ..MarkRow::default() }.encode_to_vec();
-        assert_eq!(check_format(MARK_TABLE, MARK_KEY, &older), Err(OlderFormat));
+    fn an_applied_state_of_an_older_format_is_refused() {
+        let older = AppliedStateRow { format: u32::from(ClusterVersion::OLDEST.0) - 1, ..AppliedStateRow::default() }
+            .encode_to_vec();
+        assert_eq!(check_format(META_TABLE, APPLIED_STATE_KEY, &older), Err(OlderFormat));
         assert_eq!(read(Some(older.into())), Err(OlderFormat.into()));
     }
 
     #[test]
-    fn a_newer_or_damaged_mark_is_rejected() {
-        let newer = MarkRow { format: FORMAT + 1, ..MarkRow::default() }.encode_to_vec();
+    fn a_newer_or_corrupt_applied_state_is_rejected() {
+        let newer = AppliedStateRow { format: FORMAT + 1, ..AppliedStateRow::default() }.encode_to_vec();
         assert_eq!(read(Some(newer.into())), Err(StateError::Newer { found: FORMAT + 1, known: FORMAT }));
         assert_eq!(read(Some(Bytes::from_static(b"\xff"))), Err(corrupt()));
     }

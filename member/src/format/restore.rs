@@ -21,7 +21,7 @@ use bytes::Bytes;
 use triune_consensus::Configuration;
 use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 
-use super::applied_state::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
+use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, SESSION_TABLE};
 use crate::error::StateError;
 use crate::rewind::PendingRewind;
 
@@ -40,8 +40,8 @@ pub struct Rewind {
 /// # Errors
 /// If the store fails, or the rows have no mark.
 pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
-    let mark = Mark::read(&*store.view()?)?.ok_or_else(missing_mark)?;
-    Ok(store.commit(StoreBatch { ops: vec![Mark { config: voters.into(), ..mark }.row()] })?)
+    let applied = AppliedState::read(&*store.view()?)?.ok_or_else(missing_applied_state)?;
+    Ok(store.commit(StoreBatch { ops: vec![AppliedState { config: voters.into(), ..applied }.row()] })?)
 }
 
 /// Returns the changes that remove the old cluster's members, alarms, sessions and configuration from a group's rows.
@@ -51,15 +51,15 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// # Errors
 /// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
-    let Mark { version, position, stamp_ms, day_offset_ms, rewind: earlier, .. } =
-        Mark::read(view)?.unwrap_or_default();
+    let AppliedState { version, position, stamp_ms, day_offset_ms, rewind: earlier, .. } =
+        AppliedState::read(view)?.unwrap_or_default();
     // With Multi-Paxos, a group can have a leader and still no entry. It needs a mark too, or its numbers would not jump.
     let index = index.unwrap_or(position.index.0.max(1));
     if index == 0 {
-        return Err(missing_mark());
+        return Err(missing_applied_state());
     }
     let mut batch = StoreBatch::default();
-    for table in [MARK_TABLE, SESSION_TABLE] {
+    for table in [META_TABLE, SESSION_TABLE] {
         view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {
             batch.ops.push((table, Bytes::copy_from_slice(key), None));
             true
@@ -73,10 +73,12 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
         is_promotion: rewind.is_promotion,
         is_forced: earlier.is_some_and(|earlier| earlier.is_forced),
     });
-    batch.ops.push(Mark { version, position, stamp_ms, day_offset_ms, rewind, ..Mark::default() }.row());
+    batch
+        .ops
+        .push(AppliedState { version, position, stamp_ms, day_offset_ms, rewind, ..AppliedState::default() }.row());
     Ok(batch)
 }
 
-fn missing_mark() -> StateError {
-    StateError::Corrupt { key: MARK_KEY.to_vec() }
+fn missing_applied_state() -> StateError {
+    StateError::Corrupt { key: APPLIED_STATE_KEY.to_vec() }
 }

@@ -335,17 +335,17 @@ mod tests {
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
-    use crate::format::applied_state::{MARK_TABLE, Mark};
+    use crate::format::applied_state::{AppliedState, META_TABLE};
 
     fn tables() -> BTreeSet<Table> {
-        [Table(1), MARK_TABLE].into()
+        [Table(1), META_TABLE].into()
     }
 
     #[test]
     fn a_row_may_hold_the_largest_request_and_its_revisions() {
         let read_row_header = |value_bytes: usize| {
             let mut piece = MAGIC.to_vec();
-            piece.put_u8(MARK_TABLE.0);
+            piece.put_u8(META_TABLE.0);
             piece.put_u32_le(16);
             piece.put_u32_le(u32::try_from(value_bytes).unwrap());
             Reader::new(tables()).push(&piece, &mut StoreBatch::default())
@@ -361,7 +361,7 @@ mod tests {
             let key = Bytes::from(format!("key{n:05}"));
             batch.ops.push((Table(1), key, Some(Bytes::from(vec![b'v'; n % 300]))));
         }
-        batch.ops.push(Mark::default().row());
+        batch.ops.push(AppliedState::default().row());
         store.commit(batch).unwrap();
         store
     }
@@ -432,8 +432,8 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_an_older_format_is_refused_at_its_mark() {
-        let older = Mark { version: crate::ClusterVersion(12), ..Mark::default() };
+    fn a_snapshot_of_an_older_format_is_refused_at_its_applied_state() {
+        let older = AppliedState { version: crate::ClusterVersion(12), ..AppliedState::default() };
         let store = MemStore::new();
         store.commit(StoreBatch { ops: vec![older.row()] }).unwrap();
         let piece = Cursor::default().next_piece(&*store.view().unwrap(), &tables()).unwrap();
@@ -445,6 +445,6 @@ mod tests {
         let store = MemStore::new();
         let written = write(&*store.view().unwrap(), &tables(), |_| Ok::<_, Infallible>(()));
         assert!(matches!(written, Err(WriteError::Blank)));
-        assert!(store.get(MARK_TABLE, b"mark").unwrap().is_none());
+        assert!(store.get(META_TABLE, b"mark").unwrap().is_none());
     }
 }

@@ -154,7 +154,7 @@ impl Topology {
         if own.is_some() && self.hosts(group) { own } else { self.heard_leaders.get(&group).copied().flatten() }
     }
 
-    /// Whether this member takes the group's writes and reads. Any member takes questions for its leader.
+    /// Whether this member takes the group's writes and reads. Any member takes requests for its leader.
     pub fn hosts(&self, group: GroupId) -> bool {
         !is_data_group(group) || self.hosted.contains(&group)
     }

@@ -321,7 +321,7 @@ mod tests {
     use triune_transport::Nanos;
 
     use super::*;
-    use crate::format::applied_state::Mark;
+    use crate::format::applied_state::AppliedState;
 
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
@@ -427,7 +427,7 @@ mod tests {
         let shared: Arc<dyn triune_storage::OrderedStore> =
             super::super::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE)
                 .unwrap();
-        let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
+        let row = AppliedState { position: mark.position, config: mark.config.into(), ..AppliedState::default() }.row();
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);
         let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();

@@ -20,8 +20,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderState, Notice, Op, Origin,
-    Outcome, Query, Question, Reply, Setup, Step, id_of,
+    Branch, Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderRequest, LeaderState,
+    Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
 };
 
 /// Collects the effects of all stores until the group executes them.
@@ -118,7 +118,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
     fn end(&mut self, outbox: &mut Outbox);
-    fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes>;
+    fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes>;
     /// Calls `LeaderState::tick` if it is due.
     fn tick(&mut self, outbox: &mut Outbox);
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op>;
@@ -259,9 +259,9 @@ impl<E: LeaderState> Instance for E {
         outbox.run(|cx| LeaderState::end(self, cx));
     }
 
-    fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
+    fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes> {
         // A question that does not decode may come from a newer version, which a later leader has.
-        let Some(request) = question.decode::<E>() else { return LeaderReply::Retry };
+        let Some(request) = request.get::<E>() else { return LeaderReply::Retry };
         match outbox.run(|cx| LeaderState::request(self, cx, request)) {
             LeaderReply::Now(response) => LeaderReply::Now(response.encode_to_vec().into()),
             LeaderReply::Retry => LeaderReply::Retry,

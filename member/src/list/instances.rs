@@ -22,8 +22,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, Input, LeaderReply, Notice, Op, Origin, Outcome, Query, Question,
-    Reply, Setup, id_of,
+    Branch, Context, Deferrable, Engine, Failure, Input, LeaderReply, LeaderRequest, Notice, Op, Origin, Outcome,
+    Query, Reply, Setup, id_of,
 };
 use crate::users::UserStore;
 
@@ -272,8 +272,8 @@ impl Stores {
         }
     }
 
-    pub(crate) fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
-        self.find_mut(question.store).map_or(LeaderReply::Retry, |store| store.request(outbox, question))
+    pub(crate) fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes> {
+        self.find_mut(request.store).map_or(LeaderReply::Retry, |store| store.request(outbox, request))
     }
 
     pub(crate) fn tick(&mut self, outbox: &mut Outbox) {

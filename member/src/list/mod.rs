@@ -25,13 +25,13 @@ use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::accounts::Principal;
 use crate::error::Refusal;
-use crate::format::applied_state::{MARK_TABLE, SESSION_TABLE};
+use crate::format::applied_state::{META_TABLE, SESSION_TABLE};
 use crate::format::command::{
     CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
 };
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
-use crate::store::{LeaderState, Op, Ops, Query, Question, Reply};
+use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply};
 use crate::system::SystemStore;
 use crate::users::UserStore;
 
@@ -88,7 +88,7 @@ impl StoreList {
 
     /// Returns every table that can hold a part of a group's state.
     pub fn state_tables(&self) -> BTreeSet<Table> {
-        self.constants().flat_map(|constants| constants.tables).copied().chain([MARK_TABLE, SESSION_TABLE]).collect()
+        self.constants().flat_map(|constants| constants.tables).copied().chain([META_TABLE, SESSION_TABLE]).collect()
     }
 
     /// Like [`Self::state_tables`], with those that a state file keeps for itself.
@@ -224,9 +224,9 @@ impl StoreList {
         Ok(fields)
     }
 
-    /// Decodes the leader's response to `question`.
-    pub(crate) fn reply(&self, question: &Question, response: Bytes) -> Result<Reply, Refusal> {
-        self.kind(question.store)?.decode_response(response).ok_or(Refusal::Unknown)
+    /// Decodes the leader's response to `request`.
+    pub(crate) fn reply(&self, request: &LeaderRequest, response: Bytes) -> Result<Reply, Refusal> {
+        self.kind(request.store)?.decode_response(response).ok_or(Refusal::Unknown)
     }
 
     /// Whether a store has reached its own size limit over these groups, according to `Engine::is_full`.

@@ -12,14 +12,14 @@ use triune_transport::GroupId;
 use super::StoreList;
 use super::instances::LoadedStores;
 use crate::error::StateError;
-use crate::format::applied_state::{Mark, SESSION_TABLE};
+use crate::format::applied_state::{AppliedState, SESSION_TABLE};
 use crate::ids::{FIRST_GROUP, is_data_group};
 
 /// Everything that a group's rows hold.
 #[derive(Debug)]
 pub struct StoredState {
     /// How far the log is applied, and the configuration there.
-    pub(crate) mark: Mark,
+    pub(crate) applied: AppliedState,
     /// Which commands of each member are applied, so that duplicates are discarded.
     pub(crate) sessions: SessionTable,
     pub(crate) stores: LoadedStores,
@@ -32,7 +32,7 @@ impl StoredState {
     /// If a row cannot be read, or the rows are not the state after one index.
     pub fn read(list: &StoreList, group: GroupId, rows: Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let view = rows.view()?;
-        let mark = Mark::read(&*view)?.unwrap_or_default();
+        let applied = AppliedState::read(&*view)?.unwrap_or_default();
         let mut sessions = Vec::new();
         view.scan(SESSION_TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
             sessions.push((key.to_vec(), value.to_vec()));
@@ -50,6 +50,6 @@ impl StoredState {
             }
         });
         let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
-        Ok(Self { mark, sessions, stores })
+        Ok(Self { applied, sessions, stores })
     }
 }

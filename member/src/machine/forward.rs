@@ -1,4 +1,4 @@
-//! Messages between members outside the consensus protocol: commands and questions for a leader, and their answers.
+//! Messages between members outside the consensus protocol: commands and requests for a leader, and their answers.
 //!
 //! A *command* is a write for the log. A *question* is a store's request that only the leader can answer. A *data
 //! group* has replicas on only some members, and *gossip* tells the others about it. A member is named by its *disk*
@@ -24,7 +24,7 @@ use crate::format::command::{Command, ControlOp, Envelope};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::placement::Transferred;
-use crate::store::Question;
+use crate::store::LeaderRequest;
 use crate::version::ClusterVersion;
 
 /// A message from one member to another. The frame's header names the group that it concerns.
@@ -34,8 +34,8 @@ pub(crate) enum Forward {
     Propose(Vec<Command>),
     /// These copies of the receiver's commands were not logged.
     Rejected(Vec<(CommandId, Rejection)>),
-    /// A question that only the leader can answer. The sender chooses `req`, and the response repeats it.
-    Question { req: u64, question: Question },
+    /// A request that only the leader can answer. The sender chooses `req`, and the response repeats it.
+    LeaderRequest { req: u64, request: LeaderRequest },
     /// The leader's response. `None` means that the question must be repeated, possibly to another leader.
     Response { req: u64, response: Option<Bytes> },
     /// A committed entry has replaced the receiver's disk.
@@ -194,11 +194,11 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
                 buf.put_u8(u8::from(*why == Rejection::Busy));
             }
         }
-        Forward::Question { req, question } => {
-            header(&mut buf, QUESTION, group);
+        Forward::LeaderRequest { req, request } => {
+            header(&mut buf, LEADER_REQUEST, group);
             buf.put_u64_le(*req);
-            buf.put_u32_le(question.store);
-            put_bytes(&mut buf, &question.body);
+            buf.put_u32_le(request.store);
+            put_bytes(&mut buf, &request.body);
         }
         Forward::Response { req, response } => {
             header(&mut buf, RESPONSE, group);
@@ -235,10 +235,10 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
     let message = match kind {
         PROPOSE => Forward::Propose(take_all(frame, |frame| take_command(frame, stores))?),
         REJECTED => Forward::Rejected(take_all(frame, take_rejection)?),
-        QUESTION => {
+        LEADER_REQUEST => {
             let req = frame.try_get_u64_le().ok()?;
             let store = frame.try_get_u32_le().ok()?;
-            Forward::Question { req, question: Question { store, body: take_bytes(&mut frame)? } }
+            Forward::LeaderRequest { req, request: LeaderRequest { store, body: take_bytes(&mut frame)? } }
         }
         RESPONSE => {
             let req = frame.try_get_u64_le().ok()?;
@@ -314,7 +314,7 @@ const REPLACED: u16 = 5;
 const REMOVED: u16 = 6;
 const LEADERLESS: u16 = 7;
 const REJECTED: u16 = 8;
-const QUESTION: u16 = 9;
+const LEADER_REQUEST: u16 = 9;
 const RESPONSE: u16 = 10;
 const VERSION: u16 = 17;
 const LEADER_GOSSIP: u16 = 18;
@@ -358,7 +358,7 @@ mod tests {
                     uptime_ns: 3,
                     delay_ns: 4,
                     condition: 2,
-                    accused_disk: Some(5),
+                    suspect_disk: Some(5),
                     breaks: 6,
                 },
                 availability: Availability {
@@ -387,7 +387,7 @@ mod tests {
             Forward::Offer(command.clone()),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
-            Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },
+            Forward::LeaderRequest { req: 1, request: LeaderRequest { store: 32, body: "body".into() } },
             Forward::Response { req: 2, response: None },
             Forward::Response { req: 2, response: Some(Bytes::new()) },
         ]

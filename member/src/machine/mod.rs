@@ -118,7 +118,8 @@ impl Member {
         let stored = read_global_groups(&config)?;
         let groups = stored.len() as u32;
         // The latest time that a leader has stamped on an applied entry. The member's clock must not start behind it.
-        let last_time = stored.iter().map(|group| group.mark.time()).max_by_key(|time| time.log_ms).unwrap_or_default();
+        let last_time =
+            stored.iter().map(|group| group.applied.time()).max_by_key(|time| time.log_ms).unwrap_or_default();
         let stamp_ms = last_time.log_ms;
         let frontend = Frontend::new(frontend_config(&config, groups));
         let MemberConfig {
@@ -137,7 +138,7 @@ impl Member {
             stores: stores.clone(),
         };
         for group in &stored {
-            local.require(group.mark.version).map_err(MemberError::Settings)?;
+            local.require(group.applied.version).map_err(MemberError::Settings)?;
         }
         let Config { election_min, .. } = first.replica;
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min };
@@ -331,7 +332,7 @@ impl Member {
 
     /// Returns the last position applied.
     pub fn position(&self) -> Position {
-        self.state.first().mark.position
+        self.state.first().applied.position
     }
 
     /// Returns the digest, which is equal on all members at equal position.
@@ -356,7 +357,7 @@ impl Member {
 
     /// Returns the applied configuration, which the member table corresponds to.
     pub fn configuration(&self) -> &Configuration {
-        &self.state.first().mark.config
+        &self.state.first().applied.config
     }
 
     /// Returns the placement table.
@@ -366,13 +367,13 @@ impl Member {
 
     /// Returns the position and the digest of every other group that has a replica here.
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, Position, u64)> {
-        self.state.groups.values().skip(1).map(|group| (group.id, group.mark.position, group.digest()))
+        self.state.groups.values().skip(1).map(|group| (group.id, group.applied.position, group.digest()))
     }
 
     /// Returns the position and the applied configuration of every data group that has a replica here.
     pub fn data_configurations(&self) -> impl Iterator<Item = (GroupId, Position, &Configuration)> {
         let groups = self.state.groups.values().filter(|group| is_data_group(group.id));
-        groups.map(|group| (group.id, group.mark.position, &*group.mark.config))
+        groups.map(|group| (group.id, group.applied.position, &*group.applied.config))
     }
 
     /// Returns the replica's view.
@@ -463,8 +464,8 @@ fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberE
         let stored = StoredState::read(&config.stores, group, Arc::clone(rows));
         let mut stored = stored.map_err(|source| MemberError::State { group, source })?;
         // No log entry records the founding configuration.
-        if stored.mark.position == Position::ZERO {
-            stored.mark.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
+        if stored.applied.position == Position::ZERO {
+            stored.applied.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
         }
         groups.push(stored);
     }
@@ -561,7 +562,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
             state.stop_unless_understood(version);
         }
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
-        Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
+        Forward::LeaderRequest { req, request } => turn.push_lane(group, ToLane::LeaderRequest { from, req, request }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
         Forward::Status(status) => turn.queues.replicator.push_back(ToReplicator::PeerStatus(from, status)),
         Forward::LeaderGossip(gossip) => turn.queues.frontend.push_back(ToFrontend::LeaderGossip(group, from, gossip)),
@@ -606,7 +607,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
                 (SnapshotEvent::Installed(mark), Some(state)) => {
                     // The snapshot says how much of group 0 a leader must have applied before it changes this group's
                     // voters. The replica must know that before it can lead with this state.
-                    turn.push_replica(group, ToReplica::TableIndexMin(state.mark.table_index_min));
+                    turn.push_replica(group, ToReplica::TableIndexMin(state.applied.table_index_min));
                     turn.push_group(group, ToGroup::Installed { mark: mark.clone(), state });
                 }
                 (SnapshotEvent::Installed(_), None) => return state.fail(Fatal::Storage),

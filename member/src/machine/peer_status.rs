@@ -69,7 +69,7 @@ pub(crate) struct HealthReport {
     pub(crate) condition: i32,
     /// The member whose links the sender finds unreliable. See `replicator/ouster.rs`.
     #[prost(fixed64, optional, tag = "6")]
-    pub(crate) accused_disk: Option<u64>,
+    pub(crate) suspect_disk: Option<u64>,
     /// How often the receiver's link to the sender has ended.
     #[prost(uint32, tag = "7")]
     pub(crate) breaks: u32,
@@ -104,7 +104,7 @@ impl HealthReport {
         Nanos(self.uptime_ns)
     }
 
-    pub(crate) fn accused(&self) -> Option<NodeId> {
-        self.accused_disk.map(NodeId)
+    pub(crate) fn suspect(&self) -> Option<NodeId> {
+        self.suspect_disk.map(NodeId)
     }
 }

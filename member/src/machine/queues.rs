@@ -44,7 +44,7 @@ use crate::ids::{CommandId, Ticket};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;
 use crate::placement::{Placement, Transferred};
-use crate::store::{Input, Op, Query, Question};
+use crate::store::{Input, LeaderRequest, Op, Query};
 use crate::system::MemberRecord;
 use crate::time::{Report, Time};
 use crate::version::ClusterVersion;
@@ -476,11 +476,11 @@ pub(super) enum ToLane {
         id: ReadId,
         outcome: Result<Index, ReadError>,
     },
-    /// A peer's question to the leader.
-    Question {
+    /// A peer's request to the leader.
+    LeaderRequest {
         from: NodeId,
         req: u64,
-        question: Question,
+        request: LeaderRequest,
     },
     /// The leader's response. `None` means that the question must be repeated.
     Response {
@@ -525,8 +525,8 @@ pub(super) struct Read {
 pub(super) enum ReadKind {
     /// A store's query, with the user whose rights it needs.
     Query(Query, Option<Principal>),
-    /// A question to the leader.
-    Question(Question),
+    /// A request to the leader.
+    LeaderRequest(LeaderRequest),
     /// A read of nothing. Its answer shows that the read index is applied.
     Health,
     Digest,

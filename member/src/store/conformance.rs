@@ -18,7 +18,7 @@ use triune_storage::{Index, MemStore, OrderedStore, Position, StoreBatch};
 use triune_transport::Nanos;
 
 use super::engine::{Branch, Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
-use crate::format::applied_state::{MARK_TABLE, Mark};
+use crate::format::applied_state::{AppliedState, META_TABLE};
 use crate::format::command::{Body, Command, Envelope, take_field};
 use crate::ids::{CommandId, RequestId, Ticket};
 use crate::rng::Rng;
@@ -145,7 +145,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         let mut batch = StoreBatch::default();
         self.store.take_rows(upto, &mut batch);
         assert!(batch.ops.iter().all(|(table, ..)| E::TABLES.contains(table)), "a row is outside the store's tables");
-        batch.ops.push(Mark { position: Position::new(1, upto.0), ..Mark::default() }.row());
+        batch.ops.push(AppliedState { position: Position::new(1, upto.0), ..AppliedState::default() }.row());
         self.refused = std::mem::take(&mut self.refused).followed_by(batch);
         if has_room {
             self.rows.commit(std::mem::take(&mut self.refused)).unwrap();
@@ -161,7 +161,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn snapshot(&mut self, upto: Index) -> StoreBatch {
         self.flush(upto, true);
         let mut ops = Vec::new();
-        for table in E::TABLES.iter().copied().chain([MARK_TABLE]) {
+        for table in E::TABLES.iter().copied().chain([META_TABLE]) {
             let mut copy = |key: &[u8], row: &[u8]| {
                 ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(row))));
                 true

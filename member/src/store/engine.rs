@@ -264,7 +264,7 @@ pub trait Groups<E: Engine> {
 /// What only a group's leader holds of a store, such as lease clocks. It starts blank in every term.
 #[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub trait LeaderState: Engine {
-    /// A question that only the leader can answer. It may arrive more than once.
+    /// A request that only the leader can answer. It may arrive more than once.
     type Request: prost::Message + Default;
     /// The leader's answer. A store without questions uses any type that fits here, and `()` as its `Request`.
     type Response: prost::Message + Default + Into<Self::Answer>;

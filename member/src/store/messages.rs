@@ -8,7 +8,6 @@ use std::fmt;
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_transport::Nanos;
 
 use super::engine::{Engine, LeaderState, Operation, Space, Weight};
 use crate::accounts::Principal;
@@ -151,34 +150,21 @@ impl Query {
     }
 }
 
-/// A question to any store that only its leader can answer.
+/// An encoded request to any store that only the group's leader can answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderRequest {
-    pub(crate) question: Question,
-    pub(crate) wait_max: Nanos,
+    pub(crate) store: u32,
+    pub(crate) body: Bytes,
 }
 
 impl LeaderRequest {
     /// Addresses `request` to the store `E`.
     pub(crate) fn new<E: LeaderState>(request: &E::Request) -> Self {
-        Self { question: Question { store: id_of::<E>(), body: request.encode_to_vec().into() }, wait_max: E::WAIT_MAX }
+        Self { store: id_of::<E>(), body: request.encode_to_vec().into() }
     }
 
-    /// Decodes a copy. Returns `None` for a question to another store.
+    /// Decodes a copy. Returns `None` if the request is malformed, or for another store.
     pub fn get<E: LeaderState>(&self) -> Option<E::Request> {
-        self.question.decode::<E>()
-    }
-}
-
-/// A [`LeaderRequest`] as it travels between members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Question {
-    pub(crate) store: u32,
-    pub(crate) body: Bytes,
-}
-
-impl Question {
-    pub(crate) fn decode<E: LeaderState>(&self) -> Option<E::Request> {
         if self.store == id_of::<E>() { E::Request::decode(self.body.clone()).ok() } else { None }
     }
 }

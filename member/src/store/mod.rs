@@ -20,8 +20,8 @@ pub use self::engine::{
     Branch, Context, Deferrable, Effect, Engine, Failure, Groups, Job, LeaderReply, LeaderState, Notice, Operation,
     Origin, Outcome, Setup, Space, Step, Weight,
 };
+pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
-pub(crate) use self::messages::{Question, id_of};
 pub use self::plain::{Plain, PlainAnswer, PlainOp, PlainStore, RowTooLarge, Rows};
 pub use crate::error::{OlderFormat, StateError};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};

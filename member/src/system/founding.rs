@@ -16,7 +16,7 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 use super::placement::placement_row;
 use super::tables::{PARENT_KEY, System};
 use crate::error::StateError;
-use crate::format::applied_state::MARK_TABLE;
+use crate::format::applied_state::META_TABLE;
 use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};
 
 /// One founder's part of a backup.
@@ -64,7 +64,7 @@ pub fn reserve(first: &dyn OrderedStore, data_groups: impl Iterator<Item = Group
 /// # Errors
 /// If the store fails.
 pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), StateError> {
-    let row = (MARK_TABLE, PARENT_KEY.into(), Some(parent.0.to_be_bytes().to_vec().into()));
+    let row = (META_TABLE, PARENT_KEY.into(), Some(parent.0.to_be_bytes().to_vec().into()));
     Ok(first.commit(StoreBatch { ops: vec![row] })?)
 }
 

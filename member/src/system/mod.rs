@@ -31,7 +31,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use crate::accounts::Account;
 use crate::error::{Refusal, StateError};
-use crate::format::applied_state::MARK_TABLE;
+use crate::format::applied_state::META_TABLE;
 use crate::ids::Ticket;
 use crate::rng::mix;
 use crate::status::{AlarmKind, Status};
@@ -95,7 +95,7 @@ impl Engine for SystemStore {
     type Stored = System;
 
     // The system tables share this table with the group's *mark*, the row that says how far its log is applied.
-    const TABLES: &'static [Table] = &[MARK_TABLE];
+    const TABLES: &'static [Table] = &[META_TABLE];
     const IN_EVERY_GROUP: bool = false;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<System, StateError> {

@@ -19,7 +19,7 @@ use triune_transport::{GroupId, NodeId};
 use super::reconcile::goal_of_groups;
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
 use crate::error::Refusal;
-use crate::format::applied_state::MARK_TABLE;
+use crate::format::applied_state::META_TABLE;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, VOTERS_MAX, is_data_group};
 
@@ -126,5 +126,5 @@ impl System {
 
 /// Encodes a group's row for group 0's state file.
 pub(super) fn placement_row(group: GroupId, row: &Row) -> (Table, Bytes, Option<Bytes>) {
-    (MARK_TABLE, [PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()))
+    (META_TABLE, [PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()))
 }

@@ -20,7 +20,7 @@ use triune_transport::{GroupId, NodeId};
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
 use crate::error::{Refusal, StateError};
-use crate::format::applied_state::{MARK_KEY, MARK_TABLE, Mark};
+use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE};
 use crate::placement::{Pace, Placement, Row, is_data_group};
 use crate::rng::mix;
 use crate::status::AlarmKind;
@@ -90,10 +90,10 @@ pub struct System {
 impl System {
     /// Reads the tables. A blank store gives blank tables.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
-        let mut system = Self { config: Mark::read(view)?.unwrap_or_default().config, ..Self::default() };
+        let mut system = Self { config: AppliedState::read(view)?.unwrap_or_default().config, ..Self::default() };
         let mut damaged = None;
-        view.scan(MARK_TABLE, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-            if key != MARK_KEY {
+        view.scan(META_TABLE, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+            if key != APPLIED_STATE_KEY {
                 damaged = system.load_row(key, value).err();
             }
             damaged.is_none()
@@ -140,7 +140,7 @@ impl System {
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
-        batch.ops.extend(std::mem::take(&mut self.dirty).into_iter().map(|(key, row)| (MARK_TABLE, key, row)));
+        batch.ops.extend(std::mem::take(&mut self.dirty).into_iter().map(|(key, row)| (META_TABLE, key, row)));
     }
 
     /// The record of the member whose disk this is.

@@ -439,7 +439,7 @@ fn alarms_are_cleared_by_member_and_kind() {
 #[test]
 fn a_damaged_row_is_found() {
     let store = MemStore::new();
-    let ops = vec![(MARK_TABLE, member_key(1), Some(Bytes::from_static(b"\xff")))];
+    let ops = vec![(META_TABLE, member_key(1), Some(Bytes::from_static(b"\xff")))];
     store.commit(StoreBatch { ops }).unwrap();
     let view = store.view().unwrap();
     assert_eq!(member_table(&*view), Err(StateError::Corrupt { key: member_key(1).to_vec() }));

@@ -328,15 +328,15 @@ fn break_link(c: &mut Cluster, at: usize, peer: usize) {
 fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     for protocol in PROTOCOLS {
         let (mut c, sick) = cluster(protocol, 1);
-        let [accuser, witness] = [1, 2].map(|offset| (sick + offset) % 3);
+        let [reporter, witness] = [1, 2].map(|offset| (sick + offset) % 3);
         for step in 0..18 {
-            break_link(&mut c, accuser, sick);
+            break_link(&mut c, reporter, sick);
             if step == 3 {
                 break_link(&mut c, witness, sick);
             }
             c.run_for(Nanos::from_millis(100));
         }
-        assert_eq!(groups_led(&c, accuser) + groups_led(&c, witness), 1, "{protocol:?}");
+        assert_eq!(groups_led(&c, reporter) + groups_led(&c, witness), 1, "{protocol:?}");
     }
 }
 
@@ -345,13 +345,13 @@ fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
 fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
     for protocol in PROTOCOLS {
         let (mut c, sick) = cluster(protocol, 1);
-        let [accuser, witness] = [1, 2].map(|offset| (sick + offset) % 3);
+        let [reporter, witness] = [1, 2].map(|offset| (sick + offset) % 3);
         break_link(&mut c, sick, witness);
         for _ in 0..20 {
-            break_link(&mut c, sick, accuser);
+            break_link(&mut c, sick, reporter);
             c.run_for(Nanos::from_millis(100));
         }
-        assert_eq!(groups_led(&c, accuser) + groups_led(&c, witness), 1, "{protocol:?}");
+        assert_eq!(groups_led(&c, reporter) + groups_led(&c, witness), 1, "{protocol:?}");
     }
 }
 
@@ -459,7 +459,7 @@ fn a_member_with_a_full_disk_does_not_replace_an_ousted_leader() {
     }
 }
 
-/// The others already accuse the follower when the leader's links begin to fail.
+/// The others already suspect the follower when the leader's links begin to fail.
 #[test]
 fn a_follower_that_has_just_stopped_does_not_shield_a_leader_with_bad_links() {
     let mut c = Cluster::new(5);

@@ -12,7 +12,7 @@ use triune_sim::{Counters, Rng};
 use triune_storage::{Disk as _, Fate, MemDisk, MemStore, OrderedStore, StoreBatch, Table};
 
 use super::*;
-use crate::format::applied_state::{MARK_TABLE, Mark};
+use crate::format::applied_state::{AppliedState, META_TABLE};
 
 type Store = SegmentStore<Arc<dyn OrderedStore>>;
 type Entry = Box<dyn Fn(&mut Queue)>;
@@ -26,7 +26,7 @@ fn no_rows() -> Arc<dyn OrderedStore> {
 
 fn tables() -> BTreeSet<Table> {
     use tables::{CLEANUPS, ORDER, PRODUCERS, TIMES, TOTALS};
-    [TOTALS, tables::TOPICS, tables::PARTITIONS, PRODUCERS, TIMES, RECORDS, CLEANUPS, ORDER, MARK_TABLE].into()
+    [TOTALS, tables::TOPICS, tables::PARTITIONS, PRODUCERS, TIMES, RECORDS, CLEANUPS, ORDER, META_TABLE].into()
 }
 
 struct Replica {
@@ -48,7 +48,7 @@ impl Replica {
     }
 
     fn flush(&mut self) {
-        let mut rows = StoreBatch { ops: vec![Mark::default().row()] };
+        let mut rows = StoreBatch { ops: vec![AppliedState::default().row()] };
         self.queue.take_rows(&mut rows);
         self.queue.sweep(&mut rows).unwrap();
         self.store.commit(rows).unwrap();

@@ -9,7 +9,7 @@ use triune_storage::{
 };
 
 use super::*;
-use crate::format::applied_state::Mark;
+use crate::format::applied_state::AppliedState;
 use crate::host::group_stores::GroupStores;
 use crate::host::snapshot_receiver::{COMMIT_BYTES, PAUSE, STALL_MAX};
 use crate::host::snapshot_sender::IDLE_MAX;
@@ -101,7 +101,7 @@ fn stores(topics: u64, bytes: usize) -> (StateFiles, MemDisk) {
     let memory = MemDisk::new();
     let disk: Arc<dyn Disk> = Arc::new(memory.clone());
     let files = StateFiles::open(&disk, &list(), 1).unwrap();
-    let ops = (0..topics).map(|topic| chunk(topic, bytes)).chain([Mark::default().row()]).collect();
+    let ops = (0..topics).map(|topic| chunk(topic, bytes)).chain([AppliedState::default().row()]).collect();
     files.get(FIRST_GROUP).commit(StoreBatch { ops }).unwrap();
     (files, memory)
 }

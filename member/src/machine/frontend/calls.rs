@@ -370,7 +370,7 @@ impl Frontend {
             Call::Read { query, consistency, .. } => {
                 *consistency == Consistency::Linearizable && stores.is_multiplexed(query.store)
             }
-            Call::Ask { request, .. } => stores.is_multiplexed(request.question.store),
+            Call::Ask { request, .. } => stores.is_multiplexed(request.store),
             _ => false,
         };
         let max = self.config.limits.waiting_max;
@@ -427,10 +427,10 @@ impl Frontend {
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
         self.check_can_ask()?;
         self.check_archive(now)?;
-        let LeaderRequest { question, wait_max } = request;
-        self.config.stores.require(question.store)?;
-        check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
-        let read = self.new_read(now, caller, wait_max, ReadKind::Question(question));
+        self.config.stores.require(request.store)?;
+        check_size(request.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
+        let wait_max = self.config.stores.wait_max([request.store]);
+        let read = self.new_read(now, caller, wait_max, ReadKind::LeaderRequest(request));
         let lane = self.lane(group);
         if lane.role.leads() {
             lane.reads.push(read);

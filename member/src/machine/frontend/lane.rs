@@ -166,7 +166,7 @@ impl Lane {
             self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
             self.give_up(turn, |_| true, &refusal);
             // A question is answered by the leader and not from the local state, so it can go on without a replica.
-            let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
+            let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
             self.refuse_reads(turn, local, &refusal);
         }
     }
@@ -238,10 +238,10 @@ impl Lane {
         self.refuse_reads(turn, expired, &Refusal::TimedOut);
     }
 
-    /// Gives up everything that waits for this member to apply an entry. Only the questions to the leader go on.
+    /// Gives up everything that waits for this member to apply an entry. Only the requests to the leader go on.
     pub(super) fn expire_local(&mut self, turn: &mut Turn<'_>) {
         self.expire_commands(turn, Nanos::MAX);
-        let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
+        let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
         self.refuse_reads(turn, local, &Refusal::TimedOut);
     }
 

@@ -47,7 +47,7 @@ use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
 use crate::rng::{Rng, mix};
-use crate::store::{Ops, Question};
+use crate::store::{LeaderRequest, Ops};
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
@@ -325,7 +325,7 @@ impl Frontend {
                 lane.reads.on_response(turn, &stores, lane.header, req, response);
             }
             ToLane::Retry(read) => lane.reads.push_remote(read),
-            ToLane::Question { from, req, question } => self.on_question(turn, group, (from, req), question),
+            ToLane::LeaderRequest { from, req, request } => self.on_leader_request(turn, group, (from, req), request),
             ToLane::Hosted(is_hosted) => {
                 lane.set_hosted(turn, is_hosted);
                 if !is_hosted {
@@ -367,14 +367,20 @@ impl Frontend {
         }
     }
 
-    /// Takes a peer's question to the leader. An empty response makes the peer ask again.
-    fn on_question(&mut self, turn: &mut Turn<'_>, group: GroupId, (node, req): (NodeId, u64), question: Question) {
+    /// Takes a peer's request to the leader. An empty response makes the peer ask again.
+    fn on_leader_request(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        (node, req): (NodeId, u64),
+        request: LeaderRequest,
+    ) {
         if !self.lane(group).role.leads() || self.check_can_wait().is_err() {
             return turn.send(node, group, &Forward::Response { req, response: None });
         }
         let ticket = Ticket::Peer { node, req };
         let deadline = turn.now.after(PEER_WAIT_MAX);
-        let read = Read { ticket, kind: ReadKind::Question(question), deadline, timeline: Timeline::default() };
+        let read = Read { ticket, kind: ReadKind::LeaderRequest(request), deadline, timeline: Timeline::default() };
         self.lane(group).reads.push(read);
     }
 
@@ -485,7 +491,7 @@ impl Frontend {
         if self.storage_fault.is_some() { Err(Refusal::NoLeader) } else { self.check_can_ask() }
     }
 
-    /// Fails if the member takes no further question to a leader. A stalled member still passes them on, so a client that
+    /// Fails if the member takes no further request to a leader. A stalled member still passes them on, so a client that
     /// knows no other member keeps its leases.
     fn check_can_ask(&self) -> Result<(), Refusal> {
         // A member with a full disk ignores its peers' replicas, and so loses track of the leader.

@@ -1,4 +1,4 @@
-//! A lane's linearizable reads and its questions to the leader, until the state machine or a peer answers them.
+//! A lane's linearizable reads and its requests to the leader, until the state machine or a peer answers them.
 //!
 //! ```text
 //! read, or question at the leader ─▶ batch ─ one read index for the turn ─▶ confirming ─▶ state machine
@@ -40,18 +40,18 @@ pub(super) struct Reads {
     failed: Vec<Read>,
     /// The ID of the last request for a read index.
     last_read: u64,
-    /// The questions for a leader on another member, by request number, each with the time at which it is sent next.
+    /// The requests for a leader on another member, by request number, each with the time at which it is sent next.
     /// Zero means at once.
     remote: BTreeMap<u64, (Read, Nanos)>,
     /// The request number of the last question in `remote`.
-    last_question: u64,
+    last_request: u64,
 }
 
 impl Reads {
     pub(super) fn new(group: GroupId, boot: u64) -> Self {
         // A late response to a question from before a restart must not match a new question. So the numbers start at a
         // random value, which is halved to leave room for counting.
-        Self { group, last_question: mix(boot) >> 1, ..Self::default() }
+        Self { group, last_request: mix(boot) >> 1, ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -66,10 +66,10 @@ impl Reads {
         self.batch.push(read);
     }
 
-    /// Queues a question for the leader. If that turns out to be this member, it is asked at the next tick.
+    /// Queues a request for the leader. If that turns out to be this member, it is asked at the next tick.
     pub(super) fn push_remote(&mut self, read: Read) {
-        self.last_question += 1;
-        self.remote.insert(self.last_question, (read, Nanos::ZERO));
+        self.last_request += 1;
+        self.remote.insert(self.last_request, (read, Nanos::ZERO));
     }
 
     /// Asks for the read index of this turn's batch, and sends the questions that are due.
@@ -93,12 +93,12 @@ impl Reads {
             return;
         }
         for (req, (read, send_at)) in &mut self.remote {
-            if let ReadKind::Question(question) = &read.kind
+            if let ReadKind::LeaderRequest(request) = &read.kind
                 && *send_at <= turn.now
             {
                 *send_at = turn.now.after(RESEND_FIRST);
                 read.timeline = Timeline { sent_at: Some(turn.now), ..Timeline::default() };
-                turn.send(leader, self.group, &Forward::Question { req: *req, question: question.clone() });
+                turn.send(leader, self.group, &Forward::LeaderRequest { req: *req, request: request.clone() });
             }
         }
     }
@@ -135,8 +135,8 @@ impl Reads {
             return;
         };
         let Some((read, _)) = self.remote.remove(&req) else { return };
-        if let Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), timeline, .. } = read {
-            turn.reply_timed(id, header, stores.reply(&question, response), timeline);
+        if let Read { ticket: Ticket::Call(id), kind: ReadKind::LeaderRequest(request), timeline, .. } = read {
+            turn.reply_timed(id, header, stores.reply(&request, response), timeline);
         }
     }
 

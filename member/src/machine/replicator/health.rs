@@ -37,7 +37,7 @@ use triune_consensus::{AdminOp, Index, Input};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::handover::UNTRACKED;
-use super::ouster::Accusation;
+use super::ouster::Suspicion;
 use super::peers::Peers;
 use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, Health, MemoryLevel, Output, ReplicaProgress};
@@ -80,9 +80,9 @@ pub(super) struct HealthMonitor {
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
     gives_way_on_report: bool,
     /// The peer that this member would replace as a leader.
-    pub(super) accusation: Option<Accusation>,
-    /// The end of the pause after an accusation that has left a group without a leader.
-    pub(super) no_accusation_before: Nanos,
+    pub(super) suspicion: Option<Suspicion>,
+    /// The end of the pause after a suspicion that has left a group without a leader.
+    pub(super) no_suspicion_before: Nanos,
 }
 
 /// How suitable a peer is as a leader, best first.
@@ -184,8 +184,8 @@ impl HealthMonitor {
             published_slow: Vec::new(),
             slow_at: None,
             gives_way_on_report: false,
-            accusation: None,
-            no_accusation_before: Nanos::ZERO,
+            suspicion: None,
+            no_suspicion_before: Nanos::ZERO,
         }
     }
 
@@ -194,7 +194,7 @@ impl HealthMonitor {
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
-        let campaign_at = self.accusation.as_ref().and_then(|accusation| accusation.campaign_at);
+        let campaign_at = self.suspicion.as_ref().and_then(|suspicion| suspicion.campaign_at);
         campaign_at.unwrap_or(Nanos::MAX).min(self.next_tick())
     }
 
@@ -221,9 +221,9 @@ impl HealthMonitor {
             return Vec::new();
         }
         // A second witness needs less evidence. A bad member's links rarely fail equally, or at the same moment.
-        let is_accused = |node: NodeId| self.peers.values().any(|witness| witness.accuses(node));
+        let is_suspected = |node: NodeId| self.peers.values().any(|witness| witness.suspects(node));
         let is_unreliable = |node: NodeId, peer: &Peer| {
-            (peer.is_failing && peer.trouble >= self.unit) || (peer.is_suspect() && is_accused(node))
+            (peer.is_failing && peer.trouble >= self.unit) || (peer.has_recent_trouble() && is_suspected(node))
         };
         let present = self.peers.iter().filter(|(_, peer)| !peer.is_gone(now, self.unit));
         let mut unreliable: Vec<_> = present.filter(|(node, peer)| is_unreliable(**node, peer)).collect();
@@ -231,26 +231,26 @@ impl HealthMonitor {
         unreliable.into_iter().map(|(node, _)| *node).collect()
     }
 
-    /// Whether `member`, which may be this one, accuses `accused` and could help to replace it.
-    pub(super) fn accuses(&self, member: NodeId, accused: NodeId) -> bool {
+    /// Whether `member`, which may be this one, suspects `suspect` and could help to replace it.
+    pub(super) fn suspects(&self, member: NodeId, suspect: NodeId) -> bool {
         if member == self.node {
-            self.condition != Condition::Stalled && self.accused() == Some(accused)
+            self.condition != Condition::Stalled && self.suspect() == Some(suspect)
         } else {
-            self.peers.get(&member).is_some_and(|peer| peer.accuses(accused))
+            self.peers.get(&member).is_some_and(|peer| peer.suspects(suspect))
         }
     }
 
-    fn accused(&self) -> Option<NodeId> {
-        self.accusation.as_ref().map(|accusation| accusation.peer)
+    fn suspect(&self) -> Option<NodeId> {
+        self.suspicion.as_ref().map(|suspicion| suspicion.peer)
     }
 
-    /// Returns whether the report makes an accusation that the peer's last one did not.
+    /// Returns whether the report raises a suspicion that the peer's last one did not.
     fn on_report(&mut self, now: Nanos, from: NodeId, report: HealthReport) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         // The peer was silent because it was down. That says nothing about this member's links.
         if report.uptime() < now.since(peer.echoed) {
             *peer = Peer::new(now);
-            self.accusation.take_if(|accusation| accusation.peer == from);
+            self.suspicion.take_if(|suspicion| suspicion.peer == from);
         }
         // One accident can end both directions, and must count once. So the peer's count matters again only after it
         // has answered a report from after the last break at this end.
@@ -265,7 +265,7 @@ impl HealthMonitor {
             peer.heard_at = now;
         }
         let previous = peer.report.replace(report);
-        report.accused().is_some() && report.accused() != previous.and_then(|previous| previous.accused())
+        report.suspect().is_some() && report.suspect() != previous.and_then(|previous| previous.suspect())
     }
 
     pub(super) fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
@@ -381,7 +381,7 @@ impl HealthMonitor {
     /// Rates each peer. Returns whether any rating has changed.
     fn rate_peers(&mut self, now: Nanos, statuses: &Peers) -> bool {
         let uptime = now.since(self.started_at);
-        let accused = self.accused();
+        let suspect = self.suspect();
         let mut has_changed = false;
         for (node, peer) in &mut self.peers {
             let is_short_of_memory = statuses.get(*node).is_some_and(|status| status.memory() != MemoryLevel::Ample);
@@ -390,7 +390,7 @@ impl HealthMonitor {
                 Some(report) if report.condition() >= Condition::Slow => Fitness::Unfit,
                 Some(report) if report.condition() == Condition::Recovering => Fitness::OnProbation,
                 Some(report) if has_just_started(report.uptime(), uptime) => Fitness::OnProbation,
-                Some(_) if accused == Some(*node) || is_short_of_memory => Fitness::OnProbation,
+                Some(_) if suspect == Some(*node) || is_short_of_memory => Fitness::OnProbation,
                 Some(_) => Fitness::Fit,
             };
             has_changed |= std::mem::replace(&mut peer.fitness, fitness) != fitness;
@@ -446,7 +446,7 @@ impl HealthMonitor {
             uptime_ns: now.since(self.started_at).0,
             delay_ns: self.delay.0,
             condition: self.condition.into(),
-            accused_disk: self.accused().map(|node| node.0),
+            suspect_disk: self.suspect().map(|node| node.0),
             breaks: peer.map_or(0, |peer| peer.breaks),
         }
     }
@@ -468,7 +468,7 @@ impl Replicator {
             log_change(before, self.health.status(now));
         }
         self.review_following(turn);
-        self.review_accusation(now, &voters);
+        self.review_suspicion(now, &voters);
         self.expire_statuses(now);
         self.broadcast_status(turn);
         self.publish_stuck(turn);
@@ -515,11 +515,11 @@ impl Replicator {
     }
 
     pub(super) fn on_health_report(&mut self, turn: &mut Turn<'_>, from: NodeId, report: HealthReport) {
-        let has_new_accusation = self.health.on_report(turn.now, from, report);
-        if has_new_accusation {
-            let before = self.health.accused();
-            self.review_accusation(turn.now, &self.first_voters());
-            if self.health.accused() != before {
+        let has_new_suspicion = self.health.on_report(turn.now, from, report);
+        if has_new_suspicion {
+            let before = self.health.suspect();
+            self.review_suspicion(turn.now, &self.first_voters());
+            if self.health.suspect() != before {
                 self.broadcast_status(turn);
             }
         }
@@ -647,7 +647,7 @@ impl Peer {
     }
 
     /// Whether its link fails now, or has just failed. A single break counts for about a second.
-    fn is_suspect(&self) -> bool {
+    fn has_recent_trouble(&self) -> bool {
         self.has_disconnected || self.has_new_break || self.trouble > Nanos::ZERO
     }
 
@@ -656,10 +656,10 @@ impl Peer {
         now.since(self.echoed) > percent(unit, GONE_PERCENT)
     }
 
-    /// Whether it accuses `accused`, and could help to replace it.
-    fn accuses(&self, accused: NodeId) -> bool {
+    /// Whether it suspects `suspect`, and could help to replace it.
+    fn suspects(&self, suspect: NodeId) -> bool {
         let report = self.report.filter(|report| !self.is_failing && report.condition() != Condition::Stalled);
-        report.is_some_and(|report| report.accused() == Some(accused))
+        report.is_some_and(|report| report.suspect() == Some(suspect))
     }
 
     /// The last report, unless it may be old. The time of its arrival proves nothing, because it may have waited.

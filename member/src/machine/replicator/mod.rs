@@ -260,7 +260,7 @@ impl Replicator {
         self.expire_log(turn);
         self.review_health(turn);
         self.broadcast_status_if_changed(turn);
-        self.replace_accused(turn);
+        self.replace_suspect(turn);
         self.review_placement(turn);
         self.report_followers(turn);
         self.send_rejections(turn);
@@ -638,8 +638,8 @@ impl Replicator {
         let before = std::mem::replace(&mut slot.role, state);
         slot.is_returning &= state.leads() || leader.is_none();
         slot.last_vote.on_role(turn.now, before, state);
-        if let Some(accusation) = &mut self.health.accusation {
-            accusation.on_leader(group, leader);
+        if let Some(suspicion) = &mut self.health.suspicion {
+            suspicion.on_leader(group, leader);
         }
         // What was gathered or begun under the previous leadership must not go on in another term.
         if !state.leads_in(before.epoch) {

@@ -4,20 +4,20 @@
 //! the others act by themselves, and need no message from the leader:
 //!
 //! ```text
-//! a peer's link keeps failing ─▶ accuse it ─ a quorum of a group does ─▶ drop its frames ─▶ one accuser campaigns
+//! a peer's link keeps failing ─▶ suspect it ─ a quorum of a group does ─▶ drop its frames ─▶ one witness campaigns
 //! ```
-//! `health.rs` finds the peer, and carries the *accusation* to the other members in its reports.
+//! `health.rs` finds the peer, and carries the *suspicion* to the other members in its reports.
 //!
 //! 1. Dropping a frame is always safe. Each replica keeps its promise to the old leader, so leases hold.
-//! 2. Frames are dropped only while the accusers are a quorum, so the group can go on without the accused. One bad link
+//! 2. Frames are dropped only while the witnesses are a quorum, so the group can go on without the suspect. One bad link
 //!    ousts nobody.
-//! 3. They are dropped only until the group has another leader. The accused then follows as well as it can.
-//! 4. An accusation lasts a fixed time, which counts from its quorum if it has one. If the accusers could not elect a
-//!    leader, the next one waits as long again. They may need the accused, for example to repair a log.
-//! 5. A member accuses one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
+//! 3. They are dropped only until the group has another leader. The suspect then follows as well as it can.
+//! 4. A suspicion lasts a fixed time, which counts from its quorum if it has one. If the witnesses could not elect a
+//!    leader, the next one waits as long again. They may need the suspect, for example to repair a log.
+//! 5. A member suspects one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
 //!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //! 6. The promises to the old leader take a whole election timeout, so no other step waits for a tick of `health`. A
-//!    witness joins an accusation when it hears of it, and the candidate tries again at the rate of heartbeats.
+//!    witness joins a suspicion when it hears of it, and the candidate tries again at the rate of heartbeats.
 //!
 //! A member is named by its *disk* ID. In a data group, its replica has another ID.
 
@@ -32,18 +32,18 @@ use crate::machine::queues::{RoleState, Turn};
 
 /// This member's claim that the links of a peer are unreliable.
 #[derive(Debug)]
-pub(super) struct Accusation {
+pub(super) struct Suspicion {
     pub(super) peer: NodeId,
     since: Nanos,
     /// The groups that it leads, or that have had no other leader since then.
     groups: BTreeSet<GroupId>,
-    /// Since when the accusers have been a quorum of one of `groups`.
+    /// Since when the witnesses have been a quorum of one of `groups`.
     quorum_since: Option<Nanos>,
     /// When the candidates try next. It is set while there is a quorum.
     pub(super) campaign_at: Option<Nanos>,
 }
 
-impl Accusation {
+impl Suspicion {
     /// Follows a change of the group's leader (rule 3).
     pub(super) fn on_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some_and(|leader| leader != self.peer) {
@@ -51,7 +51,7 @@ impl Accusation {
         }
     }
 
-    /// Whether `other`, which is about another peer, replaces this accusation (rule 5).
+    /// Whether `other`, which is about another peer, replaces this suspicion (rule 5).
     fn yields_to(&self, other: &Self) -> bool {
         self.quorum_since.is_none() && other.groups.len() > self.groups.len()
     }
@@ -76,49 +76,49 @@ impl LastVote {
 }
 
 impl Replicator {
-    /// Begins or ends an accusation, and looks for its quorum. It runs at each tick of `health`, and when a peer's
-    /// accusation changes. `voters` are those of group 0.
-    pub(super) fn review_accusation(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {
-        let duration = Nanos(ACCUSATION_UNITS * self.health.unit.0);
-        let ended = self.health.accusation.take_if(|it| now.since(it.quorum_since.unwrap_or(it.since)) >= duration);
+    /// Begins or ends a suspicion, and looks for its quorum. It runs at each tick of `health`, and when a peer's
+    /// suspicion changes. `voters` are those of group 0.
+    pub(super) fn review_suspicion(&mut self, now: Nanos, voters: &BTreeSet<NodeId>) {
+        let duration = Nanos(SUSPICION_UNITS * self.health.unit.0);
+        let ended = self.health.suspicion.take_if(|it| now.since(it.quorum_since.unwrap_or(it.since)) >= duration);
         if ended.is_some_and(|it| it.quorum_since.is_some()) {
-            self.health.no_accusation_before = now.after(duration);
+            self.health.no_suspicion_before = now.after(duration);
         }
-        if now >= self.health.no_accusation_before
-            && let Some(new) = self.best_accusation(now, voters)
+        if now >= self.health.no_suspicion_before
+            && let Some(new) = self.best_suspicion(now, voters)
         {
-            self.accuse(new);
+            self.adopt_suspicion(new);
         }
 
-        let has_quorum = self.health.accusation.as_ref().is_some_and(|accusation| {
-            accusation.groups.iter().any(|group| self.accusing_quorum(*group, accusation.peer).is_some())
+        let has_quorum = self.health.suspicion.as_ref().is_some_and(|suspicion| {
+            suspicion.groups.iter().any(|group| self.suspecting_quorum(*group, suspicion.peer).is_some())
         });
         // The first campaign leaves time for the other witnesses to join, so that all pick the same candidate.
         let first_campaign_at = now.after(self.factory.config.heartbeat);
-        if let Some(accusation) = &mut self.health.accusation {
-            accusation.quorum_since = has_quorum.then_some(accusation.quorum_since.unwrap_or(now));
-            accusation.campaign_at = has_quorum.then_some(accusation.campaign_at.unwrap_or(first_campaign_at));
+        if let Some(suspicion) = &mut self.health.suspicion {
+            suspicion.quorum_since = has_quorum.then_some(suspicion.quorum_since.unwrap_or(now));
+            suspicion.campaign_at = has_quorum.then_some(suspicion.campaign_at.unwrap_or(first_campaign_at));
         }
     }
 
-    /// Drives the elections in the groups whose accusers are a quorum, if that is due.
-    pub(super) fn replace_accused(&mut self, turn: &mut Turn<'_>) {
+    /// Drives the elections in the groups whose witnesses are a quorum, if that is due.
+    pub(super) fn replace_suspect(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        let is_due = |accusation: &&mut Accusation| accusation.campaign_at.is_some_and(|at| now >= at);
-        let Some(accusation) = self.health.accusation.as_mut().filter(is_due) else { return };
-        accusation.campaign_at = Some(now.after(self.factory.config.heartbeat));
-        let accused = accusation.peer;
-        let groups = accusation.groups.clone();
+        let is_due = |suspicion: &&mut Suspicion| suspicion.campaign_at.is_some_and(|at| now >= at);
+        let Some(suspicion) = self.health.suspicion.as_mut().filter(is_due) else { return };
+        suspicion.campaign_at = Some(now.after(self.factory.config.heartbeat));
+        let suspect = suspicion.peer;
+        let groups = suspicion.groups.clone();
         // A member with a lowered priority first lets the timers of the others run.
-        let defers = self.factory.config.priority < u8::MAX && now.since(accusation.since) < self.health.unit;
+        let defers = self.factory.config.priority < u8::MAX && now.since(suspicion.since) < self.health.unit;
         for group in groups {
-            let Some(mut accusers) = self.accusing_quorum(group, accused) else { continue };
+            let Some(mut witnesses) = self.suspecting_quorum(group, suspect) else { continue };
             // A sleeping replica would not notice that frames are missing.
-            self.input_about(turn, group, accused, |peer| Input::Wake(Wake::Silent(peer)));
-            // The random timers can take another election timeout, and can split the vote. So all accusers pick the
+            self.input_about(turn, group, suspect, |peer| Input::Wake(Wake::Silent(peer)));
+            // The random timers can take another election timeout, and can split the vote. So all witnesses pick the
             // same candidate, which differs from group to group.
-            accusers.retain(|disk| self.may_lead(*disk));
-            let candidate = accusers.get(group.0 as usize % accusers.len().max(1));
+            witnesses.retain(|disk| self.may_lead(*disk));
+            let candidate = witnesses.get(group.0 as usize % witnesses.len().max(1));
             if candidate == Some(&self.node) && !defers && !self.has_just_voted(now, group) {
                 self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::Campaign });
             }
@@ -127,24 +127,24 @@ impl Replicator {
 
     /// Whether the group's replica must not get the frames of the member `from`.
     pub(super) fn is_ousted(&self, group: GroupId, from: NodeId) -> bool {
-        let is_accused =
-            self.health.accusation.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
-        is_accused && self.accusing_quorum(group, from).is_some()
+        let is_suspected =
+            self.health.suspicion.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
+        is_suspected && self.suspecting_quorum(group, from).is_some()
     }
 
-    /// Makes `new` this member's accusation, unless it has one that stays (rule 5).
-    fn accuse(&mut self, new: Accusation) {
+    /// Makes `new` this member's suspicion, unless it has one that stays (rule 5).
+    fn adopt_suspicion(&mut self, new: Suspicion) {
         let peer = new.peer;
-        match &mut self.health.accusation {
-            // The accused may have won an election since, or have been given a group.
+        match &mut self.health.suspicion {
+            // The suspect may have won an election since, or have been given a group.
             Some(old) if old.peer == peer => {
                 let led = self.slots.iter().filter(|(_, slot)| slot.role.leader == Some(peer));
                 old.groups.extend(led.map(|(group, _)| *group));
             }
             Some(old) if !old.yields_to(&new) => {}
-            accusation => {
+            suspicion => {
                 tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
-                *accusation = Some(new);
+                *suspicion = Some(new);
             }
         }
     }
@@ -155,33 +155,33 @@ impl Replicator {
         self.slots.get(&group).is_some_and(|slot| slot.last_vote.is_recent(now, self.health.unit))
     }
 
-    /// The accusation that would cover most groups. Among equals, it is that of the peer with the worst link.
-    fn best_accusation(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Accusation> {
+    /// The suspicion that would cover most groups. Among equals, it is that of the peer with the worst link.
+    fn best_suspicion(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Suspicion> {
         // A member that has been removed falls silent too, but it will lead nothing.
         let is_voter = |peer: &NodeId| self.slots.keys().any(|group| self.hosts_of(*group).contains(peer));
         let peers = self.health.unreliable_peers(now, voters).into_iter().filter(is_voter);
-        peers.map(|peer| self.accusation_of(now, peer)).max_by_key(|accusation| accusation.groups.len())
+        peers.map(|peer| self.suspicion_of(now, peer)).max_by_key(|suspicion| suspicion.groups.len())
     }
 
-    fn accusation_of(&self, now: Nanos, peer: NodeId) -> Accusation {
+    fn suspicion_of(&self, now: Nanos, peer: NodeId) -> Suspicion {
         let slots = self.slots.iter().filter(|(_, slot)| slot.role.leader.is_none_or(|leader| leader == peer));
         let groups = slots.map(|(group, _)| *group).collect();
-        Accusation { peer, since: now, groups, quorum_since: None, campaign_at: None }
+        Suspicion { peer, since: now, groups, quorum_since: None, campaign_at: None }
     }
 
-    /// The disks of the group's voters that accuse `accused`. `None` unless they are a quorum (rule 2).
-    fn accusing_quorum(&self, group: GroupId, accused: NodeId) -> Option<Vec<NodeId>> {
+    /// The disks of the group's voters that suspect `suspect`. `None` unless they are a quorum (rule 2).
+    fn suspecting_quorum(&self, group: GroupId, suspect: NodeId) -> Option<Vec<NodeId>> {
         let slot = self.slots.get(&group)?;
         let config = slot.replica.view().config;
-        let accuser = |voter: NodeId| slot.aliases.disk_of(voter).filter(|disk| self.health.accuses(*disk, accused));
-        let accuses = |voter: NodeId| accuser(voter).is_some();
-        let is_quorum = config.is_election_quorum(accuses) && config.is_commit_quorum(accuses);
-        is_quorum.then(|| config.voters.iter().copied().filter_map(accuser).collect())
+        let witness = |voter: NodeId| slot.aliases.disk_of(voter).filter(|disk| self.health.suspects(*disk, suspect));
+        let suspects = |voter: NodeId| witness(voter).is_some();
+        let is_quorum = config.is_election_quorum(suspects) && config.is_commit_quorum(suspects);
+        is_quorum.then(|| config.voters.iter().copied().filter_map(witness).collect())
     }
 }
 
-/// An accusation lasts this many minimum election timeouts.
-const ACCUSATION_UNITS: u64 = 4;
+/// A suspicion lasts this many minimum election timeouts.
+const SUSPICION_UNITS: u64 = 4;
 /// A candidate that has got this member's vote has one part in this many of the minimum election timeout to win.
 const VOTE_GRACE_PARTS: u64 = 3;
 

@@ -102,7 +102,7 @@ impl AllGroups for Coordination<'_, '_> {
         }
         let own = self.state.group(group);
         // The command will carry the version of group 0.
-        let version = self.state.first().mark.version.max(own.mark.version);
+        let version = self.state.first().applied.version.max(own.applied.version);
         if op.since() <= version {
             self.turn.push_lane(group, ToLane::Propose { epoch: own.role.epoch, op });
         }
@@ -110,7 +110,7 @@ impl AllGroups for Coordination<'_, '_> {
 
     // Like `propose`, this drops an operation that is newer than the cluster version: some members could not apply it.
     fn offer(&mut self, group: GroupId, op: Op) {
-        if op.since() <= self.state.first().mark.version {
+        if op.since() <= self.state.first().applied.version {
             self.turn.push_lane(group, ToLane::Offer(op));
         }
     }

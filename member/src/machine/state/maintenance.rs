@@ -27,7 +27,7 @@ impl State {
         let first = self.first();
         status.leader = first.role.leader.map_or(0, |leader| self.member_id(leader));
         status.has_leader = first.role.leader.is_some();
-        status.applied = first.mark.position.index.0;
+        status.applied = first.applied.position.index.0;
         status.caught_up = status.has_leader && status.applied >= status.commit;
         status.digest = first.digest();
         for group in self.groups.values() {
@@ -42,7 +42,7 @@ impl State {
         for status in &mut groups {
             let group = self.group(GroupId(status.group));
             status.leader = self.member_id(NodeId(status.leader_disk));
-            status.applied = group.mark.position.index.0;
+            status.applied = group.applied.position.index.0;
             status.digest = group.digest();
         }
         turn.reply(id, self.first().header(), Ok(Reply::Groups(groups)));

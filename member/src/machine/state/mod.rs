@@ -237,7 +237,7 @@ impl State {
 
     /// The entry that is half applied.
     pub(super) fn paused_entry(&self) -> Option<(GroupId, Index)> {
-        self.paused.map(|id| (id, self.group(id).mark.position.index.next()))
+        self.paused.map(|id| (id, self.group(id).applied.position.index.next()))
     }
 
     /// Stops the member. The first reason counts.
@@ -426,8 +426,8 @@ impl State {
     fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
         let flusher = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file };
         if !self.is_mid_entry() && !flusher.is_overloaded() {
-            let mark = &self.group(id).mark;
-            turn.push_replica(id, ToReplica::Applied { upto: mark.position.index, stamp_ms: mark.stamp_ms });
+            let applied = &self.group(id).applied;
+            turn.push_replica(id, ToReplica::Applied { upto: applied.position.index, stamp_ms: applied.stamp_ms });
         }
     }
 

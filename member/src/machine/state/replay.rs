@@ -60,7 +60,7 @@ impl Replay {
 
     /// Returns the index of the last entry applied, or `None` if the group is not open.
     pub(crate) fn index(&self, id: GroupId) -> Option<u64> {
-        self.groups.get(&id).map(|replayed| replayed.group.mark.position.index.0)
+        self.groups.get(&id).map(|replayed| replayed.group.applied.position.index.0)
     }
 
     pub(crate) fn digest(&self, id: GroupId) -> Option<u64> {
@@ -94,7 +94,7 @@ impl Replay {
             // No entry has the founding configuration. A member copies it from the first member table into its mark, and
             // without that, rows that are loaded again would compute other voters for the groups.
             if let Some(system) = group.stores.get::<SystemStore>().filter(|_| *id == FIRST_GROUP) {
-                group.mark.config = Arc::clone(&system.tables.config);
+                group.applied.config = Arc::clone(&system.tables.config);
             }
             // A store asks again while it has old rows to sweep.
             for _ in 0..FLUSHES_MAX {

@@ -44,7 +44,7 @@ impl State {
     /// Returns the message that tells a removed or replaced disk to stop, and its address if the transport has
     /// forgotten it. `None` for any other disk.
     pub(crate) fn farewell(&self, node: NodeId) -> Option<(Forward, Option<&String>)> {
-        if !self.first().mark.is_settled() {
+        if !self.first().applied.is_settled() {
             // A voter that has not seen the change may still need this disk's vote.
             None
         } else if let Some(addr) = self.roster.gone.get(&node) {
@@ -56,7 +56,7 @@ impl State {
 
     /// Follows a change of the system tables, if there was one. Call it at the start and whenever group 0 has advanced.
     pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
-        let version = (self.system().version, self.first().mark.settled_index);
+        let version = (self.system().version, self.first().applied.settled_index);
         if self.roster.built_from == Some(version) {
             return Ok(());
         }
@@ -70,7 +70,7 @@ impl State {
         let node = self.first().local.node;
         let config = Arc::clone(&tables.config);
         let table = Arc::clone(&tables.placement);
-        let index = self.first().mark.position.index;
+        let index = self.first().applied.position.index;
         if let Some(member_id) = tables.by_disk(node).map(|record| record.member_id) {
             for group in self.groups.values_mut() {
                 group.local.member_id = member_id;
@@ -88,7 +88,7 @@ impl State {
         let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
         turn.queues.replicator.push_back(ToReplicator::Placement { index, config: goal, table });
         // A disk that joined later learns the founding configuration only from the first member table.
-        self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").mark.config = config;
+        self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").applied.config = config;
         if !self.roster.groups_open {
             self.roster.groups_open = true;
             self.open_groups(turn)?;
@@ -116,7 +116,7 @@ impl State {
         let first = self.first();
         let tables = &self.system().tables;
         turn.queues.frontend.push_back(ToFrontend::Progress(Progress {
-            version: first.mark.version,
+            version: first.applied.version,
             header: first.header(),
             bytes: first.stores.quota_bytes(),
             spare_is_used,
@@ -125,9 +125,9 @@ impl State {
             corrupt: tables.is_alarmed(AlarmKind::Corrupt),
             members: Arc::clone(&self.roster.members),
             gone: Arc::clone(&self.roster.gone),
-            config: Arc::clone(&first.mark.config),
-            config_index: first.mark.config_index,
-            settled: first.mark.is_settled(),
+            config: Arc::clone(&first.applied.config),
+            config_index: first.applied.config_index,
+            settled: first.applied.is_settled(),
             placement: Arc::clone(&tables.placement),
             established: first.established,
         }));
@@ -155,9 +155,9 @@ impl State {
         let others = || self.groups.values().skip(1);
         turn.queues
             .replicator
-            .push_back(ToReplicator::Groups(others().map(|group| (group.id, group.mark.applied())).collect()));
+            .push_back(ToReplicator::Groups(others().map(|group| (group.id, group.applied.restart_mark())).collect()));
         for group in others() {
-            turn.push_replica(group.id, ToReplica::TableIndexMin(group.mark.table_index_min));
+            turn.push_replica(group.id, ToReplica::TableIndexMin(group.applied.table_index_min));
         }
         Ok(())
     }

@@ -65,10 +65,10 @@ impl Group {
         while let Some(entry) = entries.next() {
             let position = entry.position;
             // A snapshot may have brought it already.
-            if position.index <= self.mark.position.index {
+            if position.index <= self.applied.position.index {
                 continue;
             }
-            assert_eq!(position.index, self.mark.position.index.next(), "entries are applied without a gap");
+            assert_eq!(position.index, self.applied.position.index.next(), "entries are applied without a gap");
             self.flush.applied_bytes += entry.payload_bytes();
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
@@ -99,7 +99,7 @@ impl Group {
     /// Ends an entry.
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
-        self.mark.position = position;
+        self.applied.position = position;
         let is_deferred = std::mem::take(&mut self.flush.is_entry_deferred);
         self.flush.request(if is_deferred { Urgency::Deferred } else { Urgency::Idle });
         self.try_establish();
@@ -118,36 +118,36 @@ impl Group {
 
     fn apply_config(&mut self, head: Bytes) -> Result<(), CommandError> {
         let ConfigEntry { config, context } = ConfigEntry::decode(head).map_err(|_| CommandError::Malformed)?;
-        let index = self.mark.position.index.next();
-        self.mark.config = Arc::new(config.clone());
-        self.mark.config_index = index;
+        let index = self.applied.position.index.next();
+        self.applied.config = Arc::new(config.clone());
+        self.applied.config_index = index;
         self.review_survivor();
         let about = ConfigContext::decode(context)?;
         // This configuration was forced by an operator, to continue the group from one member. Other entries have 0 here.
         if about.forced_from != 0 {
             // A fence binds the old cluster, not the one that an operator makes of it.
-            self.mark.is_fenced = false;
+            self.applied.is_fenced = false;
             // An earlier rewind may still owe its jump.
-            let is_exact = about.is_exact && self.mark.rewind.is_none_or(|earlier| earlier.is_exact);
-            self.mark.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
+            let is_exact = about.is_exact && self.applied.rewind.is_none_or(|earlier| earlier.is_exact);
+            self.applied.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
         }
         if self.id == FIRST_GROUP {
             self.stores.with(&mut self.outbox, |system, cx| SystemStore::configure(system, cx, config, &about, index));
         }
-        self.mark.extend_chain(CHAIN_CONFIG);
+        self.applied.extend_chain(CHAIN_CONFIG);
         Ok(())
     }
 
     fn apply_command(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {
         let Entry { position, mut head, sections, .. } = entry;
         let envelope = Envelope::take(&mut head).map_err(|error| self.unreadable(error))?;
-        if envelope.version > self.mark.version {
+        if envelope.version > self.applied.version {
             self.raise_version(envelope.version)?;
         }
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let id = envelope.id;
         let index = position.index;
-        match self.mark.rewind.take() {
+        match self.applied.rewind.take() {
             Some(pending) => self.end_rewind(pending, &envelope),
             None => self.advance_time(&envelope),
         }
@@ -167,7 +167,7 @@ impl Group {
             _ => !is_early && self.sessions.check(index, tag) == Verdict::Fresh,
         };
         if !is_fresh {
-            self.mark.extend_chain(CHAIN_SKIPPED);
+            self.applied.extend_chain(CHAIN_SKIPPED);
             let executed = false;
             self.conclude(id, executed);
             return Ok(());
@@ -176,7 +176,7 @@ impl Group {
         // A *ticket* names who gets the answer. Only the member that sent the command answers it, so the others have
         // none.
         let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
-        let origin = Origin { index, stamp_ms: self.mark.stamp_ms, seed: envelope.seed, command: id, ticket };
+        let origin = Origin { index, stamp_ms: self.applied.stamp_ms, seed: envelope.seed, command: id, ticket };
         let mut entry = RunningEntry { position, origin, store: 0, transaction: None };
         let outcome = match control {
             Some(op) => Ok(Step::Done(self.apply_control(turn, index, op))),
@@ -190,8 +190,8 @@ impl Group {
         let recovered = self.stores.get::<SystemStore>().and_then(|system| system.tables.recovered);
         if let Some((_, group)) = recovered.filter(|(at, _)| *at == index) {
             let last_entry = None;
-            let jump = Jump::new(last_entry, self.mark.time());
-            self.notice(Notice::GroupRecovered { group, stamp_ms: self.mark.stamp_ms, jump });
+            let jump = Jump::new(last_entry, self.applied.time());
+            self.notice(Notice::GroupRecovered { group, stamp_ms: self.applied.stamp_ms, jump });
         }
         self.proceed(turn, entry, outcome)
     }
@@ -202,7 +202,7 @@ impl Group {
         if self.id == FIRST_GROUP {
             tracing::info!(%version, "cluster version set");
         }
-        self.mark.version = version;
+        self.applied.version = version;
         self.notice(Notice::ClusterVersion(version));
         Ok(())
     }
@@ -214,7 +214,7 @@ impl Group {
             self.stores.authorize_ops(principal, ops.as_slice())?;
         }
         if let Err(refusal) = self.check_alarms(&ops) {
-            self.mark.extend_chain(CHAIN_ALARMED);
+            self.applied.extend_chain(CHAIN_ALARMED);
             return Err(refusal.into());
         }
         match ops {
@@ -293,27 +293,27 @@ impl Group {
         match op {
             ControlOp::SetLimits(limits) => {
                 self.stores.set_limits(&limits.values());
-                self.mark.limits = limits;
-                self.mark.extend_chain(CHAIN_SKIPPED);
+                self.applied.limits = limits;
+                self.applied.extend_chain(CHAIN_SKIPPED);
             }
             ControlOp::Fence => {
-                self.mark.is_fenced = true;
-                self.mark.extend_chain(CHAIN_FENCE);
+                self.applied.is_fenced = true;
+                self.applied.extend_chain(CHAIN_FENCE);
             }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),
             ControlOp::ConfigSettled(op) => {
                 // This entry is committed, so a quorum has the earlier configuration entry on disk too.
-                self.mark.settled_index = self.mark.settled_index.max(Index(op.config_index));
-                self.mark.extend_chain(CHAIN_SETTLED);
+                self.applied.settled_index = self.applied.settled_index.max(Index(op.config_index));
+                self.applied.extend_chain(CHAIN_SETTLED);
             }
             ControlOp::Probe(probe) => {
                 // A probe changes no store. It can raise the index of group 0 that a leader must have applied before it
                 // changes this group's voters. An older member table could revert a change.
-                if Index(probe.table_index_min) > self.mark.table_index_min {
-                    self.mark.table_index_min = Index(probe.table_index_min);
-                    turn.push_replica(self.id, ToReplica::TableIndexMin(self.mark.table_index_min));
+                if Index(probe.table_index_min) > self.applied.table_index_min {
+                    self.applied.table_index_min = Index(probe.table_index_min);
+                    turn.push_replica(self.id, ToReplica::TableIndexMin(self.applied.table_index_min));
                 }
-                self.mark.extend_chain(CHAIN_SKIPPED);
+                self.applied.extend_chain(CHAIN_SKIPPED);
             }
         }
         Reply::Probe { index: index.0 }
@@ -321,7 +321,7 @@ impl Group {
 
     fn open_session(&mut self, turn: &mut Turn<'_>, index: Index, open: OpenSession) {
         let opened = self.sessions.open(index, open.node, open.boot);
-        self.mark.extend_chain(CHAIN_SESSION.wrapping_add(opened.session.0));
+        self.applied.extend_chain(CHAIN_SESSION.wrapping_add(opened.session.0));
         // A late command from an earlier run of this member can close the current session.
         if self.own_session.is_some_and(|own| opened.closed.contains(&own)) {
             self.own_session = None;
@@ -353,7 +353,7 @@ impl Group {
     /// The reason to stop at the entry that is being applied.
     fn unreadable(&self, error: CommandError) -> Fatal {
         let op = if let CommandError::Unknown { op } = error { op } else { 0 };
-        Fatal::UnknownOperation { group: self.id, index: self.mark.position.index.next().0, op }
+        Fatal::UnknownOperation { group: self.id, index: self.applied.position.index.next().0, op }
     }
 }
 

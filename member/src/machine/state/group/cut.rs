@@ -15,13 +15,13 @@ use crate::system::{self, SystemStore};
 impl Group {
     /// Call it whenever the position has advanced by one entry.
     pub(super) fn report_state_if_at_cut(&mut self, turn: &mut Turn<'_>) {
-        let Some(index) = self.cut_at.take_if(|index| *index == self.mark.position.index) else { return };
+        let Some(index) = self.cut_at.take_if(|index| *index == self.applied.position.index) else { return };
         let tables = self.stores.get::<SystemStore>().map(|system| &system.tables);
         let state = StateAtCut {
             index,
             digest: self.digest(),
-            is_fenced: self.mark.is_fenced,
-            version: self.mark.version,
+            is_fenced: self.applied.is_fenced,
+            version: self.applied.version,
             table: tables.map(|tables| Arc::clone(&tables.placement)).unwrap_or_default(),
             parent: tables.map_or(0, |tables| tables.parent),
         };
@@ -30,7 +30,7 @@ impl Group {
 
     /// Logs the fence, if this member leads and the group does not have it yet.
     pub(in super::super) fn propose_fence(&mut self, turn: &mut Turn<'_>) {
-        if self.established && !self.mark.is_fenced {
+        if self.established && !self.applied.is_fenced {
             self.propose_control(turn, ControlOp::Fence);
         }
     }
@@ -38,6 +38,6 @@ impl Group {
     /// Refuses an entry after the fence. The members can still change, because the final cut needs a quorum.
     pub(super) fn check_fence(&self, ops: &Ops) -> Result<(), Refusal> {
         let is_for_clients = || ops.as_slice().iter().any(|op| op.get::<system::Op>().is_none());
-        if self.mark.is_fenced && is_for_clients() { Err(Refusal::Stopped) } else { Ok(()) }
+        if self.applied.is_fenced && is_for_clients() { Err(Refusal::Stopped) } else { Ok(()) }
     }
 }

@@ -46,18 +46,18 @@ impl Group {
         }
         self.end_term(turn);
         self.role = role;
-        self.return_questions(turn);
+        self.return_leader_requests(turn);
         self.notice(Notice::Leader(role.leader));
         self.try_establish();
     }
 
     /// Begins the stores' term, if this member leads and has applied all that its log had at the election.
     pub(super) fn try_establish(&mut self) {
-        if !self.established && self.role.leads() && self.mark.position.index >= self.role.last {
+        if !self.established && self.role.leads() && self.applied.position.index >= self.role.last {
             self.established = true;
             // Limits that decide the result of an entry go through the log. If this leader is configured with other
             // values than the group has logged, a timer proposes them at once.
-            self.limits_at = (self.mark.limits != *self.local.limits).then_some(self.outbox.now);
+            self.limits_at = (self.applied.limits != *self.local.limits).then_some(self.outbox.now);
             self.stores.begin(&mut self.outbox, self.role.epoch);
         }
     }
@@ -66,7 +66,7 @@ impl Group {
     /// answer, so a timer repeats it.
     pub(super) fn propose_limits(&mut self, turn: &mut Turn<'_>) {
         let limits = (*self.local.limits).clone();
-        if self.established && self.mark.limits != limits {
+        if self.established && self.applied.limits != limits {
             self.limits_at = Some(turn.now.after(LIMITS_RETRY));
             self.propose_control(turn, ControlOp::SetLimits(limits));
         }

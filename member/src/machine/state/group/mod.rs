@@ -40,7 +40,7 @@ use triune_consensus::session::{SessionId, SessionTable};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::api::{Fatal, Header, Output, Refusal, Timeline};
-use crate::format::applied_state::Mark;
+use crate::format::applied_state::AppliedState;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
@@ -84,7 +84,7 @@ impl Local {
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
-    pub(crate) mark: Mark,
+    pub(crate) applied: AppliedState,
     sessions: SessionTable,
     pub(crate) stores: Stores,
 
@@ -125,11 +125,11 @@ pub(crate) struct Group {
 impl Group {
     pub(super) fn new(stored: StoredState, local: Local, setup: &Setup) -> Self {
         let mut stores = Stores::new(stored.stores, setup);
-        stores.set_limits(&stored.mark.limits.values());
+        stores.set_limits(&stored.applied.limits.values());
         let mut group = Self {
             id: setup.group,
-            flush: FlushState::durable_at(stored.mark.position.index),
-            mark: stored.mark,
+            flush: FlushState::durable_at(stored.applied.position.index),
+            applied: stored.applied,
             sessions: stored.sessions,
             stores,
             local,
@@ -151,7 +151,7 @@ impl Group {
             outbox: Outbox::default(),
         };
         group.pass_day_offset();
-        group.notice(Notice::ClusterVersion(group.mark.version));
+        group.notice(Notice::ClusterVersion(group.applied.version));
         if group.local.is_read_only {
             group.notice(Notice::ReadOnly);
         }
@@ -259,7 +259,7 @@ impl Group {
     pub(super) fn check_invariants(&self) {
         assert!(!self.established || self.role.leads(), "a follower acts as the leader");
         assert!(self.established || self.preparations.is_empty(), "a preparation has outlived its term");
-        self.flush.check_invariants(self.mark.position.index);
+        self.flush.check_invariants(self.applied.position.index);
         // A half-applied entry may have lent its store's data to another thread.
         if !self.is_mid_entry() && self.unloaded.is_none() {
             self.stores.check_invariants(self.established);
@@ -269,7 +269,7 @@ impl Group {
     /// A hash of the group's state. It is equal on all members at equal index.
     pub(crate) fn digest(&self) -> u64 {
         let of_stores = self.unloaded.as_ref().map_or_else(|| self.stores.digest(), |unloaded| unloaded.digest);
-        mix(of_stores ^ mix(self.mark.chain))
+        mix(of_stores ^ mix(self.applied.chain))
     }
 
     pub(crate) fn header(&self) -> Header {
@@ -292,7 +292,7 @@ impl Group {
                     }
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),
-                Effect::Propose(op) if self.established && op.since() <= self.mark.version => {
+                Effect::Propose(op) if self.established && op.since() <= self.applied.version => {
                     turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
                 }
                 // The store's term is over, or the cluster's version is too low.
@@ -306,7 +306,7 @@ impl Group {
                 }
                 // Only the leader of a data group gossips.
                 Effect::Publish(_) => {}
-                Effect::Chain(result) => self.mark.extend_chain(result),
+                Effect::Chain(result) => self.applied.extend_chain(result),
             }
         }
         self.outbox.effects = effects;

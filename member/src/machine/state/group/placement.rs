@@ -60,7 +60,7 @@ impl Group {
 
     /// Takes the next step of a move, if one is due. Call it whenever the position or the role has changed.
     pub(in super::super) fn follow_move(&mut self, turn: &mut Turn<'_>) {
-        let is_serving = self.moving.replica.is_some_and(|replica| self.mark.config.is_voter(replica));
+        let is_serving = self.moving.replica.is_some_and(|replica| self.applied.config.is_voter(replica));
         if self.moving.is_serving != is_serving {
             self.moving.is_serving = is_serving;
             turn.push_lane(self.id, ToLane::Hosted(is_serving));
@@ -98,19 +98,19 @@ impl Group {
             return None;
         }
         let (version, voters) = self.moving.goal.as_ref()?;
-        let config = &self.mark.config;
+        let config = &self.applied.config;
         // In a global group, everybody else stays a learner.
         let has_old_learners = is_data_group(self.id) && !config.learners.is_empty();
         // `table_index_min` is how much of group 0 a leader must have applied before it changes this group's voters.
-        if self.mark.table_index_min < Index(*version) {
+        if self.applied.table_index_min < Index(*version) {
             Some(MoveStep::RequireTable(*version))
         } else if config.voters != *voters || config.is_joint() || has_old_learners {
             // The replicator has not finished.
             None
-        } else if self.mark.is_settled() {
+        } else if self.applied.is_settled() {
             Some(MoveStep::Report(*version))
         } else {
-            Some(MoveStep::Settle(self.mark.config_index))
+            Some(MoveStep::Settle(self.applied.config_index))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and questions to the leader: waiting for their index, passing them to a store, and routing the answer.
+//! Reads and requests to the leader: waiting for their index, passing them to a store, and routing the answer.
 //!
 //! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves.
 //!
@@ -24,7 +24,7 @@ use crate::system::SystemStore;
 impl Group {
     /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
-        if index <= self.mark.position.index && self.unloaded.is_none() && !self.is_rewinding() {
+        if index <= self.applied.position.index && self.unloaded.is_none() && !self.is_rewinding() {
             for read in reads {
                 self.read(turn, read)?;
             }
@@ -32,8 +32,8 @@ impl Group {
         }
         // A question may get its index after this member's term has ended. It must go to the next leader at once.
         if !self.role.leads() {
-            for question in reads.extract_if(.., |read| matches!(read.kind, ReadKind::Question(_))) {
-                self.respond(turn, question, None);
+            for request in reads.extract_if(.., |read| matches!(read.kind, ReadKind::LeaderRequest(_))) {
+                self.respond(turn, request, None);
             }
         }
         let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
@@ -49,7 +49,7 @@ impl Group {
         if self.is_rewinding() {
             return Ok(());
         }
-        while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.mark.position.index) {
+        while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.applied.position.index) {
             for read in first.remove() {
                 self.read(turn, read)?;
             }
@@ -85,8 +85,8 @@ impl Group {
     fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
         match (read.ticket, &read.kind, response) {
             (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
-            (ticket, ReadKind::Question(question), Some(response)) => {
-                self.answer_timed(turn, ticket, self.local.stores.reply(question, response), read.timeline)
+            (ticket, ReadKind::LeaderRequest(request), Some(response)) => {
+                self.answer_timed(turn, ticket, self.local.stores.reply(request, response), read.timeline)
             }
             _ => turn.push_lane(self.id, ToLane::Retry(read)),
         }
@@ -94,13 +94,13 @@ impl Group {
 
     /// Sends the waiting questions back to be asked again, because the leader has changed. Their index may never be
     /// applied here, if the disk hangs.
-    pub(super) fn return_questions(&mut self, turn: &mut Turn<'_>) {
-        let mut questions = Vec::new();
+    pub(super) fn return_leader_requests(&mut self, turn: &mut Turn<'_>) {
+        let mut requests = Vec::new();
         for reads in self.reads.values_mut() {
-            questions.extend(reads.extract_if(.., |read| matches!(read.kind, ReadKind::Question(_))));
+            requests.extend(reads.extract_if(.., |read| matches!(read.kind, ReadKind::LeaderRequest(_))));
         }
-        for question in questions {
-            self.respond(turn, question, None);
+        for request in requests {
+            self.respond(turn, request, None);
         }
     }
 
@@ -150,12 +150,12 @@ impl Group {
         }
         match read.kind {
             // The successor may have changed what this would return. Operators can still list the members.
-            ReadKind::Query(query, _) if self.mark.is_fenced && query.get::<SystemStore>().is_none() => {
+            ReadKind::Query(query, _) if self.applied.is_fenced && query.get::<SystemStore>().is_none() => {
                 self.answer(turn, ticket, Err(Refusal::Stopped));
             }
-            ReadKind::Health if self.mark.is_fenced => self.answer(turn, ticket, Err(Refusal::Stopped)),
+            ReadKind::Health if self.applied.is_fenced => self.answer(turn, ticket, Err(Refusal::Stopped)),
             // A lease must not be renewed here while it runs out in the successor.
-            ReadKind::Question(_) if self.mark.is_fenced => self.respond(turn, read, None),
+            ReadKind::LeaderRequest(_) if self.applied.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer_timed(turn, ticket, Ok(reply), timeline),
                 Ok(None) => {
@@ -164,8 +164,8 @@ impl Group {
                 Err(Failure::Refused(refusal)) => self.answer_timed(turn, ticket, Err(refusal), timeline),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },
-            ReadKind::Question(_) if !self.established => self.respond(turn, read, None),
-            ReadKind::Question(ref question) => match self.stores.request(&mut self.outbox, question) {
+            ReadKind::LeaderRequest(_) if !self.established => self.respond(turn, read, None),
+            ReadKind::LeaderRequest(ref request) => match self.stores.request(&mut self.outbox, request) {
                 LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
                 LeaderReply::Retry => self.respond(turn, read, None),
             },

@@ -35,18 +35,18 @@ pub(super) struct Hold {
 impl Group {
     /// Whether the state is from before a rewind, so that no client may see it.
     pub(super) const fn is_rewinding(&self) -> bool {
-        self.mark.rewind.is_some() || self.hold.awaits_config
+        self.applied.rewind.is_some() || self.hold.awaits_config
     }
 
     /// Notes that this member has started as the cluster's only voter. If the state does not know its ID, it is a
     /// survivor.
     pub(in super::super) fn on_start_alone(&mut self) {
-        self.hold.awaits_config = !self.mark.config.contains(self.local.node);
+        self.hold.awaits_config = !self.applied.config.contains(self.local.node);
     }
 
     /// Call it whenever the applied configuration has changed.
     pub(super) fn review_survivor(&mut self) {
-        if self.mark.config.contains(self.local.node) {
+        if self.applied.config.contains(self.local.node) {
             self.hold.awaits_config = false;
         }
     }
@@ -54,9 +54,9 @@ impl Group {
     /// Takes over the time of the first command after a rewind, and tells the stores.
     pub(super) fn end_rewind(&mut self, pending: PendingRewind, envelope: &Envelope) {
         // The rows of an etcd snapshot have no time, and neither has a blank group.
-        let last = self.mark.day_offset_ms.map(|_| self.mark.time());
+        let last = self.applied.day_offset_ms.map(|_| self.applied.time());
         self.advance_time(envelope);
-        let now = self.mark.time();
+        let now = self.applied.time();
         let PendingRewind { is_exact, is_promotion, is_forced } = pending;
         let jump = (!is_exact).then(|| Jump::new(last, now));
         if !is_exact && is_behind(last, now) {
@@ -66,7 +66,7 @@ impl Group {
                  check time synchronization"
             );
         }
-        self.mark.extend_chain(jump.map_or(0, |jump| jump.ahead_of(0).cast_unsigned()));
+        self.applied.extend_chain(jump.map_or(0, |jump| jump.ahead_of(0).cast_unsigned()));
         self.notice(Notice::Rewound(Rewound { stamp_ms: now.log_ms, jump, is_promotion, is_forced }));
     }
 
@@ -84,7 +84,7 @@ impl Group {
 
     /// Proposes the command that a pending rewind needs, and releases the inputs after it. Call it after all work.
     pub(super) fn follow_rewind(&mut self, turn: &mut Turn<'_>) {
-        if !self.established || self.mark.rewind.is_none() {
+        if !self.established || self.applied.rewind.is_none() {
             self.hold.probe_at = None;
         } else if self.hold.probe_at.is_none_or(|at| at <= turn.now) {
             // A new leader rejects commands until it knows the cluster's time.

@@ -86,13 +86,13 @@ impl FlushState {
 impl Group {
     /// Returns the changed rows, or `None` if the group must not be flushed now. It then requests another flush later.
     pub(in super::super) fn take_rows(&mut self) -> Option<StoreBatch> {
-        let index = self.mark.position.index;
+        let index = self.applied.position.index;
         if self.flush.installing || index == Index::ZERO {
             return None;
         }
         let mut batch = StoreBatch::default();
         self.stores.take_rows(index, &mut batch);
-        batch.ops.push(self.mark.row());
+        batch.ops.push(self.applied.row());
         batch.ops.extend(self.sessions.take_changes().into_iter().map(|(key, row)| (SESSION_TABLE, key, row)));
         assert!(self.flush.in_flight.is_none(), "one flush is in flight at a time");
         self.flush.in_flight = Some(index);
@@ -160,15 +160,15 @@ impl Group {
         mark: &SnapshotMark,
         stored: StoredState,
     ) -> Result<(), Fatal> {
-        if stored.mark.position != mark.position {
+        if stored.applied.position != mark.position {
             return Err(Fatal::Corrupt(self.id));
         }
-        self.local.require(stored.mark.version)?;
-        assert!(mark.position.index >= self.mark.position.index, "a snapshot never moves the state back");
+        self.local.require(stored.applied.version)?;
+        assert!(mark.position.index >= self.applied.position.index, "a snapshot never moves the state back");
         self.end_term(turn);
         self.cancel_commands();
 
-        self.mark = stored.mark;
+        self.applied = stored.applied;
         self.review_survivor();
         self.sessions = stored.sessions;
         self.flush = FlushState::durable_at(mark.position.index);
@@ -177,8 +177,8 @@ impl Group {
         self.flush.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
         self.pass_day_offset();
-        self.notice(Notice::ClusterVersion(self.mark.version));
-        self.stores.set_limits(&self.mark.limits.values());
+        self.notice(Notice::ClusterVersion(self.applied.version));
+        self.stores.set_limits(&self.applied.limits.values());
         for input in self.unloaded.take().into_iter().flat_map(|unloaded| unloaded.inputs) {
             self.on_input(input);
         }
@@ -199,7 +199,8 @@ impl Group {
         let flush = &mut self.flush;
         if let Some(at_least) = flush.snapshot_wanted.take_if(|at_least| *at_least <= flush.durable) {
             turn.output(Output::Snapshot { group: self.id, op: SnapshotOp::Take { at_least } });
-        } else if flush.snapshot_wanted.is_some() && flush.in_flight.unwrap_or(flush.durable) < self.mark.position.index
+        } else if flush.snapshot_wanted.is_some()
+            && flush.in_flight.unwrap_or(flush.durable) < self.applied.position.index
         {
             flush.request(Urgency::Now);
         }

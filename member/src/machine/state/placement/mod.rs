@@ -30,7 +30,7 @@ impl State {
     /// Begins to open and close the groups that the durable table has moved. Runs at the end of each turn.
     pub(super) fn review_hosting(&mut self, turn: &mut Turn<'_>) {
         for (id, action) in
-            self.hosting.review(self.first().local.node, self.first().mark.position, self.first().flush.durable)
+            self.hosting.review(self.first().local.node, self.first().applied.position, self.first().flush.durable)
         {
             match action {
                 Action::Open => turn.output(Output::OpenGroup(id)),
@@ -50,10 +50,10 @@ impl State {
         let Some(opening) = self.hosting.on_opened(id) else { return };
         let table = Arc::clone(&self.system().tables.placement);
         let Some(row) = table.rows.get(&id) else { return };
-        if !self.stop_unless_understood(stored.mark.version) {
+        if !self.stop_unless_understood(stored.applied.version) {
             return;
         }
-        let applied = stored.mark.applied();
+        let applied = stored.applied.restart_mark();
         let replica = match opening {
             Opening::Start(replica) => replica,
             // In a forced recovery, the rows were read only to learn how far they are applied. The replicator now
@@ -66,11 +66,11 @@ impl State {
         turn.queues.frontend.push_back(ToFrontend::Report(id, GossipUpdate::Replica(replica)));
         // No log entry records a group's first configuration, so a blank replica takes it from the placement table.
         if applied.is_none() {
-            stored.mark.config = Arc::new(row.founding_configuration());
+            stored.applied.config = Arc::new(row.founding_configuration());
         }
         turn.queues.replicator.push_back(ToReplicator::Open { group: id, replica, applied });
         // As a leader, the replica may change its voters only once group 0 is applied up to this index.
-        turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
+        turn.push_replica(id, ToReplica::TableIndexMin(stored.applied.table_index_min));
 
         let setup = Setup { group: id, now: turn.now, ..self.setup };
         let mut group = Group::new(stored, self.first().local.clone(), &setup);

@@ -42,7 +42,7 @@ fn the_command_table_equals_that_of_redis() {
     let mut redis = Redis::start("table");
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
     let differs = |name: &str| {
-        matches!(name, "client|setinfo" | "client|resume" | "role" | "delifeq" | "wait" | "waitaof" | "lastsave")
+        matches!(name, "client|setinfo" | "role" | "delifeq" | "wait" | "waitaof" | "lastsave")
             || name == "client|no-work-limit"
             // Redis refuses them when its memory is full.
             || matches!(name, "subscribe" | "psubscribe" | "ssubscribe")

@@ -16,7 +16,6 @@ use triune_transport::Nanos;
 use crate::cluster::{Cluster, Conn, FIRST, Node, id};
 use crate::failover::set_txn;
 use crate::near;
-use crate::tracking::resume;
 
 #[test]
 #[ignore = "slow: .ci/run has it"]
@@ -25,7 +24,7 @@ fn no_copy_of_a_value_is_stale_under_faults() {
     for seed in crate::seeds(3) {
         seen.extend(World::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
-    assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "refused fill", "resumption", "sync"].into());
+    assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "refused fill", "sync"].into());
 }
 
 #[test]
@@ -37,7 +36,7 @@ fn each_checker_catches_a_planted_mistake() {
         (Mistake::FillWithoutToken, "I4:"),
         (Mistake::OwnerDoesNotWait, "I5:"),
         (Mistake::TokenEndsEarly, "I6:"),
-        (Mistake::MissedKeysAreKept, "I8:"),
+        (Mistake::CacheSurvivesReconnect, "I8:"),
         (Mistake::NoMemoryLimit, "I9:"),
         (Mistake::AbortIsApplied, "I12:"),
     ] {
@@ -53,7 +52,7 @@ enum Mistake {
     FillWithoutToken,
     OwnerDoesNotWait,
     TokenEndsEarly,
-    MissedKeysAreKept,
+    CacheSurvivesReconnect,
     NoMemoryLimit,
     AbortIsApplied,
 }
@@ -97,10 +96,8 @@ struct Client {
     conn: Conn,
     state: State,
     served_at: Nanos,
-    /// These three belong to the role `Tracker`.
+    /// Belongs to the role `Tracker`.
     cache: Floors,
-    ticket: String,
-    received: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -133,8 +130,8 @@ impl World {
         let mut cluster = Cluster::new();
         let mut clients = Vec::new();
         for (role, member) in ROLES.into_iter().flat_map(|role| [0, 1, 2].map(|member| (role, member))) {
-            let (conn, cache, ticket) = (cluster.connect(member), Floors::new(), "none".into());
-            clients.push(Client { role, conn, state: State::Idle, served_at: cluster.now, cache, ticket, received: 0 });
+            let conn = cluster.connect(member);
+            clients.push(Client { role, conn, state: State::Idle, served_at: cluster.now, cache: Floors::new() });
         }
         let mut world = Self {
             cluster,
@@ -209,7 +206,7 @@ impl World {
     }
 
     fn reconnect(&mut self, index: usize) {
-        let keeps_missed_keys = self.makes(Mistake::MissedKeysAreKept);
+        let keeps_cache = self.makes(Mistake::CacheSurvivesReconnect);
         let client = &mut self.clients[index];
         client.conn = self.cluster.connect(client.conn.0);
         match mem::replace(&mut client.state, State::Idle) {
@@ -222,13 +219,9 @@ impl World {
         if client.role == Role::Tracker {
             self.cluster.send(client.conn, "HELLO 3;CLIENT TRACKING ON");
             self.cluster.output(client.conn);
-            let (ticket, missed) =
-                resume(&mut self.cluster, client.conn, &format!("{} {}", client.ticket, client.received));
-            client
-                .cache
-                .retain(|key, _| missed != "_" && (keeps_missed_keys || missed.split(' ').all(|word| word != key)));
-            (client.ticket, client.received) = (ticket, 0);
-            self.seen.extend((!client.cache.is_empty()).then_some("resumption"));
+            if !keeps_cache {
+                client.cache.clear();
+            }
         }
     }
 
@@ -504,7 +497,6 @@ impl Client {
         let (mut words, mut reply) = (output.split_whitespace(), Vec::new());
         while let Some(word) = words.next() {
             if word == ">2" {
-                self.received += 1;
                 let key = words.nth(2).filter(|head| *head != "_").and_then(|_| words.nth(1));
                 self.cache.retain(|cached, _| key.is_some_and(|key| key != cached));
                 continue;

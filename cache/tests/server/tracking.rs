@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING` across members, and `CLIENT RESUME`. Redis' own suite covers the options.
+//! `CLIENT TRACKING` across members. Redis' own suite covers the options.
 
 use triune_cache::testing::server::Input;
 
@@ -14,14 +14,6 @@ pub(crate) fn tracker(cluster: &mut Cluster, member: usize, options: &str) -> Co
     cluster.deliver();
     assert!(cluster.output(conn).ends_with("+OK"));
     conn
-}
-
-/// Returns the new ticket and the keys to drop.
-pub(crate) fn resume(cluster: &mut Cluster, conn: Conn, operands: &str) -> (String, String) {
-    cluster.send(conn, &format!("CLIENT RESUME {operands}"));
-    let output = cluster.output(conn);
-    let words: Vec<_> = output.splitn(4, ' ').collect();
-    (words[2].to_owned(), words[3].to_owned())
 }
 
 #[test]
@@ -85,47 +77,6 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
 }
 
 #[test]
-fn a_client_that_reconnects_learns_what_it_missed_and_stays_tracked() {
-    for is_closed in [true, false] {
-        let (mut cluster, [writer, ..]) = start(&settings());
-        let old = tracker(&mut cluster, 1, "");
-        let (ticket, _) = resume(&mut cluster, old, "");
-        cluster.check(old, "EXISTS seen lost later k", ":0");
-        cluster.check(writer, "MSET seen 1 lost 1", "+OK");
-        if is_closed {
-            cluster.step(1, Input::Closed(old.1));
-        }
-        cluster.advance(1000);
-        cluster.check(writer, "SET later 1", "+OK");
-        let new = tracker(&mut cluster, 1, "");
-        assert_eq!(resume(&mut cluster, new, &format!("{ticket} 1")).1, "*2 $5 later $4 lost");
-        cluster.check(writer, "SET k 1", "+OK");
-        cluster.expect(new, K);
-        let third = tracker(&mut cluster, 1, "");
-        assert_eq!(resume(&mut cluster, third, &format!("{ticket} 0")).1, "_", "a ticket works once");
-    }
-}
-
-#[test]
-fn a_client_that_cannot_resume_is_told_to_drop_its_cache() {
-    for obstacle in ["none", "member", "mode", "time", "election", "history", "crowd"] {
-        let (mut cluster, [writer, ..]) = start(&settings());
-        let ticket = park(&mut cluster);
-        match obstacle {
-            "time" => cluster.advance(60_100),
-            "election" => cluster.elect(2),
-            "history" => set_long_key(&mut cluster, writer, 256 << 10),
-            "crowd" => (0..1024).for_each(|_| drop(park(&mut cluster))),
-            _ => {}
-        }
-        let new =
-            tracker(&mut cluster, 1 + usize::from(obstacle == "member"), if obstacle == "mode" { "" } else { "BCAST" });
-        let (_, missed) = resume(&mut cluster, new, &format!("{ticket} 0"));
-        assert_eq!(missed, if obstacle == "none" { "*0" } else { "_" }, "{obstacle}");
-    }
-}
-
-#[test]
 fn prefixes_and_deferred_invalidations_are_bounded() {
     let (mut cluster, [writer, ..]) = start(&settings());
     let many: String = (1000..2000).map(|prefix| format!(" PREFIX {prefix}")).collect();
@@ -139,13 +90,6 @@ fn prefixes_and_deferred_invalidations_are_bounded() {
     set_long_key(&mut cluster, writer, 256 << 10);
     cluster.advance(500);
     cluster.expect(reader, ALL);
-}
-
-fn park(cluster: &mut Cluster) -> String {
-    let conn = tracker(cluster, 1, "BCAST");
-    let (ticket, _) = resume(cluster, conn, "");
-    cluster.step(1, Input::Closed(conn.1));
-    ticket
 }
 
 fn set_long_key(cluster: &mut Cluster, writer: Conn, length: usize) {

@@ -389,10 +389,7 @@ impl Clients {
         self.finish_command(conn);
         self.unsubscribe_all(conn);
         self.activity.monitors.remove(&conn.id);
-        if let Some(tracker) = conn.tracker.take() {
-            // The state of `CLIENT TRACKING` may outlive the connection, for `CLIENT RESUME`.
-            self.tracking.park(tracker, self.router.time.now);
-        }
+        self.tracking.stop(conn);
         conn.flow = flow;
         self.router.effects.push(Effect::Wake(conn.id));
     }

@@ -118,7 +118,6 @@ const CLIENT: &[Command] = commands! { Connection:
     "client|no-evict" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|no-touch" 3 [NOSCRIPT LOADING STALE] NONE;
     "client|no-work-limit" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
-    "client|resume" -2 [NOSCRIPT LOADING STALE] NONE;
     "client|pause" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|reply" 3 [NOSCRIPT LOADING STALE] NONE;
     "client|unblock" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;

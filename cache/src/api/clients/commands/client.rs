@@ -57,7 +57,6 @@ impl Clients {
             ("tracking", [switch, options @ ..]) => self.set_tracking(conn, switch, options)?,
             ("caching", [answer]) => self.tracking.set_caching(conn, answer)?,
             ("trackinginfo", _) => self.tracking.describe(conn),
-            ("resume", _) => self.resume_tracking(conn, operands)?,
             ("getredir", _) => {
                 let id = self.tracking.redirection(conn);
                 conn.reply().int(id);

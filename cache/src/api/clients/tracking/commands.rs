@@ -84,8 +84,7 @@ impl Clients {
         for prefix in &options.prefixes {
             self.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
         }
-        let tracker = self.tracking.trackers.entry(id).or_default();
-        tracker.conn = Some(conn.id);
+        let tracker = self.tracking.trackers.entry(id).or_insert_with(|| Tracker::new(conn.id));
         tracker.options = options;
         tracker.is_redirect_broken = false;
 
@@ -143,7 +142,7 @@ impl Tracking {
 
     /// `CLIENT TRACKINGINFO`.
     pub(crate) fn describe(&self, conn: &mut Connection) {
-        let off = Tracker::default();
+        let off = Tracker::new(conn.id);
         let redirection = self.redirection(conn);
         let Tracker { options, caching, is_redirect_broken, .. } = self.tracker(conn).unwrap_or(&off);
         let mut flags = vec![

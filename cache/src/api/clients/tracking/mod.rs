@@ -18,18 +18,16 @@
 //! 3. The changes have no gaps. If some may be lost, the clients are told to drop all keys.
 
 mod commands;
-mod resume;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use triune_transport::{GroupId, Nanos};
+use triune_transport::GroupId;
 
 use self::commands::Options;
-use self::resume::History;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
@@ -42,29 +40,22 @@ pub(crate) struct Tracking {
     trackers: BTreeMap<TrackerId, Tracker>,
     table: Table,
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
-    /// Trackers whose connection has closed, and since when. They are kept for a while for `CLIENT RESUME`.
-    parked: VecDeque<(Nanos, TrackerId)>,
     /// Invalidations that are delivered at the end of the step, when no reply is half written.
     outbox: Vec<(TrackerId, Invalidation)>,
     /// Whether the owners were last told to send their changes.
     is_following: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Tracker {
-    /// `None` while the tracker is parked.
-    conn: Option<ConnectionId>,
+    conn: ConnectionId,
     options: Options,
     /// Whether `CLIENT CACHING` applies to the next command.
     caching: bool,
     is_redirect_broken: bool,
-    /// Whether the client has read a tracked key. `CLIENT RESUME` replaces only a tracker that has not.
-    has_read: bool,
-    /// Whether it has read one of the memory class. Only then does a new owner make it drop its cache.
+    /// Whether the client has read a key of the memory class. Only then does a new owner make it drop its cache.
     has_read_memory_class: bool,
     in_flight: Option<InFlight>,
-    /// Set if the client has asked to be resumable.
-    history: Option<History>,
 }
 
 /// A command that waits for its reply.
@@ -87,6 +78,19 @@ enum Invalidation {
     All,
 }
 
+impl Tracker {
+    fn new(conn: ConnectionId) -> Self {
+        Self {
+            conn,
+            options: Options::default(),
+            caching: false,
+            is_redirect_broken: false,
+            has_read_memory_class: false,
+            in_flight: None,
+        }
+    }
+}
+
 impl Invalidation {
     fn bytes(&self) -> usize {
         let Self::Keys(keys) = self else { return size_of::<Self>() };
@@ -101,7 +105,7 @@ impl Tracking {
 
     /// Clients, keys, items and prefixes, for `INFO`.
     pub(super) fn counts(&self) -> [usize; 4] {
-        [self.trackers.len() - self.parked.len(), self.table.readers.len(), self.table.items, self.prefixes.len()]
+        [self.trackers.len(), self.table.readers.len(), self.table.items, self.prefixes.len()]
     }
 
     pub(super) const fn table_bytes(&self) -> usize {
@@ -131,7 +135,6 @@ impl Tracking {
             }
             ControlFlow::<()>::Continue(())
         });
-        tracker.has_read |= in_flight.reads;
         tracker.has_read_memory_class |= in_flight.reads && batch.classes().of(batch.db as u8) == Class::Memory;
     }
 
@@ -174,7 +177,7 @@ impl Tracking {
             if matches.is_empty() {
                 continue;
             }
-            // Copied, so that a history does not keep the link's buffer alive.
+            // Copied, so that a deferred invalidation does not keep the link's buffer alive.
             let matches: Vec<_> = matches.into_iter().map(|key| Bytes::copy_from_slice(key)).collect();
             for id in ids {
                 if !self.ignores(*id, by) {
@@ -194,10 +197,7 @@ impl Tracking {
     /// `tracker_of` returns the tracker that a connection names.
     pub(crate) fn check_invariants(&self, tracker_of: impl Fn(ConnectionId) -> Option<TrackerId>) {
         for (id, tracker) in &self.trackers {
-            match tracker.conn {
-                Some(conn) => assert_eq!(tracker_of(conn), Some(*id), "a tracker has outlived its connection"),
-                None => assert!(self.parked.iter().any(|(_, parked)| parked == id), "a tracker will never expire"),
-            }
+            assert_eq!(tracker_of(tracker.conn), Some(*id), "a tracker has outlived its connection");
         }
         assert!(self.prefixes.values().flatten().all(|id| self.trackers.contains_key(id)), "a prefix has no tracker");
     }
@@ -207,7 +207,8 @@ impl Tracking {
     }
 
     fn remove(&mut self, id: TrackerId) {
-        for prefix in self.trackers.remove(&id).unwrap_or_default().options.prefixes {
+        let Some(tracker) = self.trackers.remove(&id) else { return };
+        for prefix in tracker.options.prefixes {
             let Some(ids) = self.prefixes.get_mut(&prefix) else { continue };
             ids.remove(&id);
             if ids.is_empty() {
@@ -289,8 +290,6 @@ impl Clients {
     }
 
     pub(super) fn tick_trackers(&mut self) {
-        let now = self.router.time.now;
-        self.tracking.expire_parked(now);
         self.tracking.send_overdue();
         self.follow_changes();
     }
@@ -323,20 +322,16 @@ impl Clients {
     fn deliver_invalidation(&mut self, id: TrackerId, mut invalidation: Invalidation) {
         let Some(tracker) = self.tracking.trackers.get_mut(&id) else { return };
         let open = |id| self.connections.get(&id)?.as_deref().filter(|conn| conn.is_open());
-        let tracked = tracker.conn.and_then(open);
+        let Some(conn) = open(tracker.conn) else { return };
         if tracker.options.broadcast
             && let Invalidation::Keys(keys) = &mut invalidation
-            && let Some(conn) = tracked
         {
             keys.retain(|key| may_see(conn, key));
             if keys.is_empty() {
                 return;
             }
         }
-        if let Some(history) = &mut tracker.history {
-            history.push(invalidation.clone());
-        }
-        let Some(tracked) = tracked.map(|conn| conn.id) else { return };
+        let tracked = conn.id;
         let redirect = tracker.options.redirect;
         self.counters.invalidations += 1;
         if let Some(target) = redirect.filter(|target| open(*target).is_none()) {

@@ -23,8 +23,9 @@ enum Access {
 }
 
 impl Parameter {
-    pub(super) fn find(name: &str) -> Option<&'static Self> {
-        PARAMETERS.iter().find(|parameter| parameter.names().any(|known| known == name))
+    /// Looks a parameter up by any of its names, ignoring case.
+    pub(super) fn find(name: &[u8]) -> Option<&'static Self> {
+        PARAMETERS.iter().find(|parameter| parameter.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {

@@ -115,15 +115,12 @@ fn without_secrets(command: &Command, args: &[&[u8]], target: String) -> Vec<Str
     match command.name {
         "acl|setuser" => vec![join(first.filter(|name| !is_password_rule(name)))],
         "config|set" => {
-            let later = args.iter().skip(4).step_by(2).take(PARAMETERS_MAX).filter(|name| is_config_parameter(name));
+            let later =
+                args.iter().skip(4).step_by(2).take(PARAMETERS_MAX).filter(|name| Parameter::find(name).is_some());
             first.chain(later).map(|name| join(std::iter::once(name))).collect()
         }
         _ => vec![target],
     }
-}
-
-fn is_config_parameter(name: &[u8]) -> bool {
-    Parameter::find(&String::from_utf8_lossy(name).to_ascii_lowercase()).is_some()
 }
 
 /// Whether a rule of `ACL SETUSER` adds or removes a password or its hash.

@@ -27,7 +27,7 @@ pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
 impl Assignments {
     /// Applies an assignment and passes it on, unless this member has a newer one or the value is invalid.
     pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
-        let Some(parameter) = Parameter::find(&assignment.name) else { return };
+        let Some(parameter) = Parameter::find(assignment.name.as_bytes()) else { return };
         // Assignments are ordered by version. The value breaks a tie, so that all members choose the same one.
         let is_new = self.0.get(parameter.name()).is_none_or(|known| *known < assignment);
         if !is_new {
@@ -116,7 +116,7 @@ impl Clients {
     /// Holds a `CONFIG SET` that depends on the selected database's class, until this member knows the classes.
     /// Otherwise a policy that is meant for a memory database could evict durable keys.
     fn await_classes(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        let mut parameters = operands.iter().step_by(2).filter_map(|name| Parameter::find(&keyword(name)));
+        let mut parameters = operands.iter().step_by(2).filter_map(|name| Parameter::find(name));
         if !self.router.awaits_first_owner() || !parameters.any(Parameter::depends_on_class) {
             return Ok(());
         }
@@ -139,7 +139,7 @@ fn validate(
         let failed =
             |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
-        let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?.resolve(conn);
+        let parameter = Parameter::find(name).ok_or_else(unknown)?.resolve(conn);
         // Setting a fixed parameter to the value that it has is no error.
         if value != parameter.get(&candidate, conn) {
             parameter.set(&mut candidate, &value).map_err(|reason| failed(&reason))?;

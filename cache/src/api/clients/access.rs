@@ -11,6 +11,7 @@
 //! 4. After the client's token has expired, its login ends [at the next pause](Expiry::is_due). A command that has begun
 //!    is answered. The connection stays open, unless it still gets messages after the grace time.
 
+use std::mem;
 use std::sync::Arc;
 
 use triune_transport::Nanos;
@@ -19,7 +20,7 @@ use super::Clients;
 use super::commands::Refusal;
 use super::connection::Connection;
 use super::login::{Expiry, Login};
-use super::progress::{Progress, Stop};
+use super::progress::{CommandKind, Progress, Stop};
 use crate::leader::owner::Effect;
 use crate::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
 use crate::model::acl::{Denial, Password, User, Users};
@@ -158,10 +159,10 @@ impl Clients {
 
     /// Returns the result of a request to the user table, or sends the request and returns `Stop::Wait`.
     pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
-        match conn.pending.from_users.take() {
-            Some(UserResult::Refused(error)) => Err(error.into()),
-            Some(result) => Ok(result),
-            None => {
+        match mem::take(&mut conn.pending.kind) {
+            CommandKind::Users(UserResult::Refused(error)) => Err(error.into()),
+            CommandKind::Users(result) => Ok(result),
+            _ => {
                 let call = self.start_call(conn, Progress::AwaitsUsers);
                 self.router.effects.push(Effect::User(call, request));
                 Err(Stop::Wait)
@@ -176,7 +177,7 @@ impl Clients {
                 // Another client has changed the user meanwhile. No result is stored, so the handler computes its
                 // update again from the new table.
                 UserResult::Conflict => {}
-                result => conn.pending.from_users = Some(result),
+                result => conn.pending.kind = CommandKind::Users(result),
             }
             clients.end_call(conn);
             clients.runnable.push_back(conn.id);

@@ -21,7 +21,7 @@ use super::Clients;
 use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
-use super::progress::{PendingCommand, Progress, Sent, Stop};
+use super::progress::{CommandKind, PendingCommand, Progress, Sent, SentPipeline, Stop};
 use crate::leader::owner::Effect;
 use crate::messages::{
     Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
@@ -81,7 +81,7 @@ impl Clients {
         }
 
         let group = conn.pending.group;
-        let commands = conn.pending.pipeline.len();
+        let commands = conn.pending.pipeline_len();
         match request {
             // `group_commit` joins the requests of several connections into one.
             DurableRequest::Write(mut batch) if may_share => {
@@ -233,14 +233,16 @@ impl Clients {
         }
         self.runnable.push_back(conn.id);
         conn.pending.overdue = false;
-        if !conn.pending.pipeline.is_empty() {
-            self.answer_pipeline(conn, &reply);
+        if let CommandKind::Pipeline(pipeline) = &mut conn.pending.kind {
+            let pipeline = mem::take(pipeline);
+            conn.pending.kind = CommandKind::Single;
+            self.answer_pipeline(conn, pipeline, &reply);
         } else {
             let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
             // Scripts always run at the owner, even those of the durable class.
             let class = conn.pending.script.take().map_or(class, |script| script.class);
-            conn.pending.epochs.insert(conn.pending.group, self.router.by_group[conn.pending.group].epoch);
-            conn.pending.replies.push((class, conn.pending.selected(class), reply));
+            conn.pending.gathered.epochs.insert(conn.pending.group, self.router.by_group[conn.pending.group].epoch);
+            conn.pending.gathered.replies.push((class, conn.pending.selected(class), reply));
         }
     }
 
@@ -257,7 +259,9 @@ impl Clients {
         }
         self.end_call(conn);
         // The next attempt forms its batch again.
-        conn.pending.pipeline.clear();
+        if let CommandKind::Pipeline(_) = conn.pending.kind {
+            conn.pending.kind = CommandKind::Single;
+        }
         self.runnable.push_back(conn.id);
     }
 
@@ -280,7 +284,7 @@ impl Clients {
                 if sent.writes {
                     conn.pending.in_doubt = true;
                     conn.pending.overdue = false;
-                    conn.unknown_writes.add(sent.call, conn.pending.pipeline.len());
+                    conn.unknown_writes.add(sent.call, conn.pending.pipeline_len());
                 }
                 clients.retry_call(conn);
             }
@@ -428,8 +432,8 @@ impl Clients {
     }
 
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
-    fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
-        let mut sizes = mem::take(&mut conn.pending.pipeline);
+    fn answer_pipeline(&mut self, conn: &mut Connection, pipeline: SentPipeline, reply: &Reply) {
+        let SentPipeline { mut sizes, slow_commands, splices } = pipeline;
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
         // A long batch may be refused for its size, where the member has room for a short one. That is tried next.
@@ -461,10 +465,10 @@ impl Clients {
         } else {
             sizes.truncate(reply.ends.len());
             conn.output.extend_from_slice(&reply.bytes);
-            conn.splices.append(start, mem::take(&mut conn.pending.splices));
+            conn.splices.append(start, splices);
         }
 
-        self.record_pipeline(conn, sizes.len(), reply);
+        self.record_pipeline(conn, sizes.len(), slow_commands, reply);
         let input_bytes: usize = sizes.iter().sum();
         self.end_batch(conn, self.router.time.now, input_bytes + conn.output_bytes() - earlier_output_bytes);
         conn.obey_reply_mode(start);

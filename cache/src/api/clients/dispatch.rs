@@ -26,7 +26,7 @@ use super::activity::{Answered, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
-use super::progress::{Progress, Sent, Stage, Stop};
+use super::progress::{CommandKind, Progress, Sent, SentPipeline, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
@@ -180,7 +180,7 @@ impl Clients {
         // term ends first.
         *parser = Parser::default();
         conn.pending.stage = Stage::Recorded;
-        conn.pending.pipeline = vec![consumed];
+        conn.pending.kind = CommandKind::Pipeline(SentPipeline { sizes: vec![consumed], ..SentPipeline::default() });
         conn.pending.group = group;
 
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
@@ -320,8 +320,11 @@ impl Clients {
             let limit = if is_for_log { self.durable_batch_limit(conn) } else { BatchLimit::SHORT };
             pipeline.extend(&self.router.layout.map, conn, class, later_input, limit);
         }
-        conn.pending.pipeline = mem::take(&mut pipeline.sizes);
-        conn.pending.slow_commands = pipeline.slow_commands;
+        conn.pending.kind = CommandKind::Pipeline(SentPipeline {
+            sizes: mem::take(&mut pipeline.sizes),
+            slow_commands: pipeline.slow_commands,
+            ..SentPipeline::default()
+        });
 
         if pipeline.has_scripts {
             // This returns `Stop::Wait`, as does `ask` below. `complete_call` later writes the replies of a pipeline.

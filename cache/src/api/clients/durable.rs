@@ -8,7 +8,7 @@ use std::mem;
 
 use super::Clients;
 use super::connection::Connection;
-use super::progress::Stop;
+use super::progress::{CommandKind, Stop};
 use crate::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
 use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
 
@@ -45,8 +45,10 @@ impl Clients {
     /// Converts a result of the log into a [`Reply`], and gives it to the connection that waits for it.
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
-            if !conn.pending.units.is_empty() {
-                return clients.answer_transactions(conn, result);
+            if let CommandKind::Transactions(units) = &mut conn.pending.kind {
+                let units = mem::take(units);
+                conn.pending.kind = CommandKind::Single;
+                return clients.answer_transactions(conn, &units, result);
             }
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, splices, end, .. }) => match end {
@@ -54,7 +56,9 @@ impl Clients {
                         if let Some(blocking) = &mut conn.pending.blocking {
                             blocking.is_answered = !ends.is_empty();
                         }
-                        conn.pending.splices = splices;
+                        if let CommandKind::Pipeline(pipeline) = &mut conn.pending.kind {
+                            pipeline.splices = splices;
+                        }
                         let ends = ends.into_iter().map(|end| end as u64).collect();
                         Reply { bytes: bytes.into(), ends, ..Reply::default() }
                     }

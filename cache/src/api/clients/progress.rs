@@ -53,29 +53,15 @@ pub(crate) struct Sent {
 /// What a connection's current command keeps from one attempt to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCommand {
+    pub(super) kind: CommandKind,
     /// The group that the call goes to.
     pub(super) group: GroupId,
-    /// For each group that has given one of `replies`, its term at that time.
-    pub(super) epochs: BTreeMap<GroupId, u64>,
     /// The value of `Router::routing_updates` when the last call began. It counts changes of slots and released locks.
     pub(super) routed_at: u64,
     /// The value of `routed_at` for a call that the group has turned away, because a slot has moved or a key is locked.
     /// The command waits until the router's count differs from it.
     pub(super) turned_away_at: Option<u64>,
-    /// How often the slot map had changed when `replies` were gathered, if they depend on the map.
-    pub(super) generation: Option<u64>,
-    /// The input sizes of the commands in the call, if their replies go straight to the client.
-    pub(super) pipeline: Vec<usize>,
-    /// The large strings of the replies to `pipeline`, on their way from the log's result to the output.
-    pub(super) splices: Splices,
-    /// Takes the place of `pipeline` if the call has pipelined transactions.
-    pub(super) units: Vec<Unit>,
-    /// The results of earlier calls. The group is set if the command asks several.
-    pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
-    /// Set while the command asks one of several groups.
-    one_of_several: Option<(Class, GroupId)>,
-    /// The result of the call to the user table.
-    pub(super) from_users: Option<UserResult>,
+    pub(super) gathered: GatheredReplies,
     /// When the first call began.
     pub(super) started_at: Option<Nanos>,
     /// The time that its calls have spent in the log.
@@ -91,8 +77,6 @@ pub(crate) struct PendingCommand {
     pub(super) stage: Stage,
     /// The size of the input, for `CLIENT LIST`. The buffer is taken out of a connection while it runs a command.
     pub(super) input_bytes: usize,
-    /// The number of commands in `pipeline` that can take long.
-    pub(super) slow_commands: usize,
     /// Whether the command can do without the result, and so waits only briefly.
     pub(super) optional: bool,
     /// Whether the command must not share a batch with the following ones.
@@ -104,14 +88,53 @@ pub(crate) struct PendingCommand {
     pub(super) withholds_output: bool,
     /// Published messages that follow the reply, because the command may have caused them.
     pub(super) messages: Vec<u8>,
-    /// Whether the command has gone to the embedder as a commit. It keeps that plan even if slots move.
-    pub(super) is_commit: bool,
-    /// The argument of that commit's first `TXN.TRACE`, for the record of the request.
-    pub(super) traceparent: Option<Box<Bytes>>,
     /// Set if the command's batch has scripts.
     pub(super) script: Option<Box<Attempts>>,
     /// What those scripts have done. It is recorded after the command itself.
     pub(super) reports: Vec<Report>,
+}
+
+/// How a [`PendingCommand`] is being executed, with the state that only this kind needs.
+#[derive(Debug, Default)]
+pub(crate) enum CommandKind {
+    /// The handler runs again after each call, and builds its reply from [`GatheredReplies`].
+    #[default]
+    Single,
+    /// One or more commands whose replies go straight to the client.
+    Pipeline(SentPipeline),
+    /// Pipelined transactions that share one request to the log.
+    Transactions(Vec<Unit>),
+    /// A transaction across stores or groups. It keeps that plan even if slots move.
+    Commit {
+        /// The argument of its first `TXN.TRACE`.
+        traceparent: Option<Bytes>,
+    },
+    /// `AUTH`, `HELLO` or `ACL`, with the user table's result for its handler.
+    Users(UserResult),
+}
+
+/// The commands of a pipeline in flight.
+#[derive(Debug, Default)]
+pub(crate) struct SentPipeline {
+    /// Each command's size in the connection's input.
+    pub(super) sizes: Vec<usize>,
+    /// The number of commands that can take long.
+    pub(super) slow_commands: usize,
+    /// The large strings of the replies, on their way from the log's result to the output.
+    pub(super) splices: Splices,
+}
+
+/// The results of a command's earlier calls.
+#[derive(Debug, Default)]
+pub(crate) struct GatheredReplies {
+    /// The group is set if the command asks several.
+    pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
+    /// For each group that has replied, its term at that time.
+    pub(super) epochs: BTreeMap<GroupId, u64>,
+    /// The generation of the slot map, if the replies depend on it.
+    pub(super) generation: Option<u64>,
+    /// Set while the command asks one of several groups.
+    one_of_several: Option<(Class, GroupId)>,
 }
 
 /// A transaction, or a single command, that `transactions` has sent as one section of a batch.
@@ -241,36 +264,54 @@ impl Sent {
 impl PendingCommand {
     /// Whether the command, or a part of it, has taken effect and can no longer be refused.
     pub(super) fn has_run(&self) -> bool {
-        !self.replies.is_empty() || self.from_users.is_some() || self.withholds_output
+        !self.gathered.replies.is_empty() || matches!(self.kind, CommandKind::Users(_)) || self.withholds_output
     }
 
     /// The size of the input that the reply to the call will answer. O(commands).
     pub(super) fn sent_input_bytes(&self) -> usize {
-        self.pipeline.iter().copied().chain(self.units.iter().map(|unit| unit.input_bytes)).sum()
+        match &self.kind {
+            CommandKind::Pipeline(pipeline) => pipeline.sizes.iter().sum(),
+            CommandKind::Transactions(units) => units.iter().map(|unit| unit.input_bytes).sum(),
+            CommandKind::Single | CommandKind::Commit { .. } | CommandKind::Users(_) => 0,
+        }
+    }
+
+    /// The number of commands in a [`CommandKind::Pipeline`], and 0 for other kinds.
+    pub(super) fn pipeline_len(&self) -> usize {
+        if let CommandKind::Pipeline(pipeline) = &self.kind { pipeline.sizes.len() } else { 0 }
+    }
+
+    pub(super) fn is_commit(&self) -> bool {
+        matches!(self.kind, CommandKind::Commit { .. })
+    }
+
+    pub(super) fn traceparent(&self) -> Option<&[u8]> {
+        if let CommandKind::Commit { traceparent } = &self.kind { traceparent.as_deref() } else { None }
     }
 
     /// Makes the next request of this class use the reply of this group only.
     pub(super) fn select_reply(&mut self, class: Class, group: GroupId) {
-        self.one_of_several = Some((class, group));
+        self.gathered.one_of_several = Some((class, group));
     }
 
     /// Drops the replies of several groups if slots have moved between them.
     pub(super) fn check_generation(&mut self, current: u64) {
-        if self.generation.is_some_and(|generation| generation != current) {
-            self.generation = None;
-            self.replies = Vec::new();
-            self.one_of_several = None;
+        if self.gathered.generation.is_some_and(|generation| generation != current) {
+            self.gathered.generation = None;
+            self.gathered.replies = Vec::new();
+            self.gathered.one_of_several = None;
         }
     }
 
     /// The group that the command is asking, if it asks several in this class.
     pub(super) fn selected(&self, class: Class) -> Option<GroupId> {
-        self.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
+        self.gathered.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
     }
 
     /// The result of the request that the command is making in this class, if it has arrived.
     pub(super) fn reply(&self, class: Class) -> Option<&Reply> {
-        self.replies
+        self.gathered
+            .replies
             .iter()
             .find(|(of, group, _)| (*of, *group) == (class, self.selected(class)))
             .map(|(.., reply)| reply)

@@ -168,10 +168,10 @@ impl Clients {
     /// Handles the replies that only a job with scripts can get. Returns true if the reply is not for the client.
     pub(super) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
         let is_in_doubt = conn.has_script_in_doubt();
+        let commands = conn.pending.pipeline_len();
         let Some(attempts) = &mut conn.pending.script else { return false };
         // A receipt has the replies of the earlier attempt. This attempt can have fewer commands, as when the user has
         // lost a right meanwhile. The surplus commands have then run, and cannot be answered.
-        let commands = conn.pending.pipeline.len();
         let is_too_long = commands > 0 && reply.ends.len() > commands;
         // An error would tell the client that nothing has run.
         let is_refused_too_late = is_in_doubt && reply.status() == Status::Refused;

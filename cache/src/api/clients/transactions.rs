@@ -27,7 +27,7 @@ use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::dispatch::{Pipeline, batchable};
 use super::group_commit::replies_of;
-use super::progress::{Stop, Unit};
+use super::progress::{CommandKind, Stop, Unit};
 use super::route::{common, locate};
 use crate::messages::{ConnectionId, DurableRequest, DurableResult, Mode};
 use crate::model::error::{DISCARDED, LOADING};
@@ -88,7 +88,7 @@ impl Clients {
 
         let writes = all.writes > 0;
         conn.pending.group = group;
-        conn.pending.units = units;
+        conn.pending.kind = CommandKind::Transactions(units);
         conn.pending.may_share = writes && self.may_share(conn, &all, writes);
         let batch = Batch { flags: Some(all.flags), ..conn.batch(all.commands) };
         let sent = if writes {
@@ -102,10 +102,9 @@ impl Clients {
     }
 
     /// Writes the replies to the units that have run, and removes those from the input.
-    pub(super) fn answer_transactions(&mut self, conn: &mut Connection, result: DurableResult) {
-        let units = mem::take(&mut conn.pending.units);
+    pub(super) fn answer_transactions(&mut self, conn: &mut Connection, units: &[Unit], result: DurableResult) {
         let results = match result {
-            DurableResult::Replies(replies) if replies.sections.is_empty() => split_read(&replies, &units),
+            DurableResult::Replies(replies) if replies.sections.is_empty() => split_read(&replies, units),
             DurableResult::Replies(replies) => replies.sections,
             DurableResult::Refused(error) => {
                 // No leader was found in time, so the commands in the input are refused without another wait.

@@ -166,7 +166,7 @@ impl Batches {
         if let Some(sink) = &mut self.sink
             && conn.pending.started_at.is_some()
         {
-            let count = conn.pending.pipeline.len().max(1) as u64;
+            let count = conn.pending.pipeline_len().max(1) as u64;
             sink.served(&ServedBatch { count, is_answered: false, ..ServedBatch::of(conn, now, now) });
         }
     }
@@ -235,7 +235,7 @@ impl<'a> ServedBatch<'a> {
             began_at,
             duration: now.since(began_at),
             times,
-            traceparent: pending.traceparent.as_ref().map(|bytes| &bytes[..]),
+            traceparent: pending.traceparent(),
         }
     }
 }

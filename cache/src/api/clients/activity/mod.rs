@@ -113,7 +113,7 @@ impl Clients {
     }
 
     /// Records the first `count` commands of the input. The commands that can be slow share the time of their batch.
-    pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, reply: &Reply) {
+    pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, slow_commands: usize, reply: &Reply) {
         let pending = &conn.pending;
         if matches!(pending.stage, Stage::Recorded) {
             return;
@@ -125,7 +125,7 @@ impl Clients {
         for index in 0..count {
             let Ok(Some(args)) = parser.parse(rest) else { return };
             let Ok(command) = Command::lookup(&args) else { return };
-            let duration = Nanos(match pending.slow_commands.min(count) {
+            let duration = Nanos(match slow_commands.min(count) {
                 0 => total / count as u64,
                 _ if command.is_quick() => 0,
                 slow => total / slow as u64,

@@ -7,7 +7,7 @@ use super::{SYNTAX, integer, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::login::Login;
-use crate::api::clients::progress::Stop;
+use crate::api::clients::progress::{CommandKind, Stop};
 use crate::messages::{UserRequest, UserResult};
 use crate::model::acl::{DEFAULT_USER, Denial, Selector, Update, User, Users};
 use crate::model::command::Category;
@@ -25,7 +25,7 @@ impl Clients {
             ("setuser", [name, modifiers @ ..]) => {
                 // The handler runs again after the change. The modifiers may then be invalid for the user that they
                 // have produced.
-                if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
+                if !matches!(conn.pending.kind, CommandKind::Users(UserResult::Changed(_))) {
                     let update = Box::new(Update::parse(&self.users, name, modifiers)?);
                     self.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
                 }

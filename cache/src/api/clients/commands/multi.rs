@@ -125,7 +125,7 @@ impl Clients {
         }
 
         // If slots move while a reply is on its way, the keys are divided and asked again.
-        conn.pending.generation = Some(self.router.layout.generation());
+        conn.pending.gathered.generation = Some(self.router.layout.generation());
         let replies = self.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
             let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
             if class == Class::Durable {
@@ -136,7 +136,7 @@ impl Clients {
         })?;
 
         for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
-            let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
+            let epoch = conn.pending.gathered.epochs.get(&group).copied().filter(|_| class == Class::Memory);
             conn.watch_epoch = conn.watch_epoch.or(epoch);
             conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
             let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
@@ -238,7 +238,7 @@ impl Clients {
         self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
         let has_run = conn.pending.has_run();
         // Once a part has run, the transaction keeps its way, even if a move of slots would now make another plan.
-        let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
+        let is_commit = if has_run { conn.pending.is_commit() } else { plan.needs_commit() };
         if is_commit {
             return self.run_commit(conn);
         }

@@ -123,7 +123,7 @@ impl Clients {
         encode_request(args, &mut commands);
         let batch = Batch { db: db.into(), ..conn.batch(commands) };
         let class = conn.classes.of(db);
-        conn.pending.generation = Some(self.router.layout.generation());
+        conn.pending.gathered.generation = Some(self.router.layout.generation());
         self.ask_each(conn, class, groups.iter().copied(), |clients, conn| {
             let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
             let reply = clients.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;

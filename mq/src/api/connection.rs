@@ -6,7 +6,7 @@
 //!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
 //! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
-//! read while that entry is synced, and begins beside it if that takes more than 2 ms (`run_order.rs`).
+//! read while that entry is synced, and begins beside it if that takes more than 2 ms (`pipeline_order.rs`).
 //!
 //! ```text
 //! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
@@ -34,8 +34,8 @@ use super::configs::Omitted;
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
+use super::pipeline_order::{Line, RunOrder};
 use super::rights::Rights;
-use super::run_order::{Line, RunOrder};
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;

@@ -1,7 +1,7 @@
 //! Produce and InitProducerId.
 //!
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. A run has one entry in flight in each
-//! *group* (replicated log). The next run of its connection need not wait for that entry: see `run_order.rs`.
+//! *group* (replicated log). The next run of its connection need not wait for that entry: see `pipeline_order.rs`.
 //!
 //! A *run* is the Produce requests that one connection has sent without waiting for a response. `connection.rs` passes
 //! each run to `produce`, which checks and parses the batches, and divides them by group. `append` then *admits* each
@@ -15,8 +15,8 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
+use super::pipeline_order::RunOrder;
 use super::rights::{Need, Rights};
-use super::run_order::RunOrder;
 use super::topic_ids::unnamed;
 use super::{KafkaApi, LEADER_WAIT_MAX, recording, unexpected};
 use crate::store::{Op, QueueReply};

@@ -25,8 +25,8 @@
 //!    member that has uploaded it, unless the group has no other.
 
 mod check;
-mod claim;
 mod manifest;
+mod ownership;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -35,10 +35,10 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use self::check::{Audit, CheckQuery, Checks, ReadBack, Verified};
-pub use self::claim::{Claim, Registration, Renewal};
 use self::manifest::Extent;
 pub(super) use self::manifest::{Extents, Manifest};
 pub use self::manifest::{OBJECTS_TABLE, objects_in_use};
+pub use self::ownership::{Claim, Registration, Renewal};
 pub use self::upload::{Upload, Uploaded};
 use super::Queue;
 use super::rows;

@@ -16,7 +16,7 @@ use super::report::{Errors, Report};
 use super::watch::Watchers;
 use super::wire::{CallError, Connection};
 use super::workload::{Random, Source, Workload, put};
-use super::{Access, Options};
+use super::{Access, Login, Options};
 use crate::keys::key;
 use crate::latency::{histogram, micros};
 
@@ -88,7 +88,7 @@ async fn connect(options: &Options, access: Access<'_>) -> anyhow::Result<Vec<Rc
     for endpoint in options.endpoints.iter().cycle().take(options.connections() as usize) {
         let opened = Connection::open(Dialer::new(endpoint, access.tls.cloned())?).await;
         let mut connection = opened.with_context(|| format!("cannot connect to {endpoint}"))?;
-        if let Some((user, password)) = access.login {
+        if let Some(Login { user, password }) = access.login {
             connection.log_in(user, password).await.with_context(|| format!("cannot log in as {user}"))?;
         }
         connections.push(Rc::new(connection));

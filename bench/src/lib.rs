@@ -84,8 +84,17 @@ pub struct Options {
 pub struct Access<'a> {
     /// The TLS settings, or `None` for plain connections.
     pub tls: Option<&'a ClientConfig>,
-    /// A user's name and password.
-    pub login: Option<(&'a str, &'a str)>,
+    /// The credentials, or `None` to connect anonymously.
+    pub login: Option<Login<'a>>,
+}
+
+/// The credentials for etcd's `Authenticate` call.
+#[derive(Clone, Copy)]
+pub struct Login<'a> {
+    /// The name of the user.
+    pub user: &'a str,
+    /// The password, in plain text.
+    pub password: &'a str,
 }
 
 impl Options {

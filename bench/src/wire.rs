@@ -62,7 +62,7 @@ impl Connection {
         method: &'static str,
         message: Bytes,
     ) -> Result<R, CallError> {
-        let (_, mut frames) = self.open_stream(method, message, true).await?;
+        let (_, mut frames) = self.open_stream(method, message, CallKind::Unary).await?;
         let first = frames.next().await?;
         let rest = if first.is_some() { frames.next().await? } else { None };
         match (first, rest) {
@@ -77,14 +77,14 @@ impl Connection {
         method: &'static str,
         message: Bytes,
     ) -> Result<(SendStream<Bytes>, Frames), CallError> {
-        self.open_stream(method, message, false).await
+        self.open_stream(method, message, CallKind::Streaming).await
     }
 
     async fn open_stream(
         &self,
         method: &'static str,
         message: Bytes,
-        only: bool,
+        kind: CallKind,
     ) -> Result<(SendStream<Bytes>, Frames), CallError> {
         let sender = self.sender.borrow().clone();
         let sender = match sender {
@@ -95,12 +95,19 @@ impl Connection {
                 sender
             }
         };
-        let opened = call(sender, self, method, message, only).await;
+        let opened = call(sender, self, method, message, kind).await;
         if let Err(CallError::Connection(_)) = opened {
             *self.sender.borrow_mut() = None;
         }
         opened
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallKind {
+    /// The first message ends the request stream.
+    Unary,
+    Streaming,
 }
 
 async fn connect(dialer: &Dialer) -> Result<SendRequest<Bytes>, CallError> {
@@ -118,13 +125,13 @@ async fn connect(dialer: &Dialer) -> Result<SendRequest<Bytes>, CallError> {
     Ok(sender)
 }
 
-/// Sends the headers and one message. `only` also ends the request stream.
+/// Sends the headers and one message.
 async fn call(
     sender: SendRequest<Bytes>,
     Connection { dialer, token, .. }: &Connection,
     method: &'static str,
     message: Bytes,
-    only: bool,
+    kind: CallKind,
 ) -> Result<(SendStream<Bytes>, Frames), CallError> {
     let uri = Uri::builder().scheme(dialer.scheme()).authority(dialer.addr.as_str()).path_and_query(method).build();
     let mut request = Request::post(uri.map_err(|_| CallError::Malformed("address"))?)
@@ -137,7 +144,7 @@ async fn call(
     }
     let mut sender = sender.ready().await?;
     let (response, mut send) = sender.send_request(request, false)?;
-    send.send_data(message, only)?;
+    send.send_data(message, kind == CallKind::Unary)?;
     let response = response.await?;
     check_status(response.headers())?;
     Ok((send, Frames { body: response.into_body(), buffered: BytesMut::new() }))

@@ -91,11 +91,11 @@ impl Source {
             Workload::Put | Workload::Watch => self.put(key),
             Workload::List => Call::List { keys: self.keys },
             Workload::Resume => Call::Resume { watchers: self.watchers, keys: self.keys },
-            Workload::Get => range(key, false),
-            Workload::GetSerializable => range(key, true),
+            Workload::Get => get(key),
+            Workload::GetSerializable => get_serializable(key),
             Workload::Txn => self.txn(key, &[]),
             Workload::Commit => self.txn(key, &[".triune/cache/0/", ".triune/mq/bench//"]),
-            Workload::Mixed if self.random.below(100) < self.read_percent => range(key, false),
+            Workload::Mixed if self.random.below(100) < self.read_percent => get(key),
             Workload::Mixed => self.put(key),
         }
     }
@@ -164,8 +164,12 @@ pub(super) fn put(key: Bytes, value: Bytes) -> Call {
     Call::Put(frame(&PutRequest { key, value, ..PutRequest::default() }))
 }
 
-fn range(key: Bytes, serializable: bool) -> Call {
-    Call::Range(frame(&RangeRequest { key, serializable, ..RangeRequest::default() }))
+fn get(key: Bytes) -> Call {
+    Call::Range(frame(&RangeRequest { key, ..RangeRequest::default() }))
+}
+
+fn get_serializable(key: Bytes) -> Call {
+    Call::Range(frame(&RangeRequest { key, serializable: true, ..RangeRequest::default() }))
 }
 
 /// Permutes `0..keys` by multiplying with a number that is coprime to `keys`.

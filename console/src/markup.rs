@@ -85,8 +85,15 @@ pub(crate) fn escaped_key(text: &str) -> Markup {
     html! { code.key { (text) } }
 }
 
+/// The initial state of a [`value`] that does not fit on one line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Details {
+    Collapsed,
+    Expanded,
+}
+
 /// Renders a stored value. JSON or a long value shows its beginning, and opens to the formatted whole.
-pub(crate) fn value(bytes: &[u8], is_open: bool) -> Markup {
+pub(crate) fn value(bytes: &[u8], details: Details) -> Markup {
     let whole = match json::pretty(bytes) {
         Some(json) => Some(html! { pre { (json) } }),
         None if bytes.len() > LINE_BYTES_MAX => Some(html! { pre.wrapped { (excerpt(bytes, VALUE_BYTES_MAX)) } }),
@@ -94,7 +101,7 @@ pub(crate) fn value(bytes: &[u8], is_open: bool) -> Markup {
     };
     let line = html! { code { (excerpt(bytes, LINE_BYTES_MAX)) } };
     html! {
-        @if let Some(whole) = whole { details open[is_open] { summary { (line) } (whole) } } @else { (line) }
+        @if let Some(whole) = whole { details open[details == Details::Expanded] { summary { (line) } (whole) } } @else { (line) }
     }
 }
 

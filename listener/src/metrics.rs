@@ -20,7 +20,16 @@ use triune_member::api::{Header, Status};
 #[async_trait]
 pub trait Collector: Send + Sync {
     /// Adds the metrics to a scrape. `member` is `None` while the member does not answer.
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>);
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>);
+}
+
+/// The member's response to the status request of a scrape.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberStatus<'a> {
+    /// Identifies the member and its cluster.
+    pub header: &'a Header,
+    /// The member's role and progress, and the reports of its stores.
+    pub status: &'a Status,
 }
 
 /// The collectors of one member. A clone shares them.
@@ -34,7 +43,7 @@ impl Collectors {
     }
 
     /// Asks each collector in turn, and returns the page that they have filled.
-    pub async fn collect(&self, member: Option<(&Header, &Status)>) -> Page {
+    pub async fn collect(&self, member: Option<MemberStatus<'_>>) -> Page {
         // The copy releases the lock before the first await.
         let collectors = self.0.lock().clone();
         let mut page = Page::default();

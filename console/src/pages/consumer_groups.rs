@@ -8,7 +8,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEntry};
 
-use super::queue::{consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
+use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
 use super::visit::{Failure, Page, ROWS_MAX, Visit, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{figures, key, optional, table};
@@ -121,7 +121,7 @@ fn offsets(visit: &Visit, group: &ConsumerGroupLag, members: &[RosterEntry]) -> 
         [
             topic_link(topic),
             partition.render(),
-            html! { a href=(records_url(topic, partition, Some(("offset", committed)))) { (count(committed)) } },
+            html! { a href=(records_url(topic, partition, RecordsAt::Offset(committed))) { (count(committed)) } },
             count(lag).render(),
             optional(readers.get(&(topic, partition)).map(|client_id| key(client_id.as_bytes()))),
         ]

@@ -13,7 +13,7 @@ use triune_member::users::Permission;
 use super::visit::{Failure, Page, ROWS_MAX, Visit, link, text_field};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{self, optional, table, value};
+use crate::markup::{self, Details, optional, table, value};
 use crate::text::count;
 
 pub(super) async fn keys(visit: Visit) -> Response {
@@ -49,11 +49,11 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
 }
 
 fn pairs_table(pairs: &[KeyValue]) -> Markup {
-    let is_open = pairs.len() == 1;
+    let details = if pairs.len() == 1 { Details::Expanded } else { Details::Collapsed };
     let row = |pair: &KeyValue| {
         [
             markup::key(&pair.key),
-            value(&pair.value, is_open),
+            value(&pair.value, details),
             count(pair.version).render(),
             count(pair.mod_revision).render(),
             optional((pair.lease != 0).then(|| format!("{:x}", pair.lease))),

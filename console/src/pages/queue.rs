@@ -10,7 +10,7 @@ use triune_mq::{QueueError, Record};
 
 use super::visit::{Failure, Visit, link};
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{key, table, value};
+use crate::markup::{Details, key, table, value};
 use crate::text::utc;
 
 pub(super) fn inspector(visit: &Visit) -> Result<&Inspector, Failure> {
@@ -26,11 +26,25 @@ pub(super) fn consumer_group_link(id: &str) -> Markup {
     html! { a href=(link("consumer-group", [("id", id.as_bytes())])) { (key(id.as_bytes())) } }
 }
 
-/// Returns the address of the records of a partition. `place` is `offset` or `before`, with its value.
-pub(super) fn records_url(topic: &str, partition: i32, place: Option<(&str, i64)>) -> String {
-    let place = place.map(|(name, offset)| (name, offset.to_string()));
-    let parameters =
-        Vec::from_iter([("name", topic.into()), ("partition", partition.to_string())].into_iter().chain(place));
+/// Selects a page of a partition's records.
+#[derive(Clone, Copy)]
+pub(super) enum RecordsAt {
+    /// The newest records.
+    End,
+    /// The page starts at this offset.
+    Offset(i64),
+    /// The page ends before this offset.
+    Before(i64),
+}
+
+/// Returns the URL of a page of a partition's records.
+pub(super) fn records_url(topic: &str, partition: i32, at: RecordsAt) -> String {
+    let mut parameters = vec![("name", topic.to_owned()), ("partition", partition.to_string())];
+    match at {
+        RecordsAt::End => {}
+        RecordsAt::Offset(offset) => parameters.push(("offset", offset.to_string())),
+        RecordsAt::Before(offset) => parameters.push(("before", offset.to_string())),
+    }
     link("topic", parameters.iter().map(|(name, text)| (*name, text.as_bytes()))) + "#records-title"
 }
 
@@ -43,7 +57,7 @@ pub(super) fn truncation(report: &LagReport) -> Markup {
 }
 
 /// Renders records, each with its partition. It takes some milliseconds, so keep it off the member's runtime.
-pub(super) fn records_table(topic: &str, records: &[(i32, Record)], are_values_open: bool) -> Markup {
+pub(super) fn records_table(topic: &str, records: &[(i32, Record)], details: Details) -> Markup {
     let null = || html! { span.dim { "null" } };
     let row = |(partition, record): &(i32, Record)| {
         let headers = html! {
@@ -54,10 +68,10 @@ pub(super) fn records_table(topic: &str, records: &[(i32, Record)], are_values_o
         };
         [
             partition.render(),
-            html! { a href=(records_url(topic, *partition, Some(("offset", record.offset)))) { (record.offset) } },
+            html! { a href=(records_url(topic, *partition, RecordsAt::Offset(record.offset))) { (record.offset) } },
             utc(record.timestamp_ms).render(),
             record.key.as_deref().map_or_else(null, key),
-            record.value.as_deref().map_or_else(null, |bytes| value(bytes, are_values_open)),
+            record.value.as_deref().map_or_else(null, |bytes| value(bytes, details)),
             headers,
         ]
     };

@@ -12,6 +12,7 @@ use triune_mq::api::{Cursor, Findings, Search};
 use super::queue::{inspector, records_table, topic_link};
 use super::visit::{Failure, Page, Visit, text_field};
 use crate::blocking::blocking;
+use crate::markup::Details;
 use crate::text::{count, parse_utc, preview};
 
 pub(super) async fn search(visit: Visit) -> Response {
@@ -40,8 +41,8 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     };
     let findings = inspector(visit)?.search(&visit.visitor, &name, &search, cursor).await?;
     let progress = progress(visit, &name, &findings);
-    let are_values_open = search.key.is_some() || search.text.is_some();
-    let table = blocking(move || records_table(&name, &findings.matches, are_values_open)).await;
+    let details = if search.key.is_some() || search.text.is_some() { Details::Expanded } else { Details::Collapsed };
+    let table = blocking(move || records_table(&name, &findings.matches, details)).await;
     Ok(html! { (progress) div id="found" { (table) } })
 }
 

@@ -12,12 +12,12 @@ use triune_mq::api::{InspectError, Inspector, PageAt, RecordPage};
 use triune_mq::consumer_group::LagReport;
 use triune_mq::{QueueError, Setting, TopicDescription};
 
-use super::queue::{consumer_group_link, inspector, records_table, records_url, total_lag};
+use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url, total_lag};
 use super::search;
 use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number};
-use crate::markup::{figures, key, optional, table};
+use crate::markup::{Details, figures, key, optional, table};
 use crate::text::{count, decimal, preview, size};
 
 pub(super) async fn topic(visit: Visit) -> Response {
@@ -120,15 +120,14 @@ async fn records(
     let records = Vec::from_iter(records.into_iter().map(|record| (partition, record)));
     let is_empty = records.is_empty();
     let name = topic.name.clone();
-    let are_values_open = false;
-    let url = |place| records_url(&topic.name, partition, Some(place));
-    let table = blocking(move || records_table(&name, &records, are_values_open)).await;
+    let url = |at| records_url(&topic.name, partition, at);
+    let table = blocking(move || records_table(&name, &records, Details::Collapsed)).await;
     Ok(html! {
         (table)
         @if is_empty { p.dim { "No committed records here." } }
         p.pager {
-            @if stored.start < offsets.start { a href=(url(("before", offsets.start))) { "Earlier" } }
-            @if !offsets.is_empty() && offsets.end < stored.end { a href=(url(("offset", offsets.end))) { "Later" } }
+            @if stored.start < offsets.start { a href=(url(RecordsAt::Before(offsets.start))) { "Earlier" } }
+            @if !offsets.is_empty() && offsets.end < stored.end { a href=(url(RecordsAt::Offset(offsets.end))) { "Later" } }
         }
     })
 }
@@ -148,7 +147,7 @@ async fn partitions(
 
     let rows = partitions.iter().zip(held).map(|((index, offsets), held)| {
         [
-            html! { a href=(records_url(&topic.name, *index, None)) { (index) } },
+            html! { a href=(records_url(&topic.name, *index, RecordsAt::End)) { (index) } },
             count(offsets.start).render(),
             count(offsets.end).render(),
             optional(held.ok().map(count)),

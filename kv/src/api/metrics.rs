@@ -1,7 +1,6 @@
 //! The metrics of the key-value store, under etcd's names.
 
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 
 use super::ETCD_VERSION;
 use super::maintenance::minor_version;
@@ -11,7 +10,7 @@ pub(super) struct StoreMetrics;
 
 #[tonic::async_trait]
 impl Collector for StoreMetrics {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         page.constant("etcd_server_version", "The etcd version reported to clients", "server_version", ETCD_VERSION);
         let cluster_version = minor_version();
         let cluster_version = cluster_version.strip_suffix(".0").unwrap_or(&cluster_version);
@@ -21,7 +20,7 @@ impl Collector for StoreMetrics {
             "cluster_version",
             cluster_version,
         );
-        let Some((header, status)) = member else { return };
+        let Some(MemberStatus { header, status }) = member else { return };
         let Report { keys, watchers, leases } = status.reports.get();
         page.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of live rows and history", status.db_bytes_in_use);
         // As a float: the encoder rejects integers above `i64::MAX`, which a quota may be.

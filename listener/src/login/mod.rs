@@ -128,9 +128,7 @@ impl State {
             Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
                 // Authentication is required but still off. An enabled table without users keeps everyone out until
                 // `run` has turned it on.
-                let is_enabled = true;
-                let stand_in = Accounts::new(is_enabled, accounts.revision(), Vec::new(), Vec::new());
-                self.accounts.send_replace(Arc::new(stand_in));
+                self.accounts.send_replace(Arc::new(Accounts::deny_all(accounts.revision())));
             }
             Event::Accounts(accounts) => {
                 self.accounts.send_replace(accounts);

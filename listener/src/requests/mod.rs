@@ -33,7 +33,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use triune_member::Stopwatch;
-use triune_member::api::{Header, Status};
 use triune_member::clock::boot_time;
 use triune_member::host::Timings;
 use triune_transport::Nanos;
@@ -46,7 +45,7 @@ pub use self::record::{AuditKind, Caller, Name, Outcome, Record, Subject};
 use self::totals::Totals;
 use self::traces::Parents;
 pub use self::traces::{TraceSettings, TracedRequest, Traces};
-use crate::metrics::{Collector, Page};
+use crate::metrics::{Collector, MemberStatus, Page};
 
 /// The records of all ports of one member. A clone shares them.
 #[derive(Clone, Debug)]
@@ -120,7 +119,7 @@ impl Requests {
 
 #[async_trait]
 impl Collector for Requests {
-    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, _: Option<MemberStatus<'_>>) {
         totals::export(page, &self.each_port(|port| (port.name, port.state.lock().totals.clone())));
         self.audit_log.export(page);
         if let Some(traces) = &self.traces {

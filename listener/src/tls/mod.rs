@@ -21,12 +21,11 @@ use triune_transport::tcp::Security;
 
 pub use self::clients::PortTls;
 use self::pem::Files;
-pub use self::pem::{read_client_config, system_client_config};
+pub use self::pem::{ClientIdentity, read_client_config, system_client_config};
 use self::reload::Reloading;
 pub use self::settings::{ClientAuth, ClientTls, PeerTls};
 pub(crate) use self::subject::public_key;
 pub use self::subject::{Validity, common_name};
-use crate::host_port::HostPort;
 use crate::protocol::Protocol;
 
 /// The certificates of one member. The default has none.
@@ -39,13 +38,13 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads and checks the files. `peers` comes with the address that this member advertises to them.
+    /// Reads and checks the files.
     ///
     /// # Errors
     /// If a file cannot be read, or the other members would reject the certificate.
-    pub fn load(clients: Option<ClientTls>, peers: Option<(PeerTls, HostPort)>) -> anyhow::Result<Self> {
+    pub fn load(clients: Option<ClientTls>, peers: Option<PeerTls>) -> anyhow::Result<Self> {
         let clients = clients.map(|tls| Reloading::new(clients::Settings(tls)));
-        let peers = peers.map(|(tls, advertise)| Reloading::new(peers::Settings { tls, advertise }));
+        let peers = peers.map(|tls| Reloading::new(peers::Settings(tls)));
         Ok(Self {
             clients: clients.transpose().context("TLS for clients")?,
             peers: peers.transpose().context("TLS between members")?,

@@ -18,12 +18,8 @@ use super::pem::{Files, client_config, provider, server_config};
 use super::reload::{Reloading, Source};
 use super::settings;
 use super::subject::Validity;
-use crate::host_port::HostPort;
 
-pub(super) struct Settings {
-    pub(super) tls: settings::PeerTls,
-    pub(super) advertise: HostPort,
-}
+pub(super) struct Settings(pub(super) settings::PeerTls);
 
 pub(super) struct Configs {
     server: Arc<ServerConfig>,
@@ -36,13 +32,13 @@ impl Source for Settings {
     const PORTS: &str = "peer";
 
     fn paths(&self) -> Vec<&Path> {
-        let settings::PeerTls { ca, cert, key, client_ca, .. } = &self.tls;
+        let settings::PeerTls { ca, cert, key, client_ca, .. } = &self.0;
         [ca, cert, key].into_iter().chain(client_ca).map(AsRef::as_ref).collect()
     }
 
     /// Checks this member's certificate as the others will, so that a wrong file cannot cut the member off.
     fn build(&self, files: &Files) -> anyhow::Result<Configs> {
-        let settings::PeerTls { ca, cert, key, name, .. } = &self.tls;
+        let settings::PeerTls { ca, cert, key, name, .. } = &self.0;
         let roots = files.roots(ca)?;
         let identity = files.identity(cert, key)?;
         self.exclude_clients(files, &roots)?;
@@ -50,7 +46,7 @@ impl Source for Settings {
         let acceptors = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
 
         let (own, intermediates) = identity.cert.split_first().context("the certificate chain is empty")?;
-        let host = server_name(self.advertise.as_str())?;
+        let host = server_name(self.0.advertise.as_str())?;
         let now = UnixTime::now();
         let rejected = || format!("members that trust {} would reject {}", ca.display(), cert.display());
         dialers.verify_client_cert(own, intermediates, now).with_context(rejected)?;
@@ -66,14 +62,14 @@ impl Source for Settings {
     }
 
     fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2] {
-        [("peer_cert", files.chain_validity(&self.tls.cert)), ("peer_ca", files.ca_validity(&self.tls.ca))]
+        [("peer_cert", files.chain_validity(&self.0.cert)), ("peer_ca", files.ca_validity(&self.0.ca))]
     }
 }
 
 impl Settings {
     /// Fails if clients and members share a CA and there is no peer name, because nothing would tell them apart.
     fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> anyhow::Result<()> {
-        let (None, Some(client_ca)) = (&self.tls.name, &self.tls.client_ca) else { return Ok(()) };
+        let (None, Some(client_ca)) = (&self.0.name, &self.0.client_ca) else { return Ok(()) };
         ensure!(
             files.roots(client_ca)?.roots.iter().all(|root| !members.roots.contains(root)),
             "clients and members share a CA, so any client could act as a member; set --tls-peer-name, or use a \

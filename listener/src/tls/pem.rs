@@ -94,16 +94,25 @@ pub(super) fn server_config(
     Ok(config)
 }
 
-/// Reads the settings of a client that trusts the CA certificates in `ca`. `identity` is its own certificate and key.
+/// The PEM files with which a client authenticates itself.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientIdentity<'a> {
+    /// The client's certificate chain.
+    pub cert: &'a Path,
+    /// The private key of `cert`.
+    pub key: &'a Path,
+}
+
+/// Reads the settings of a client that trusts the CA certificates in `ca`.
 ///
 /// # Errors
 /// If a file cannot be read or used. The error names the file.
-pub fn read_client_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<ClientConfig> {
+pub fn read_client_config(ca: &Path, identity: Option<ClientIdentity<'_>>) -> anyhow::Result<ClientConfig> {
     let files = Files::read(match identity {
-        Some((cert, key)) => vec![ca, cert, key],
+        Some(ClientIdentity { cert, key }) => vec![ca, cert, key],
         None => vec![ca],
     });
-    let identity = identity.map(|(cert, key)| files.identity(cert, key)).transpose()?;
+    let identity = identity.map(|ClientIdentity { cert, key }| files.identity(cert, key)).transpose()?;
     Ok(client_config(files.roots(ca)?, identity)?)
 }
 

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use rustls::pki_types::ServerName;
 
+use crate::host_port::HostPort;
+
 /// TLS on all client ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientTls {
@@ -37,4 +39,6 @@ pub struct PeerTls {
     pub name: Option<ServerName<'static>>,
     /// The CA of the clients. Without `name`, it must differ from `ca`.
     pub client_ca: Option<PathBuf>,
+    /// The address that this member advertises to the others.
+    pub advertise: HostPort,
 }

@@ -133,6 +133,11 @@ impl Accounts {
         accounts
     }
 
+    /// Returns a table that requires authentication and has no users.
+    pub fn deny_all(revision: u64) -> Self {
+        Self { enabled: true, revision, ..Self::default() }
+    }
+
     /// Whether clients must log in.
     pub const fn is_enabled(&self) -> bool {
         self.enabled

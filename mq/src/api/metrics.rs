@@ -8,8 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 
 use super::recording;
 use crate::wire::{ApiKey, ErrorCode};
@@ -80,7 +79,7 @@ impl KafkaMetrics {
 
 #[async_trait::async_trait]
 impl Collector for KafkaMetrics {
-    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, _: Option<MemberStatus<'_>>) {
         self.export(page);
     }
 }

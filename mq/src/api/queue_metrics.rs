@@ -8,8 +8,8 @@
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Role, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
+use triune_member::api::Role;
 use triune_transport::{Channel, ServiceId};
 
 use super::monitor::Monitor;
@@ -25,11 +25,11 @@ pub(super) struct QueueMetrics {
 
 #[async_trait::async_trait]
 impl Collector for QueueMetrics {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         export_repair(page, self.tasks.repair_stats());
         export_bucket(page, self.tasks.bucket_stats());
         // The status is missing if the member has not answered.
-        let Some((_, status)) = member else { return };
+        let Some(MemberStatus { status, .. }) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader
             && let Some(reports) = self.monitor.lag().await

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use rustls::ClientConfig;
-use triune_listener::tls::read_client_config;
+use triune_listener::tls::{ClientIdentity, read_client_config};
 
 // A doc comment here would become the description of the commands.
 #[derive(Clone, Args)]
@@ -54,7 +54,8 @@ impl Credentials {
         let Self { cacert, cert, key, .. } = self;
         ensure!(cert.is_some() == key.is_some(), "--cert and --key must be used together");
         ensure!(cert.is_none() || cacert.is_some(), "--cert requires --cacert");
-        cacert.as_deref().map(|ca| read_client_config(ca, cert.as_deref().zip(key.as_deref()))).transpose()
+        let identity = cert.as_deref().zip(key.as_deref()).map(|(cert, key)| ClientIdentity { cert, key });
+        cacert.as_deref().map(|ca| read_client_config(ca, identity)).transpose()
     }
 }
 

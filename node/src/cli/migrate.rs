@@ -19,7 +19,7 @@ use indicatif::ProgressBar;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
 use triune_listener::blocking::Endpoint;
-use triune_listener::tls::read_client_config;
+use triune_listener::tls::{ClientIdentity, read_client_config};
 
 use super::credentials::Credentials;
 use super::output::print_line;
@@ -212,7 +212,8 @@ impl Target {
 impl SourceLogin {
     fn server(self, addr: String) -> anyhow::Result<Server> {
         ensure!(!addr.contains(['/', '@']), "--follow takes HOST:PORT, not a URL; see --source-user and REDISCLI_AUTH");
-        let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
+        let identity =
+            self.source_cert.as_deref().zip(self.source_key.as_deref()).map(|(cert, key)| ClientIdentity { cert, key });
         let tls = self.source_cacert.as_deref().map(|ca| read_client_config(ca, identity)).transpose()?.map(Arc::new);
         let login = self.source_password.map(|password| (self.source_user, password));
         Ok(Server { endpoint: Endpoint { addr, tls }, login })

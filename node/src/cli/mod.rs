@@ -232,7 +232,7 @@ impl BenchAction {
     fn run(self) -> anyhow::Result<ExitCode> {
         let Self::Etcd { options, credentials } = self;
         let login = credentials.login()?;
-        let login = login.as_ref().map(|(user, password)| (user.as_str(), password.as_str()));
+        let login = login.as_ref().map(|(user, password)| triune_bench::Login { user, password });
         triune_bench::run(options, triune_bench::Access { tls: credentials.tls()?.as_ref(), login })
     }
 }

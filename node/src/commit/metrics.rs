@@ -6,8 +6,7 @@ use std::time::Instant;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use triune_console::{CommitCounts, CommitFigures};
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 use triune_member::host::{Timer, Timings};
 
 /// The transactions that this member has coordinated. Every series exists from the start.
@@ -105,7 +104,7 @@ impl CommitFigures for CommitMetrics {
 
 #[tonic::async_trait]
 impl Collector for CommitMetrics {
-    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, _: Option<MemberStatus<'_>>) {
         let mut outcomes = Vec::new();
         let mut seconds = Vec::new();
         for (origin, series) in self.by_origin() {

@@ -151,9 +151,9 @@ impl Tls {
     }
 
     /// Returns the TLS settings of the peer port, or `None` if it is plain.
-    pub(crate) fn peers(&self) -> Option<PeerTls> {
+    pub(crate) fn peers(&self, advertise: HostPort) -> Option<PeerTls> {
         let Self { peer_ca, peer_cert, peer_key, peer_name, ca, .. } = self.clone();
-        Some(PeerTls { ca: peer_ca?, cert: peer_cert?, key: peer_key?, name: peer_name, client_ca: ca })
+        Some(PeerTls { ca: peer_ca?, cert: peer_cert?, key: peer_key?, name: peer_name, client_ca: ca, advertise })
     }
 
     fn check(&self) -> Result<(), Invalid> {

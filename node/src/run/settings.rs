@@ -43,7 +43,7 @@ pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Opt
 
 /// Reads the certificates and the secrets.
 pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Result<triune_listener::Settings> {
-    let peers = config.tls.peers().map(|tls| (tls, config.peer_port().advertise.clone()));
+    let peers = config.tls.peers(config.peer_port().advertise.clone());
     let certificates = Arc::new(Certificates::load(config.tls.clients(), peers)?);
     let slow_after = Duration::from_millis(config.node.slow_request_ms.into());
     Ok(triune_listener::Settings { auth: auth(config)?, certificates, connections_max, slow_after, traces: None })

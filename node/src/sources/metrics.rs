@@ -3,17 +3,17 @@
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Role, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
+use triune_member::api::Role;
 use triune_txn::source::{Report, Sources};
 
 pub(super) struct SourceMetrics(pub(super) Sources);
 
 #[tonic::async_trait]
 impl Collector for SourceMetrics {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         // If the reports fail, as when no leader answers in time, this scrape has no metrics of sources.
-        if member.is_some_and(|(_, status)| status.role == Role::Leader)
+        if member.is_some_and(|member| member.status.role == Role::Leader)
             && let Ok(reports) = self.0.reports().await
         {
             export(page, &reports);

@@ -16,7 +16,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SpanExporter as _;
 use rustls::ClientConfig;
 use triune_listener::outgoing::exchange;
-use triune_listener::tls::{read_client_config, system_client_config};
+use triune_listener::tls::{ClientIdentity, read_client_config, system_client_config};
 
 use super::variables::Variables;
 
@@ -68,8 +68,7 @@ fn resource(member: &str) -> Resource {
 struct TlsFiles<'a> {
     /// `None` means the CA certificates of the operating system.
     ca: Option<&'a Path>,
-    /// The member's certificate and its key.
-    identity: Option<(&'a Path, &'a Path)>,
+    identity: Option<ClientIdentity<'a>>,
 }
 
 impl<'a> TlsFiles<'a> {
@@ -77,7 +76,9 @@ impl<'a> TlsFiles<'a> {
         let path = |option| variables.of_exporter(option).map(Path::new);
         match (path("CERTIFICATE"), path("CLIENT_CERTIFICATE"), path("CLIENT_KEY")) {
             (ca, None, None) => Ok(Self { ca, identity: None }),
-            (Some(ca), Some(certificate), Some(key)) => Ok(Self { ca: Some(ca), identity: Some((certificate, key)) }),
+            (Some(ca), Some(cert), Some(key)) => {
+                Ok(Self { ca: Some(ca), identity: Some(ClientIdentity { cert, key }) })
+            }
             _ => bail!("a client certificate needs all of CERTIFICATE, CLIENT_CERTIFICATE and CLIENT_KEY"),
         }
     }
@@ -92,8 +93,8 @@ impl<'a> TlsFiles<'a> {
             Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)?)),
             None => ClientTlsConfig::new().with_native_roots(),
         };
-        if let Some((certificate, key)) = self.identity {
-            config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
+        if let Some(ClientIdentity { cert, key }) = self.identity {
+            config = config.identity(Identity::from_pem(read(cert)?, read(key)?));
         }
         Ok(config)
     }

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot, watch};
-use triune_listener::metrics::{Collector, Page};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 use triune_listener::{Acceptor, Client, ConnectionLimit};
 use triune_member::Observer;
-use triune_member::api::{Header, Output, Status};
+use triune_member::api::{Output, Status};
 use triune_member::clock::SharedClock;
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
@@ -303,10 +303,10 @@ impl Service for CacheService {
 
 #[async_trait::async_trait]
 impl Collector for CacheService {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         self.figures().export(page);
         let Some(crate::store::Report { prepared, votes, hits, misses }) =
-            member.map(|(_, status)| status.reports.get())
+            member.map(|member| member.status.reports.get())
         else {
             return;
         };

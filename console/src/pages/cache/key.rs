@@ -5,7 +5,7 @@ use maud::{Markup, Render as _, html};
 use super::connection::{Connection, Reply};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{figures, key, table, value};
+use crate::markup::{Details, figures, key, table, value};
 use crate::pages::visit::{Failure, ROWS_MAX, Visit};
 use crate::text::{count, duration, preview, size};
 
@@ -126,10 +126,10 @@ impl Part {
     }
 
     fn render(&self, reply: &Reply) -> Markup {
-        let closed = |reply: &Reply| value(reply.bytes(), false);
+        let closed = |reply: &Reply| value(reply.bytes(), Details::Collapsed);
         let (_, scanned) = reply.page();
         match self.kind {
-            Kind::String => value(reply.bytes(), true),
+            Kind::String => value(reply.bytes(), Details::Expanded),
             Kind::Hash => {
                 let rows = pairs(scanned).map(|[field, content]| [key(field.bytes()), closed(content)]);
                 table("elements", [Name("Field"), Text("Value")], rows)

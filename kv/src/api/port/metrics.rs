@@ -19,8 +19,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use tonic::Code;
 use tonic::codegen::Service;
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 
 use crate::pb::METHODS;
 
@@ -225,7 +224,7 @@ const LATENCY_BUCKETS: [f64; 14] =
 
 #[tonic::async_trait]
 impl Collector for GrpcMetrics {
-    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, _: Option<MemberStatus<'_>>) {
         self.export(page);
     }
 }

@@ -23,7 +23,7 @@ use triune_consensus::driver::DriverStats;
 use triune_listener::Listeners;
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
-use triune_listener::metrics::{Collectors, Page};
+use triune_listener::metrics::{Collectors, MemberStatus, Page};
 use triune_listener::tls::{Certificates, Validity};
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmKind, Header, Status};
@@ -109,7 +109,8 @@ impl FromRef<Exporter> for Logins {
 
 async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
     let member = exporter.logins.member_client().status().await;
-    let page = exporter.collectors.collect(member.as_ref().map(|(header, status)| (header, &**status))).await;
+    let page =
+        exporter.collectors.collect(member.as_ref().map(|(header, status)| MemberStatus { header, status })).await;
     // Rendering reads `/proc`, and the member shares this runtime.
     match tokio::task::spawn_blocking(move || exporter.render(page, member.as_ref())).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),

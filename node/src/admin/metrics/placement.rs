@@ -4,14 +4,13 @@
 //! only queue partitions. Every member reports on the whole cluster, also on the groups that it does not host.
 
 use triune_console::{Console, Group};
-use triune_listener::metrics::{Collector, Page};
-use triune_member::api::{Header, Status};
+use triune_listener::metrics::{Collector, MemberStatus, Page};
 
 pub(crate) struct PlacementMetrics(pub(crate) Console);
 
 #[tonic::async_trait]
 impl Collector for PlacementMetrics {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         // The member has just failed to answer, so a second question would only delay the scrape.
         if member.is_none() {
             return;

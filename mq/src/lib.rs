@@ -67,7 +67,7 @@ pub use queue::groups::message::Delivery;
 pub use queue::groups::outbox::Positions;
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
-pub(crate) use queue::order::Run;
+pub(crate) use queue::order::OrderedRange;
 pub use queue::order::{OrderPlan, OrderQuery};
 pub use queue::placement::Placement;
 pub use queue::plan::Plan;

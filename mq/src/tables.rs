@@ -29,8 +29,8 @@ pub(crate) fn load<C: Default>(
 }
 
 /// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings). `c` → the
-/// [`Claim`](crate::tier::Claim). `m` and a subject (8 bytes) → its last mark, by which a
-/// [`RequestStamp`](crate::RequestStamp) recognizes a late request.
+/// [`PrefixOwnership`](crate::tier::PrefixOwnership). `m` and a subject (8 bytes) → its last sequence number, by which
+/// a [`RequestStamp`](crate::RequestStamp) recognizes a late request.
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use triune_mq::share::{
-    Ack, Acquire, Claim, Configure, GroupSettings, Heartbeat, Holder, Op, Piece, Reset, Rules, Settle, Settlement,
-    Start, Verdict,
+    Ack, Acquire, Acquisition, Configure, GroupSettings, Heartbeat, Holder, Op, Piece, Reset, Rules, Settle,
+    Settlement, Start, Verdict,
 };
 use triune_mq::testing::Queue;
 use triune_mq::wire::ShareGroupHeartbeatRequest;
@@ -40,14 +40,14 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let request =
         ShareGroupHeartbeatRequest { group_id: id(), member_id: id(), subscribed_topic_names, ..Default::default() };
     let edits = [("share.auto.offset.reset".into(), Some("by_duration:P1DT2H3.5S".into()))].into();
-    let claims = vec![Claim { partition, pieces: vec![Piece { offsets: 0..5, has_records: true }] }];
+    let acquisitions = vec![Acquisition { partition, pieces: vec![Piece { offsets: 0..5, has_records: true }] }];
     let acks = vec![Ack { offsets: 1..2, verdict: Verdict::Reject }, Ack { offsets: 3..5, verdict: Verdict::Release }];
     let copies = [(1, Batch::build(&[Record::default()], None).bytes().clone())].into();
     let settlements = vec![Settlement { partition, acks, copies }];
     let ops = [
         Op::Configure(Configure { group_id: id(), edits }),
         Op::Start(Start { group_id: id(), starts: [(partition, 0)].into() }),
-        Op::Acquire(Acquire { group_id: id(), holder, rules: rules.clone(), claims }),
+        Op::Acquire(Acquire { group_id: id(), holder, rules: rules.clone(), acquisitions }),
         Op::Settle(Settle { group_id: id(), holder, rules, ends_session: false, settlements }),
         Op::Reset(Reset { group_id: id(), starts: [(partition, 2)].into(), forgotten: vec![partition.0] }),
         Op::Delete(id()),

@@ -5,8 +5,9 @@
 //! `request_stamp` tracks how much the member had applied at each response, so that late writes can be refused.
 //!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
-//! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
-//! read while that entry is synced, and begins beside it if that takes more than 2 ms (`pipeline_order.rs`).
+//! pipeline of Produce requests: all that have arrived share one log entry and one write to the socket. The next
+//! pipeline is read while that entry is synced, and begins beside it if that takes more than 2 ms
+//! (`pipeline_order.rs`).
 //!
 //! ```text
 //! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
@@ -34,7 +35,7 @@ use super::configs::Omitted;
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
-use super::pipeline_order::{Line, RunOrder};
+use super::pipeline_order::{Line, PipelineOrder};
 use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
@@ -59,7 +60,7 @@ pub(super) struct Connection<'a, S> {
     members_down: Option<Vec<NodeId>>,
     /// The current request's turn under its quota. A large request waits for it before it is read.
     turn: Option<Turn>,
-    runs: Line,
+    pipelines: Line,
     stop: watch::Receiver<bool>,
 }
 
@@ -72,7 +73,7 @@ struct Output<'a> {
 }
 
 /// Produce requests that are served together.
-struct Run {
+struct ProducePipeline {
     requests: Vec<(RequestHeader, ProduceRequest)>,
     /// The size of their records.
     bytes: usize,
@@ -80,23 +81,24 @@ struct Run {
     caller: Caller,
     client: DisconnectSignal,
     throttle_time_ms: i32,
-    order: RunOrder,
+    order: PipelineOrder,
 }
 
-/// The result of a [`Run`], which has not ended as long as `order` exists.
-struct ServedRun {
+/// The result of a [`ProducePipeline`], which has not ended as long as `order` exists.
+struct ServedPipeline {
     responses: Writer,
     outcome: Result<(), Closed>,
     bytes: usize,
-    order: RunOrder,
+    order: PipelineOrder,
 }
 
-/// The runs of a connection whose responses are not written yet, oldest first. `F` is the future of [`Run::serve`].
-struct RunQueue<F: Future<Output = ServedRun>> {
+/// The pipelines of a connection whose responses are not written yet, oldest first. `F` is the future of
+/// [`ProducePipeline::serve`].
+struct PipelineQueue<F: Future<Output = ServedPipeline>> {
     serving: FuturesOrdered<F>,
-    /// The runs that were served while earlier responses were written. They are older than those in `serving`.
-    served: VecDeque<ServedRun>,
-    /// The size of the records of all these runs.
+    /// The pipelines that were served while earlier responses were written. They are older than those in `serving`.
+    served: VecDeque<ServedPipeline>,
+    /// The size of the records of all these pipelines.
     bytes: usize,
     newest_began: Instant,
 }
@@ -113,7 +115,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             place: client.place.clone(),
             members_down: Some(Vec::new()),
             turn: None,
-            runs: Line::default(),
+            pipelines: Line::default(),
             stop,
         }
     }
@@ -202,7 +204,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 record_refusal(self.kafka, &self.session, &header);
                 Err(Closed::TokenExpired)
             }
-            // Each run has a record of its own.
+            // Each pipeline has a record of its own.
             Ok((header, request @ Request::Produce(_))) => self.handle_decoded(header, request).await,
             Ok((header, request)) => {
                 let caller = recording::caller(&self.session, &header);
@@ -350,7 +352,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    /// Serves a Produce request and those that follow it, until no run is in flight.
+    /// Serves a Produce request and those that follow it, until no pipeline is in flight.
     async fn produce(
         &mut self,
         header: RequestHeader,
@@ -359,18 +361,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     ) -> Result<(), Closed> {
         // An error ends the connection only after the responses to the requests before it.
         let mut ending = Ok(());
-        let mut runs = RunQueue::new();
-        let first = self.gather_run((header.clone(), request), bucket.as_ref(), &mut ending)?;
-        runs.push(first.bytes, first.serve(self.kafka));
+        let mut pipelines = PipelineQueue::new();
+        let first = self.gather_pipeline((header.clone(), request), bucket.as_ref(), &mut ending)?;
+        pipelines.push(first.bytes, first.serve(self.kafka));
         loop {
             let may_overlap = ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
-            let due = runs.next_run_due().filter(|_| may_overlap);
+            let due = pipelines.next_pipeline_due().filter(|_| may_overlap);
             let served = tokio::select! {
                 biased;
-                served = runs.pop() => served,
-                () = await_next_run(&mut self.frames, due) => {
-                    match self.gather_next_run(&mut ending) {
-                        Ok(Some(run)) => runs.push(run.bytes, run.serve(self.kafka)),
+                served = pipelines.pop() => served,
+                () = await_next_pipeline(&mut self.frames, due) => {
+                    match self.gather_next_pipeline(&mut ending) {
+                        Ok(Some(pipeline)) => pipelines.push(pipeline.bytes, pipeline.serve(self.kafka)),
                         Ok(None) => {}
                         Err(closed) => ending = Err(closed),
                     }
@@ -378,42 +380,42 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 }
             };
 
-            // The runs come out in order, and the next one may be waiting for the end of this one.
+            // The pipelines come out in order, and the next one may be waiting for the end of this one.
             drop(served.order);
-            if runs.is_empty() || served.outcome.is_err() {
+            if pipelines.is_empty() || served.outcome.is_err() {
                 self.output.writer = served.responses;
                 return served.outcome.and(ending);
             }
             let sent = tokio::select! {
                 biased;
                 sent = self.frames.write(&served.responses, None) => sent?,
-                never = runs.keep_serving() => match never {},
+                never = pipelines.keep_serving() => match never {},
             };
             self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         }
     }
 
-    /// Makes a run that begins beside others, if a Produce has arrived. Such a run has no quota.
-    fn gather_next_run(&mut self, ending: &mut Result<(), Closed>) -> Result<Option<Run>, Closed> {
+    /// Makes a pipeline that begins beside others, if a Produce has arrived. Such a pipeline has no quota.
+    fn gather_next_pipeline(&mut self, ending: &mut Result<(), Closed>) -> Result<Option<ProducePipeline>, Closed> {
         let Some(first) = self.next_produce()? else { return Ok(None) };
-        self.gather_run(first, None, ending).map(Some)
+        self.gather_pipeline(first, None, ending).map(Some)
     }
 
-    /// Makes a run of a request and those that have already arrived behind it. If one of those is malformed, the run
-    /// ends before it, and `ending` gets the error.
-    fn gather_run(
+    /// Makes a pipeline of a request and those that have already arrived behind it. If one of those is malformed, the
+    /// pipeline ends before it, and `ending` gets the error.
+    fn gather_pipeline(
         &mut self,
         first: (RequestHeader, ProduceRequest),
         bucket: Option<&Bucket>,
         ending: &mut Result<(), Closed>,
-    ) -> Result<Run, Closed> {
+    ) -> Result<ProducePipeline, Closed> {
         let rights = authorize(&mut self.session, ApiKey::Produce);
         let rights = rights.inspect_err(|_| record_refusal(self.kafka, &self.session, &first.0))?;
         let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
         let caller = recording::caller(&self.session, &first.0);
         let mut requests = vec![first];
-        // The run ends with the request that exceeds the quota, because the later ones must wait for their turn.
-        while throttle_time_ms == 0 && requests.len() < RUN_REQUESTS_MAX {
+        // The pipeline ends with the request that exceeds the quota, because the later ones must wait for their turn.
+        while throttle_time_ms == 0 && requests.len() < PIPELINE_REQUESTS_MAX {
             match self.next_produce() {
                 Ok(Some((header, request))) => {
                     throttle_time_ms = self.charge_produce(bucket, &request);
@@ -440,7 +442,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             return Err(Closed::ByClient);
         }
         let bytes = requests.iter().map(|(_, request)| record_bytes(request)).sum();
-        Ok(Run { requests, bytes, rights, caller, client, throttle_time_ms, order: self.runs.join() })
+        Ok(ProducePipeline { requests, bytes, rights, caller, client, throttle_time_ms, order: self.pipelines.join() })
     }
 
     /// Takes the next request if it is a Produce and has arrived completely.
@@ -474,8 +476,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 }
 
-impl Run {
-    async fn serve(self, kafka: &KafkaApi) -> ServedRun {
+impl ProducePipeline {
+    async fn serve(self, kafka: &KafkaApi) -> ServedPipeline {
         let Self { requests, bytes, rights, caller, client, throttle_time_ms, order } = self;
         let began = Instant::now();
         let count = requests.len();
@@ -490,11 +492,11 @@ impl Run {
         )
         .await;
         kafka.metrics.served(ApiKey::Produce, count, began);
-        ServedRun { responses, outcome, bytes, order }
+        ServedPipeline { responses, outcome, bytes, order }
     }
 }
 
-impl<F: Future<Output = ServedRun>> RunQueue<F> {
+impl<F: Future<Output = ServedPipeline>> PipelineQueue<F> {
     fn new() -> Self {
         Self { serving: FuturesOrdered::new(), served: VecDeque::new(), bytes: 0, newest_began: Instant::now() }
     }
@@ -503,21 +505,21 @@ impl<F: Future<Output = ServedRun>> RunQueue<F> {
         self.serving.is_empty() && self.served.is_empty()
     }
 
-    /// Adds a run that has this many bytes of records.
-    fn push(&mut self, bytes: usize, run: F) {
-        self.serving.push_back(run);
+    /// Adds a pipeline that has this many bytes of records.
+    fn push(&mut self, bytes: usize, pipeline: F) {
+        self.serving.push_back(pipeline);
         self.bytes += bytes;
         self.newest_began = Instant::now();
     }
 
-    /// When a further run may begin. `None` while there is no room for one.
-    fn next_run_due(&self) -> Option<Instant> {
-        let has_room = self.serving.len() < RUNS_MAX && self.bytes < RUNS_BYTES_MAX;
+    /// When a further pipeline may begin. `None` while there is no room for one.
+    fn next_pipeline_due(&self) -> Option<Instant> {
+        let has_room = self.serving.len() < PIPELINES_MAX && self.bytes < PIPELINES_BYTES_MAX;
         has_room.then(|| self.newest_began + OVERLAP_AFTER)
     }
 
-    /// Serves the runs until the oldest has its responses, and removes it. A cancelled call loses nothing.
-    async fn pop(&mut self) -> ServedRun {
+    /// Serves the pipelines until the oldest has its responses, and removes it. A cancelled call loses nothing.
+    async fn pop(&mut self) -> ServedPipeline {
         let oldest = match self.served.pop_front() {
             Some(served) => served,
             None => self.serving.next().await.expect("the queue is not empty"),
@@ -526,7 +528,7 @@ impl<F: Future<Output = ServedRun>> RunQueue<F> {
         oldest
     }
 
-    /// Lets the runs go on while a client is slow to read. They may hold permits that other connections wait for.
+    /// Lets the pipelines go on while a client is slow to read. They may hold permits that other connections wait for.
     async fn keep_serving(&mut self) -> Infallible {
         while let Some(served) = self.serving.next().await {
             self.served.push_back(served);
@@ -536,7 +538,7 @@ impl<F: Future<Output = ServedRun>> RunQueue<F> {
 }
 
 /// Reads ahead, and returns once a Produce is next and the time `due` has come. Never returns without a time.
-async fn await_next_run<S: AsyncRead + AsyncWrite + Unpin>(frames: &mut Frames<'_, S>, due: Option<Instant>) {
+async fn await_next_pipeline<S: AsyncRead + AsyncWrite + Unpin>(frames: &mut Frames<'_, S>, due: Option<Instant>) {
     let Some(due) = due else { match frames.read_ahead().await {} };
     frames.read_ahead_until(is_produce).await;
     let Err(_is_due) = timeout_at(due, frames.read_ahead()).await;
@@ -818,13 +820,13 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 
-/// The most Produce requests in one run. It bounds the time for which one connection occupies the thread.
-const RUN_REQUESTS_MAX: usize = 1024;
-/// The most runs of one connection in flight.
-const RUNS_MAX: usize = 8;
-/// No further run begins while those in flight have this many bytes of records.
-const RUNS_BYTES_MAX: usize = 4 << 20;
-/// The least time between the starts of two runs in flight. If commits are faster, a busy producer gets few, large
+/// The most Produce requests in one pipeline. It bounds the time for which one connection occupies the thread.
+const PIPELINE_REQUESTS_MAX: usize = 1024;
+/// The most pipelines of one connection in flight.
+const PIPELINES_MAX: usize = 8;
+/// No further pipeline begins while those in flight have this many bytes of records.
+const PIPELINES_BYTES_MAX: usize = 4 << 20;
+/// The least time between the starts of two pipelines in flight. If commits are faster, a busy producer gets few, large
 /// entries, which take less CPU time.
 const OVERLAP_AFTER: Duration = Duration::from_millis(2);
 /// The time limit of the whole login, including the delay after wrong passwords.
@@ -928,7 +930,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_runs_overlap_and_keep_their_order_when_the_member_is_busy() {
+    async fn slow_pipelines_overlap_and_keep_their_order_when_the_member_is_busy() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
         kafka.member_client.connect(Box::new(Writes(port)));
@@ -966,7 +968,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_goes_on_while_the_client_does_not_read_an_earlier_response() {
+    async fn a_pipeline_goes_on_while_the_client_does_not_read_an_earlier_response() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
         kafka.member_client.connect(Box::new(Writes(port)));
@@ -992,9 +994,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_that_waits_is_not_logged_after_its_producer_has_left() {
-        // A plain run is sent at once, and waits before its retry. One with two senders waits for the run ahead.
-        for acks_of_run in [&[1][..], &[1, -1]] {
+    async fn a_pipeline_that_waits_is_not_logged_after_its_producer_has_left() {
+        // A plain pipeline is sent at once, and waits before its retry. One with two senders waits for the pipeline
+        // ahead.
+        for acks_of_pipeline in [&[1][..], &[1, -1]] {
             let (kafka, client) = kafka_and_client(AuthSettings::default());
             let (port, mut writes) = mpsc::unbounded_channel();
             kafka.member_client.connect(Box::new(Writes(port)));
@@ -1006,18 +1009,18 @@ mod tests {
             let script = async {
                 send_produce(&mut producer, 0).await;
                 let (first, _) = writes.recv().await.unwrap();
-                let run: Vec<u8> = acks_of_run.iter().flat_map(|acks| produce_frame(1, *acks)).collect();
-                producer.write_all(&run).await.unwrap();
+                let pipeline: Vec<u8> = acks_of_pipeline.iter().flat_map(|acks| produce_frame(1, *acks)).collect();
+                producer.write_all(&pipeline).await.unwrap();
                 sleep(10 * OVERLAP_AFTER).await;
 
                 drop(socket);
-                if acks_of_run.len() == 1 {
+                if acks_of_pipeline.len() == 1 {
                     let (second, _) = writes.try_recv().unwrap();
                     answer(&kafka, second, Err(Refusal::Busy));
                 }
                 answer(&kafka, first, Ok(applied()));
                 assert_eq!(read_response(&mut producer).await, 0);
-                assert!(timeout(WAIT_MAX / 2, writes.recv()).await.is_err(), "{acks_of_run:?}");
+                assert!(timeout(WAIT_MAX / 2, writes.recv()).await.is_err(), "{acks_of_pipeline:?}");
             };
             disconnect.scope(serve_during(&kafka, &client, stream, script)).await;
         }

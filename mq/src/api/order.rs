@@ -12,7 +12,7 @@ use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
-use crate::{OrderQuery, Run};
+use crate::{OrderQuery, OrderedRange};
 
 impl KafkaApi {
     pub(super) async fn fetch_order(&self, rights: &Rights, request: FetchOrderRequest) -> FetchOrderResponse {
@@ -23,7 +23,11 @@ impl KafkaApi {
         FetchOrderResponse { error_code, error_message, runs }
     }
 
-    async fn next_runs(&self, rights: &Rights, wanted: Vec<FetchOrderPartition>) -> Result<Vec<Run>, Rejection> {
+    async fn next_runs(
+        &self,
+        rights: &Rights,
+        wanted: Vec<FetchOrderPartition>,
+    ) -> Result<Vec<OrderedRange>, Rejection> {
         if wanted.len() > PARTITIONS_MAX {
             let message = format!("a total order can be read from at most {PARTITIONS_MAX} partitions");
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));

@@ -1,17 +1,17 @@
-//! Keeps the entries of one connection in order while several of its runs are in flight.
+//! Keeps the entries of one connection in order while several of its pipelines are in flight.
 //!
-//! A *run* is the Produce requests that a connection serves together. Its first entry in a group names the last entry
-//! of the run *ahead* as its predecessor, so that the log applies the two in order, through elections too.
+//! A *pipeline* is the Produce requests that a connection serves together. Its first entry in a group names the last
+//! entry of the pipeline *ahead* as its predecessor, so that the log applies the two in order, through elections too.
 //!
 //! ```text
-//! run 1   entry ─ entry ──────── answered ─ ended
-//!                   ▲ names
-//! run 2           entry ──────────── answered ─ ended
-//!                    refused as busy? ─▶ wait until run 1 has sent its entry again, or has ended
+//! pipeline 1   entry ─ entry ──────── answered ─ ended
+//!                        ▲ names
+//! pipeline 2           entry ──────────── answered ─ ended
+//!                         refused as busy? ─▶ wait until pipeline 1 has sent its entry again, or has ended
 //! ```
-//! 1. A run *announces* the call of its last entry in a group, again after each retry.
-//! 2. An entry is sent only behind an announced call, or after the run ahead has ended.
-//! 3. A run ends when its [`RunOrder`] is dropped. The connection drops them in order.
+//! 1. A pipeline *announces* the call of its last entry in a group, again after each retry.
+//! 2. An entry is sent only behind an announced call, or after the pipeline ahead has ended.
+//! 3. A pipeline ends when its [`PipelineOrder`] is dropped. The connection drops them in order.
 //! 4. A Produce is never refused as busy when it is applied, so its retry cannot come after a successor.
 
 use std::collections::BTreeMap;
@@ -26,15 +26,15 @@ use triune_transport::GroupId;
 use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, request_stamp};
 use crate::store::{Op, QueueReply};
 
-/// Puts the runs of one connection in a line.
+/// Puts the pipelines of one connection in a line.
 #[derive(Default)]
 pub(super) struct Line {
-    /// The announcements of the newest run.
+    /// The announcements of the newest pipeline.
     newest: Option<watch::Receiver<LastCalls>>,
 }
 
-/// One run's place in its [`Line`].
-pub(super) struct RunOrder {
+/// One pipeline's place in its [`Line`].
+pub(super) struct PipelineOrder {
     ahead: Option<watch::Receiver<LastCalls>>,
     own: watch::Sender<LastCalls>,
 }
@@ -43,21 +43,22 @@ pub(super) struct RunOrder {
 type LastCalls = BTreeMap<GroupId, RequestId>;
 
 impl Line {
-    /// Adds a run behind all others.
-    pub(super) fn join(&mut self) -> RunOrder {
+    /// Adds a pipeline behind all others.
+    pub(super) fn join(&mut self) -> PipelineOrder {
         let (own, announcements) = watch::channel(LastCalls::new());
-        RunOrder { ahead: self.newest.replace(announcements), own }
+        PipelineOrder { ahead: self.newest.replace(announcements), own }
     }
 }
 
-impl RunOrder {
-    /// Waits until all earlier runs have ended.
+impl PipelineOrder {
+    /// Waits until all earlier pipelines have ended.
     pub(super) async fn wait_until_first(&self) {
         let Some(mut ahead) = self.ahead.clone() else { return };
         while ahead.changed().await.is_ok() {}
     }
 
-    /// Waits until the run ahead has announced a call other than `tried`. Returns `None` once that run has ended.
+    /// Waits until the pipeline ahead has announced a call other than `tried`. Returns `None` once that pipeline has
+    /// ended.
     async fn predecessor(&self, group: GroupId, tried: Option<RequestId>) -> Option<RequestId> {
         let mut ahead = self.ahead.clone().filter(|ahead| ahead.has_changed().is_ok())?;
         let untried = |calls: &LastCalls| calls.get(&group).copied().filter(|call| Some(*call) != tried);
@@ -71,11 +72,11 @@ impl RunOrder {
 }
 
 impl KafkaApi {
-    /// Logs one entry of a run behind those of the earlier runs, and repeats it while the member is busy. `is_last`
-    /// says that the run has no further entry for this group.
+    /// Logs one entry of a pipeline behind those of the earlier pipelines, and repeats it while the member is busy.
+    /// `is_last` says that the pipeline has no further entry for this group.
     pub(super) async fn write_in_order(
         &self,
-        order: &RunOrder,
+        order: &PipelineOrder,
         group: GroupId,
         op: Op,
         is_last: bool,

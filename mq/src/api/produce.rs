@@ -1,11 +1,12 @@
 //! Produce and InitProducerId.
 //!
-//! Whatever `acks` says, a request ends when a quorum has synced its batches. A run has one entry in flight in each
-//! *group* (replicated log). The next run of its connection need not wait for that entry: see `pipeline_order.rs`.
+//! Whatever `acks` says, a request ends when a quorum has synced its batches. A pipeline has one entry in flight in
+//! each *group* (replicated log). The next pipeline of its connection need not wait for that entry: see
+//! `pipeline_order.rs`.
 //!
-//! A *run* is the Produce requests that one connection has sent without waiting for a response. `connection.rs` passes
-//! each run to `produce`, which checks and parses the batches, and divides them by group. `append` then *admits* each
-//! batch, that is checks it against its topic's settings, and logs it.
+//! A *pipeline* is the Produce requests that one connection has sent without waiting for a response. `connection.rs`
+//! passes each pipeline to `produce`, which checks and parses the batches, and divides them by group. `append` then
+//! *admits* each batch, that is checks it against its topic's settings, and logs it.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -15,7 +16,7 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
-use super::pipeline_order::RunOrder;
+use super::pipeline_order::PipelineOrder;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::{KafkaApi, LEADER_WAIT_MAX, recording, unexpected};
@@ -31,9 +32,9 @@ use crate::{Append, Appended, Batch, BatchError, Compression, QueueError, check_
 /// Where the batches of an entry come from.
 #[derive(Clone, Copy)]
 pub(super) enum Author<'a> {
-    /// A run without transactions. Earlier runs of its connection may still be in flight.
-    InLine(&'a RunOrder),
-    /// A run whose earlier runs have ended, with its transaction if it has one.
+    /// A pipeline without transactions. Earlier pipelines of its connection may still be in flight.
+    InLine(&'a PipelineOrder),
+    /// A pipeline whose earlier pipelines have ended, with its transaction if it has one.
     Alone(Option<&'a Sender>),
 }
 
@@ -42,27 +43,27 @@ impl KafkaApi {
     pub(super) async fn produce(
         &self,
         rights: &Rights,
-        (mut run, order): (Vec<(RequestHeader, ProduceRequest)>, &RunOrder),
+        (mut pipeline, order): (Vec<(RequestHeader, ProduceRequest)>, &PipelineOrder),
         throttle_time_ms: i32,
         out: &mut Writer,
     ) -> Result<(), Closed> {
         let by_id = unnamed(
-            run.iter_mut().flat_map(|(_, request)| &mut request.topic_data).map(|it| (it.topic_id, &mut it.name)),
+            pipeline.iter_mut().flat_map(|(_, request)| &mut request.topic_data).map(|it| (it.topic_id, &mut it.name)),
         );
         let ids = self.name_topics(by_id).await;
-        for topic in run.iter().flat_map(|(_, request)| &request.topic_data) {
+        for topic in pipeline.iter().flat_map(|(_, request)| &request.topic_data) {
             let bytes = topic.partition_data.iter().map(|partition| partition.records.len()).sum();
             recording::note_topic(&self.recorder, &topic.name, bytes);
         }
-        let mut results = Vec::with_capacity(run.len());
+        let mut results = Vec::with_capacity(pipeline.len());
         // An entry names one sender, and the version tells which transaction protocol that sender uses.
         let is_same_sender = |(a, first): &(RequestHeader, ProduceRequest),
                               (b, second): &(RequestHeader, ProduceRequest)| {
             a.version == b.version && first.transactional_id == second.transactional_id && first.acks == second.acks
         };
         // A transaction may need entries of its coordinator first, and several senders need an entry each.
-        let is_plain = run.chunk_by(is_same_sender).count() == 1
-            && run.iter().all(|(_, request)| request.transactional_id.as_deref().is_none_or(str::is_empty));
+        let is_plain = pipeline.chunk_by(is_same_sender).count() == 1
+            && pipeline.iter().all(|(_, request)| request.transactional_id.as_deref().is_none_or(str::is_empty));
         if !is_plain {
             order.wait_until_first().await;
             // The producer may have left meanwhile, and have sent newer batches to another member.
@@ -70,14 +71,14 @@ impl KafkaApi {
                 return Err(Closed::ByClient);
             }
         }
-        for requests in run.chunk_by(is_same_sender) {
+        for requests in pipeline.chunk_by(is_same_sender) {
             results.extend(self.produce_as_one_sender(rights, requests, is_plain.then_some(order)).await);
         }
 
         let mut results = results.into_iter();
         let mut outcome = Ok(());
         let mut errors_left = RECORD_ERRORS_MAX;
-        for (header, request) in run {
+        for (header, request) in pipeline {
             let mut failed = false;
             let mut responses = Vec::with_capacity(request.topic_data.len());
             for topic in request.topic_data {
@@ -128,24 +129,24 @@ impl KafkaApi {
     }
 
     /// Checks and appends the batches of requests that have the same transactional id, version and `acks`. Without an
-    /// `order`, the earlier runs have ended.
+    /// `order`, the earlier pipelines have ended.
     async fn produce_as_one_sender(
         &self,
         rights: &Rights,
-        run: &[(RequestHeader, ProduceRequest)],
-        order: Option<&RunOrder>,
+        pipeline: &[(RequestHeader, ProduceRequest)],
+        order: Option<&PipelineOrder>,
     ) -> Results<Appended> {
         // `v2` is the second transaction protocol (KIP-890), in which a Produce adds its partitions to the transaction.
-        let sender = run.first().and_then(|(header, request)| {
+        let sender = pipeline.first().and_then(|(header, request)| {
             Some(Sender { transactional_id: request.transactional_id.clone()?, v2: header.version >= 12 })
         });
         // No transaction has an empty id.
         let sender = sender.filter(|sender| !sender.transactional_id.is_empty());
         let may_send = sender.as_ref().map_or(Ok(()), |it| rights.transactional_id(Need::Write, &it.transactional_id));
 
-        let mut appends = Vec::with_capacity(run.len());
-        let mut checks = Vec::with_capacity(run.len());
-        for (header, request) in run {
+        let mut appends = Vec::with_capacity(pipeline.len());
+        let mut checks = Vec::with_capacity(pipeline.len());
+        for (header, request) in pipeline {
             // All batches of one request share this limit on their decompressed size.
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
@@ -170,7 +171,7 @@ impl KafkaApi {
         }
 
         let sender = sender.as_ref();
-        let wants_all = run.first().is_some_and(|(_, request)| request.acks == -1);
+        let wants_all = pipeline.first().is_some_and(|(_, request)| request.acks == -1);
         let append = |group: GroupId, mut appends: Vec<Append>| async move {
             let checks: Results<()> =
                 if wants_all { self.check_replicas(group, &appends).await } else { vec![Ok(()); appends.len()] };
@@ -325,7 +326,7 @@ fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
 pub(super) static DECODERS: Semaphore = Semaphore::const_new(4);
 /// Bounds the decoders' work for one request. Most clients limit a request to 1 MiB before decompression.
 const REQUEST_INFLATED_BYTES_MAX: usize = 512 << 20;
-/// The most single records that are blamed in all responses of one run.
+/// The most single records that are blamed in all responses of one pipeline.
 const RECORD_ERRORS_MAX: usize = 10_000;
 /// The most bytes of batches in an entry, so that it does not delay other clients. A larger batch goes alone.
 const ENTRY_BYTES_MAX: usize = 2 * crate::BATCH_BYTES_DEFAULT;

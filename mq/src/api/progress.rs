@@ -24,7 +24,7 @@ pub(super) struct Progress(Mutex<Table>);
 struct Table {
     replicas: BTreeMap<NodeId, BTreeMap<GroupId, Replica>>,
     /// The highest commit index that was lately reported for each group.
-    committed: BTreeMap<GroupId, Mark>,
+    committed: BTreeMap<GroupId, CommitSample>,
 }
 
 /// What is known of one member's replica of a group.
@@ -36,12 +36,12 @@ pub(super) struct Replica {
     pub(super) heard_at: Instant,
     /// The latest moment of which it is known to have all committed entries.
     pub(super) caught_up_at: Option<Instant>,
-    goal: Mark,
+    goal: CommitSample,
 }
 
 /// A commit index, and when it was known here.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct CommitSample {
     index: u64,
     at: Instant,
 }
@@ -90,13 +90,13 @@ impl Table {
         let mut replicas = BTreeMap::new();
         for position in report {
             let group = GroupId(position.group);
-            let reported = Mark { index: position.commit, at: now };
+            let reported = CommitSample { index: position.commit, at: now };
             let committed = self.committed.entry(group).or_insert(reported);
             // An index that nobody repeats is dropped, because a forced recovery can continue a group from a lower one.
             if reported.index >= committed.index || now - committed.at >= LAG_MAX {
                 *committed = reported;
             }
-            let current = Mark { index: committed.index, at: now };
+            let current = CommitSample { index: committed.index, at: now };
             replicas.insert(group, Replica::after(before.get(&group), position, current));
         }
         self.replicas.insert(from, replicas);
@@ -105,7 +105,7 @@ impl Table {
 
 impl Replica {
     /// Returns what is known after a report. `current` is the group's commit index at its arrival.
-    fn after(before: Option<&Self>, position: &ReplicaProgress, current: Mark) -> Self {
+    fn after(before: Option<&Self>, position: &ReplicaProgress, current: CommitSample) -> Self {
         let mut replica = Self { applied: position.applied, heard_at: current.at, caught_up_at: None, goal: current };
         if position.is_starting {
             return replica;

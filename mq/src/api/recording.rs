@@ -1,5 +1,5 @@
-//! Fills in the [record](triune_listener::requests) of a request, or of a *run* of Produce requests that are served
-//! together.
+//! Fills in the [record](triune_listener::requests) of a request, or of a *pipeline* of Produce requests that are
+//! served together.
 //!
 //! Kafka has no status for a whole request: each topic or partition has an error code of its own. So a handler leaves
 //! *notes* in its task while it runs, and [`serve`] turns them into the record's outcome and subject.
@@ -70,7 +70,8 @@ pub(super) async fn serve(
         Ok(()) => Outcome::Ok,
         Err(_) => Outcome::Unanswered,
     };
-    // The notes do not tell which requests of a run have the errors. This is exact if each request has one partition.
+    // The notes do not tell which requests of a pipeline have the errors. This is exact if each request has one
+    // partition.
     record.outcome_count = if result.is_ok() { notes.errors.min(record.count) } else { record.count };
     audit(request, notes.changes);
     result

@@ -4,9 +4,10 @@
 //! its newer ones. [`crate::store::stamping`] has the rules. This file keeps their state in each connection's task, and
 //! looks at the socket for them.
 //!
-//! An applied request leaves numbered *marks*. The member's *progress* is the term and the number of marks in each of
-//! its replicated logs. A *stamp* has the number of marks from a moment when the client still waited, and a higher mark
-//! on the same subject, such as the producer's transaction, refuses the write. `DisconnectSignal` looks at the client's socket.
+//! An applied request leaves sequence numbers. The member's *progress* is the term and the latest sequence number in
+//! each of its replicated logs. A *stamp* has the latest sequence number from a moment when the client still waited,
+//! and a higher sequence number on the same subject, such as the producer's transaction, refuses the write.
+//! `DisconnectSignal` looks at the client's socket.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -83,7 +84,7 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
     } else {
         now(kafka)
     };
-    // The socket is looked at last: the client must still have been there when these marks were known.
+    // The socket is looked at last: the client must still have been there when these sequence numbers were known.
     let has_hung_up = client.has_hung_up();
     let stamped = CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up));
     Ok(Call::write(stamped))
@@ -91,11 +92,11 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
 
 /// Returns the progress after `catch_up`, for the stamp of a request that a client may send to any member.
 ///
-/// Another member may just have answered the client's previous request. A stamp that has not seen the mark of that
-/// request would take it for a later one.
+/// Another member may just have answered the client's previous request. A stamp that has not seen the sequence number
+/// of that request would take it for a later one.
 ///
-/// After [`CATCH_UP_MAX`], newer marks may really be from later requests. So this returns the progress from before
-/// the wait, or fails if the client has left.
+/// After [`CATCH_UP_MAX`], newer sequence numbers may really be from later requests. So this returns the progress from
+/// before the wait, or fails if the client has left.
 async fn progress_after<P>(
     catch_up: impl Future,
     progress: impl Fn() -> P,
@@ -103,7 +104,7 @@ async fn progress_after<P>(
 ) -> Result<P, Refusal> {
     let deadline = Instant::now() + CATCH_UP_MAX;
     let before = progress();
-    // After a failure the stamp has seen fewer marks, which is safe.
+    // After a failure the stamp has seen a lower number, which is safe.
     _ = timeout_at(deadline, catch_up).await;
     let after = progress();
     // The clock decides, because a process that was paused can find the answer before it finds the timeout.
@@ -132,29 +133,29 @@ mod tests {
 
     use super::*;
 
-    /// Returns the number of marks for a stamp, if one is applied during a catch-up that ends with `wait`.
-    async fn marks_seen(wait: impl Future, has_hung_up: bool) -> Result<u64, Refusal> {
-        let marks = Cell::new(0);
+    /// Returns the latest sequence number for a stamp, if one is applied during a catch-up that ends with `wait`.
+    async fn request_seq_seen(wait: impl Future, has_hung_up: bool) -> Result<u64, Refusal> {
+        let request_seq = Cell::new(0);
         let catch_up = async {
-            marks.set(1);
+            request_seq.set(1);
             wait.await;
         };
-        progress_after(catch_up, || marks.get(), || has_hung_up).await
+        progress_after(catch_up, || request_seq.get(), || has_hung_up).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stamp_sees_only_the_marks_of_a_catch_up_that_ends_in_time() {
+    async fn a_stamp_sees_only_the_request_seq_of_a_catch_up_that_ends_in_time() {
         let has_hung_up = false;
-        assert_eq!(marks_seen(tokio::time::sleep(CATCH_UP_MAX / 2), has_hung_up).await, Ok(1));
-        assert_eq!(marks_seen(std::future::pending::<()>(), has_hung_up).await, Ok(0));
+        assert_eq!(request_seq_seen(tokio::time::sleep(CATCH_UP_MAX / 2), has_hung_up).await, Ok(1));
+        assert_eq!(request_seq_seen(std::future::pending::<()>(), has_hung_up).await, Ok(0));
         let pause_of_the_process = tokio::time::advance(2 * CATCH_UP_MAX);
-        assert_eq!(marks_seen(pause_of_the_process, has_hung_up).await, Ok(0));
+        assert_eq!(request_seq_seen(pause_of_the_process, has_hung_up).await, Ok(0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_write_of_a_client_that_has_left_is_dropped_after_a_long_catch_up() {
         let has_hung_up = true;
-        assert_eq!(marks_seen(async {}, has_hung_up).await, Ok(1));
-        assert_eq!(marks_seen(std::future::pending::<()>(), has_hung_up).await, Err(Refusal::NeverProposed));
+        assert_eq!(request_seq_seen(async {}, has_hung_up).await, Ok(1));
+        assert_eq!(request_seq_seen(std::future::pending::<()>(), has_hung_up).await, Err(Refusal::NeverProposed));
     }
 }

@@ -58,7 +58,7 @@ use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::{AfterRefusal, Producers};
 use self::quotas::{QuotaChange, QuotaKey, Quotas};
-use self::request_stamp::Marks;
+use self::request_stamp::RequestSeqs;
 use self::rows::PartitionId;
 use self::share::Shares;
 use self::sweep::{SWEEP_ROWS, Sweep};
@@ -92,7 +92,7 @@ pub struct Queue {
     /// The offsets of the records that group 0 has sent recently. They are not replicated.
     arrivals: Arrivals,
     /// What recent requests have concerned, so that a client's older request is refused if it arrives after them.
-    marks: Marks,
+    request_seqs: RequestSeqs,
     /// The time of day minus the log time.
     day_offset_ms: i64,
 }
@@ -220,7 +220,7 @@ impl Queue {
             manifest: Manifest::load(&*view)?,
             outbox: Outbox::load(&*view)?,
             arrivals: Arrivals::default(),
-            marks: Marks::load(&*view)?,
+            request_seqs: RequestSeqs::load(&*view)?,
         })
     }
 
@@ -557,7 +557,7 @@ impl Queue {
         self.isolation.take_rows(batch);
         self.manifest.take_rows(batch);
         self.outbox.take_rows(batch);
-        self.marks.take_rows(batch);
+        self.request_seqs.take_rows(batch);
     }
 
     /// Ends a checkpoint: all rows taken so far are committed. Evicts the oldest committed records until memory holds

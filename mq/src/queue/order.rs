@@ -43,7 +43,7 @@ pub struct OrderQuery {
 
 /// Records of one partition that follow each other in the total order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct OrderedRange {
     /// The index of the partition's [`OrderQuery`].
     pub(crate) query: usize,
     /// The offsets of the records, including markers and aborted records.
@@ -117,7 +117,7 @@ impl OrderPlan {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub(crate) fn finish(self) -> Result<Vec<Run>, QueueError> {
+    pub(crate) fn finish(self) -> Result<Vec<OrderedRange>, QueueError> {
         let runs_max = (RUNS_MAX / self.parts.len().max(1)).max(2);
         let mut runs = Vec::new();
         // From this position on, some partition has records that are not listed, so the order would have holes.
@@ -135,11 +135,16 @@ impl Part {
     /// Appends about `runs_max` runs at most to `out`, each with its position.
     ///
     /// Returns a position below which it has left out no record: `u64::MAX` if it has listed all.
-    fn list_runs(mut self, store: &Store, runs_max: usize, out: &mut Vec<(u64, Run)>) -> Result<u64, QueueError> {
+    fn list_runs(
+        mut self,
+        store: &Store,
+        runs_max: usize,
+        out: &mut Vec<(u64, OrderedRange)>,
+    ) -> Result<u64, QueueError> {
         // Compacted records have lost their run starts, and form one run at position 0.
         let mut next = self.unread.start.max(self.compacted_end);
         if self.unread.start < next {
-            out.push((0, Run { query: self.query, offsets: self.unread.start..next }));
+            out.push((0, OrderedRange { query: self.query, offsets: self.unread.start..next }));
         }
         // A run start takes at least two bytes, which bounds the runs in a row. One more row is read because the first
         // may end just after `next`.
@@ -158,7 +163,7 @@ impl Part {
             next_position = position_of(next).unwrap_or(next_position);
             let visible = next..end.min(self.stable_end);
             if !visible.is_empty() && out.len() < out_max {
-                out.push((next_position, Run { query: self.query, offsets: visible.clone() }));
+                out.push((next_position, OrderedRange { query: self.query, offsets: visible.clone() }));
                 next = visible.end;
                 next_position = position_of(next).unwrap_or(next_position);
             }

@@ -68,7 +68,7 @@ pub struct SegmentStore<S: ?Sized> {
     /// The unused bytes of all files.
     dead_bytes: AtomicU64,
     /// The run of `reclaim` that is under way.
-    reclaiming: Mutex<Option<reclaim::Run>>,
+    reclaiming: Mutex<Option<reclaim::ReclaimPass>>,
     /// The number of the next file. It is shared with a *successor*, the store that is to replace this one in the same
     /// directory.
     next_segment: Arc<AtomicU64>,

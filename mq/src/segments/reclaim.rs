@@ -1,8 +1,8 @@
 //! Moves the last chunks out of files that are mostly unused.
 //!
 //! Retention usually empties whole files. But partitions share files, so a quiet partition or a compacted chunk could
-//! keep each of them alive. Such a file is *sparse*. A [`Run`] scans one topic's rows and commits the chunks of its
-//! sparse files again, which moves them to the newest file.
+//! keep each of them alive. Such a file is *sparse*. A [`ReclaimPass`] scans one topic's rows and commits the chunks of
+//! its sparse files again, which moves them to the newest file.
 //!
 //! A *chunk* is a run of one partition's batches in a segment file. The embedder calls `reclaim` between commits, for
 //! as long as it returns true. A *pinned* view keeps its files on disk, for a snapshot or a backup.
@@ -23,7 +23,7 @@ use crate::tables::RECORDS;
 
 /// One scan over a topic's rows.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct ReclaimPass {
     topic: u64,
     /// The files to empty.
     sparse_files: BTreeSet<SegmentId>,
@@ -43,13 +43,13 @@ impl<S: OrderedStore> SegmentStore<S> {
             return Ok(false);
         }
         let mut current = lock(&self.reclaiming);
-        let Some(mut run) = current.take() else {
+        let Some(mut pass) = current.take() else {
             let Some(topic) = lock(&self.shrunk).pop_first() else { return Ok(false) };
-            *current = self.plan_run(topic)?;
+            *current = self.plan_pass(topic)?;
             return Ok(true);
         };
         let mut moves = StoreBatch::default();
-        let has_more = self.read_slice(&mut run, &mut moves)?;
+        let has_more = self.read_slice(&mut pass, &mut moves)?;
         // Writing a chunk again gives it a place at the end of the topic's newest file.
         if !moves.ops.is_empty() {
             match self.commit(moves) {
@@ -57,7 +57,7 @@ impl<S: OrderedStore> SegmentStore<S> {
                 result => result?,
             }
         }
-        *current = has_more.then_some(run);
+        *current = has_more.then_some(pass);
         Ok(true)
     }
 
@@ -70,8 +70,8 @@ impl<S: OrderedStore> SegmentStore<S> {
         Ok(())
     }
 
-    /// Chooses the files to empty, those with the least to move first. Returns `None` if the topic needs no run.
-    fn plan_run(&self, topic: u64) -> Result<Option<Run>, StoreError> {
+    /// Chooses the files to empty, those with the least to move first. Returns `None` if the topic needs no pass.
+    fn plan_pass(&self, topic: u64) -> Result<Option<ReclaimPass>, StoreError> {
         let mut segments = Vec::from_iter(last_segments(&*self.inner.view()?, topic, usize::MAX)?);
         let sum = |bytes: fn(&Segment) -> u64| segments.iter().map(|(_, segment)| bytes(segment)).sum::<u64>();
         let is_wasteful = sum(|segment| segment.unused) > sum(Segment::used);
@@ -80,7 +80,7 @@ impl<S: OrderedStore> SegmentStore<S> {
             return Ok(None);
         }
         segments.sort_by_key(|(_, segment)| segment.used());
-        // The sparse files may all remain until the end of the run. Their copies must not fill the disk.
+        // The sparse files may all remain until the end of the pass. Their copies must not fill the disk.
         let room = self.files.free_bytes()? / 4;
         let mut needed = 0;
         let mut sparse_files = BTreeSet::new();
@@ -91,22 +91,26 @@ impl<S: OrderedStore> SegmentStore<S> {
             }
             sparse_files.insert(*id);
         }
-        Ok((!sparse_files.is_empty()).then(|| Run { topic, sparse_files, last_key: topic.to_be_bytes().into() }))
+        Ok((!sparse_files.is_empty()).then(|| ReclaimPass {
+            topic,
+            sparse_files,
+            last_key: topic.to_be_bytes().into(),
+        }))
     }
 
-    /// Adds the next chunks of the run's files to `moves`, and returns whether rows remain.
-    fn read_slice(&self, run: &mut Run, moves: &mut StoreBatch) -> Result<bool, StoreError> {
-        let after = run.last_key.clone();
-        let below = (run.topic + 1).to_be_bytes();
+    /// Adds the next chunks of the pass's files to `moves`, and returns whether rows remain.
+    fn read_slice(&self, pass: &mut ReclaimPass, moves: &mut StoreBatch) -> Result<bool, StoreError> {
+        let after = pass.last_key.clone();
+        let below = (pass.topic + 1).to_be_bytes();
         let mut reader = self.files.reader();
         let mut cost = 0;
         let mut result = Ok(());
         let reverse = false;
         self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), reverse, &mut |key, row| {
-            key.clone_into(&mut run.last_key);
+            key.clone_into(&mut pass.last_key);
             cost += ROW_COST_BYTES;
             result = Location::from_row(key, row).and_then(|(id, location)| {
-                if run.sparse_files.contains(&id) {
+                if pass.sparse_files.contains(&id) {
                     let chunk = Bytes::copy_from_slice(reader.read(key, id, location)?);
                     moves.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(chunk)));
                     cost += location.len;

@@ -173,9 +173,9 @@ pub type Input = Infallible;
 /// A one-way message from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The new number of *marks*, which applied requests leave so that late ones can be refused. The API puts it into
+    /// The latest sequence number. Applied requests get one, so that late ones can be refused. The API puts it into
     /// each [`RequestStamp`](crate::RequestStamp). The event precedes the answers that depend on it.
-    Marked(u64),
+    RequestSeq(u64),
     /// The settings of a topic may have changed, or it may be gone. It precedes the answers that depend on it.
     TopicsChanged,
 }

@@ -94,9 +94,9 @@ pub struct MqStore {
     /// A failure of the last sweep, which removes the rows of deleted records. `take_rows` cannot return it, so the
     /// next turn does.
     sweep_error: Option<StoreError>,
-    /// The number in the last [`Event::Marked`]. An applied request leaves numbered *marks*, by which the queue
+    /// The number in the last [`Event::RequestSeq`]. An applied request leaves sequence numbers, by which the queue
     /// recognizes an older request of the same client that arrives late.
-    marks_reported: u64,
+    request_seq_reported: u64,
 }
 
 /// What a [`MqStore`] loads from its rows.
@@ -175,7 +175,7 @@ impl Engine for MqStore {
             throttled: BTreeMap::new(),
             release_at: None,
             sweep_error: None,
-            marks_reported: 0,
+            request_seq_reported: 0,
         }
     }
 
@@ -279,13 +279,13 @@ impl Engine for MqStore {
         let answer = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
-                // Leave marks on what the request concerns, so that `check` refuses the client's older requests about
-                // it.
-                queue.mark(&stamp.marked, stamp.connection);
+                // Leave sequence numbers on what the request concerns, so that `check` refuses the client's older
+                // requests about it.
+                queue.sequence_request(&stamp.sequenced, stamp.connection);
                 if let Op::Transaction(op) = &op {
-                    self.transactions.coordinator.mark_branches(queue, op, &stamp.marked);
+                    self.transactions.coordinator.sequence_in_branches(queue, op, &stamp.sequenced);
                 }
-                self.report_marks(cx);
+                self.report_request_seq(cx);
                 return self.execute(cx, origin, op, branch);
             }
             Op::Spread(count) => self.spread(count, seed),
@@ -464,7 +464,7 @@ impl Engine for MqStore {
     }
 
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
-        self.report_marks(cx);
+        self.report_request_seq(cx);
         self.wake_polls(cx, cx.now);
         self.answer_arrivals(cx);
         if self.release_at.is_some_and(|at| at <= cx.now) {
@@ -474,12 +474,12 @@ impl Engine for MqStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        let has_unreported_marks = self.marks_reported != self.queue.marks();
+        let has_unreported_request_seq = self.request_seq_reported != self.queue.last_request_seq();
         let deadlines = [
             self.polls.next_deadline(),
             self.release_at,
             // `Nanos::ZERO` asks for a turn at once.
-            has_unreported_marks.then_some(Nanos::ZERO),
+            has_unreported_request_seq.then_some(Nanos::ZERO),
             self.cross_group.next_deadline(),
             self.relay.next_deadline(),
         ];
@@ -570,12 +570,12 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
-    /// Tells the API the number of marks if it has changed. The API needs it for each [`crate::RequestStamp`].
-    fn report_marks(&mut self, cx: &mut Context<Self>) {
-        let marks = self.queue.marks();
-        if self.marks_reported != marks {
-            self.marks_reported = marks;
-            cx.emit(Event::Marked(marks));
+    /// Tells the API the latest sequence number if it has changed. The API needs it for each [`crate::RequestStamp`].
+    fn report_request_seq(&mut self, cx: &mut Context<Self>) {
+        let request_seq = self.queue.last_request_seq();
+        if self.request_seq_reported != request_seq {
+            self.request_seq_reported = request_seq;
+            cx.emit(Event::RequestSeq(request_seq));
         }
     }
 

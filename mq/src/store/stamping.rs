@@ -2,12 +2,12 @@
 //! Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
 //!
 //! The danger is a request that is stuck at one member while its client gives up and continues at another. So a request
-//! that is applied leaves numbered *marks* on what it concerns, such as a producer's transaction. Each group, that is
-//! each replicated log, counts its own marks. A stamp says how many of them its request has *seen*. The request is
-//! refused if it finds a higher mark from another connection.
+//! that is applied leaves sequence numbers on what it concerns, such as a producer's transaction. Each group, that is
+//! each replicated log, has its own sequence. A stamp has the latest number that its request has *seen*. The request is
+//! refused if it finds a higher sequence number from another connection.
 //!
-//! The stamp needs the number of marks at a moment when the client had not given up on the request. Two such moments
-//! exist:
+//! The stamp needs the latest sequence number at a moment when the client had not given up on the request. Two such
+//! moments exist:
 //!
 //! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
 //!   delayed afterwards, but it also misses what the client has done through its other connections in the meantime.
@@ -27,22 +27,22 @@ use crate::RequestStamp;
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<BTreeMap<GroupId, Position>>);
 
-/// The term of one group, and its number of marks.
+/// The term of one group, and its latest sequence number.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     /// The term.
     epoch: u64,
-    marks: u64,
+    request_seq: u64,
 }
 
 impl Progress {
-    /// Takes the member's outputs in order, so the marks of a new term never appear before that term.
+    /// Takes the member's outputs in order, so the sequence numbers of a new term never appear before that term.
     pub fn observe(&mut self, output: &Output) {
         match output {
             Output::Role { group, epoch, .. } => self.update(*group, |position| position.epoch = *epoch),
             Output::Store { group, event, .. } => {
-                if let Some(Event::Marked(marks)) = event.get::<MqStore>() {
-                    self.update(*group, |position| position.marks = *marks);
+                if let Some(Event::RequestSeq(request_seq)) = event.get::<MqStore>() {
+                    self.update(*group, |position| position.request_seq = *request_seq);
                 }
             }
             _ => {}
@@ -119,13 +119,13 @@ impl Connection {
         stamp.connection = self.id;
         stamp.seen = match has_hung_up {
             // The client has left without any response. Its connection may have waited in the listener's queue for any
-            // time, so not even the marks at its acceptance are safe. With 0, the request has seen none.
+            // time, so not even the sequence numbers at its acceptance are safe. With 0, the request has seen none.
             true if !self.is_answered => 0,
             // The client still waits, and no election has passed since the request can have been sent.
-            false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,
+            false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.request_seq,
             // Only the moment before the last response is safe. The same holds for the operations of a Kafka
             // transaction, for which that moment is enough: their client uses one connection at a time.
-            _ => self.before.of(group).marks,
+            _ => self.before.of(group).request_seq,
         };
         Op::Stamped((stamp, op).into())
     }

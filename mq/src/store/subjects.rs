@@ -5,7 +5,7 @@
 //! the stamp when it applies the entry.
 //!
 //! A *subject* is the hash of a [`Kind`] and a name. A request *checks* some subjects: it is refused if a later request
-//! has *marked* one. Requests that both check and mark a subject stay in order.
+//! has sequenced one. Requests that both check and sequence a subject stay in order.
 //!
 //! Some requests need no subject, because the protocol fences them: the batches of an idempotent producer by their
 //! sequence numbers, version 2 of transactions by its epochs, SyncGroup by the generation, and the acknowledgements of
@@ -78,13 +78,13 @@ impl Op {
             // exists. Only a later deletion refuses a creation.
             Self::CreateTopics(topics) => {
                 stamp.checked.extend(topics.iter().map(|topic| subject(Kind::Deletion, &topic.name)));
-                stamp.marked.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
+                stamp.sequenced.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
             }
             Self::DeleteTopics(names) => {
                 for name in names {
                     order(&mut stamp, Kind::Topic, name);
                 }
-                stamp.marked.extend(names.iter().map(|name| subject(Kind::Deletion, name)));
+                stamp.sequenced.extend(names.iter().map(|name| subject(Kind::Deletion, name)));
             }
             Self::AlterTopics(changes) => {
                 for change in changes {
@@ -107,7 +107,7 @@ impl Op {
             }
             _ => {}
         }
-        stamp.marked.truncate(MARKED_MAX);
+        stamp.sequenced.truncate(SEQUENCED_MAX);
         (stamp != RequestStamp::default()).then_some(stamp)
     }
 
@@ -151,7 +151,7 @@ fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
             // Only an abort must refuse the batches and offsets that are still on their way. Before a commit, the
             // client has waited for all of them.
             if op.aborts() {
-                stamp.marked.push(subject(Kind::Abort, producer));
+                stamp.sequenced.push(subject(Kind::Abort, producer));
             }
         }
     }
@@ -195,7 +195,7 @@ fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id
     }
     // The commit comes from outside the consumer group, as from an administrator. An older deletion of offsets must not
     // undo it.
-    stamp.marked.push(subject(Kind::Offsets, group_id));
+    stamp.sequenced.push(subject(Kind::Offsets, group_id));
     for topic in topics {
         // A name is hashed once, however many partitions follow it.
         let name = subject(Kind::Offset, (group_id, &topic.name));
@@ -209,7 +209,7 @@ fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id
 fn order(stamp: &mut RequestStamp, kind: Kind, name: impl Hash) {
     let subject = subject(kind, name);
     stamp.checked.push(subject);
-    stamp.marked.push(subject);
+    stamp.sequenced.push(subject);
 }
 
 /// Returns the subject for a name. The hash is cryptographic, so that no client can choose a name that delays another
@@ -233,6 +233,6 @@ impl Hasher for Sha256 {
     }
 }
 
-/// The most marks of one request, which must not displace those of all other clients. It covers the largest deletion of
-/// topics.
-const MARKED_MAX: usize = 2048;
+/// The most sequence numbers of one request, which must not displace those of all other clients. It covers the largest
+/// deletion of topics.
+const SEQUENCED_MAX: usize = 2048;

@@ -120,7 +120,7 @@ fn draw_share_op(rng: &mut Rng, topic_id: u128) -> share::Op {
                 group_id,
                 holder,
                 rules,
-                claims: vec![share::Claim { partition, pieces }],
+                acquisitions: vec![share::Acquisition { partition, pieces }],
             })
         }
         kind => {

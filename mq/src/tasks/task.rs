@@ -87,10 +87,10 @@ pub enum Finding {
         /// The name of the token's object.
         key: String,
     },
-    /// The cluster is a copy or has one, so the group has abandoned its claim.
+    /// The cluster is a copy or has one, so the group has abandoned its prefix.
     Copied {
         /// The start of the keys of the objects that will never be deleted.
-        claim: String,
+        prefix: String,
     },
 }
 

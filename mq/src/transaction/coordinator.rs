@@ -82,10 +82,10 @@ impl Coordinator {
         local.queue.append_admitted(append, local.stamp_ms)
     }
 
-    /// Before an abort, sends its marks to the other groups of the transaction. A *mark* makes a group refuse the
-    /// producer's older requests that arrive late. A batch or an offset that is still on its way there could otherwise
-    /// enter the next transaction.
-    pub(crate) fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
+    /// Before an abort, sends its sequence numbers to the other groups of the transaction. A sequence number makes a
+    /// group refuse the producer's older requests that arrive late. A batch or an offset that is still on its way there
+    /// could otherwise enter the next transaction.
+    pub(crate) fn sequence_in_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let Some(transaction) = self.by_id.get(&op.transactional_id) else { return };
         if !op.aborts() || transaction.producer != op.producer {
             return;
@@ -93,7 +93,7 @@ impl Coordinator {
         // Groups sort after all other participants.
         for participant in transaction.participants.range(Participant::Group(0)..) {
             if let Participant::Group(group) = participant {
-                queue.send(*group, &Message::Mark(subjects.to_vec()));
+                queue.send(*group, &Message::Sequence(subjects.to_vec()));
             }
         }
     }

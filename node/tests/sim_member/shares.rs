@@ -257,7 +257,7 @@ impl ShareClients {
             Step::Start => Op::Start(Start { group_id, starts: [(partition, 0)].into() }),
             Step::Acquire(offer) => {
                 worker.may_acquire = true;
-                Op::Acquire(Acquire { group_id, holder, rules, claims: vec![offer.claim.clone()] })
+                Op::Acquire(Acquire { group_id, holder, rules, acquisitions: vec![offer.acquisition.clone()] })
             }
             Step::Settle(copies) => {
                 let settlements = vec![Settlement { partition, acks: worker.acks.clone(), copies: copies.clone() }];

@@ -1,9 +1,9 @@
 //! ShareFetch: applies the acknowledgements, then acquires records or waits for them.
 //!
 //! Each round of the search takes an *outlook* of a *group* (a replicated log): a local read of what is available. It
-//! then reads the records as an *offer*, and logs a *claim* that locks them for this consumer. Only the records that it
-//! got are returned. Before that, it gives *unstarted* partitions their start offset, and *settles* the *exhausted*
-//! records, whose last delivery has timed out.
+//! then reads the records as an *offer*, and logs an acquisition that locks them for this consumer. Only the records
+//! that it got are returned. Before that, it gives *unstarted* partitions their start offset, and *settles* the
+//! *exhausted* records, whose last delivery has timed out.
 //!
 //! 1. A poll that finds nothing reads only the local replica, and logs nothing.
 //! 2. A response has the records of one replicated group, and at most 1 MiB of them beyond its first batch.
@@ -41,7 +41,7 @@ struct Found<'k> {
 }
 
 /// The result of one attempt to acquire records in a group.
-enum Acquisition {
+enum AcquireOutcome {
     /// The records are in [`Search::found`].
     Records,
     /// There were none. `fetch` waits for new records, and locks may have ended after `retry`.
@@ -175,8 +175,8 @@ impl KafkaApi {
             let mut idle = Vec::new();
             for (group, poll) in search.polls.clone() {
                 match self.acquire_records(&mut search, group, poll.clone()).await {
-                    Ok(Acquisition::Records) => return,
-                    Ok(Acquisition::Nothing { fetch, retry }) => {
+                    Ok(AcquireOutcome::Records) => return,
+                    Ok(AcquireOutcome::Nothing { fetch, retry }) => {
                         pause = pause.min(retry);
                         idle.push((group, Fetch { read_committed: poll.rules.read_committed, ..fetch }));
                     }
@@ -210,9 +210,9 @@ impl KafkaApi {
         search: &mut Search<'_, 'k>,
         group: GroupId,
         poll: Poll,
-    ) -> Result<Acquisition, ErrorCode> {
+    ) -> Result<AcquireOutcome, ErrorCode> {
         let consumer = search.consumer;
-        // The consumers of one share group at this member take turns. Otherwise all of them would claim the same
+        // The consumers of one share group at this member take turns. Otherwise all of them would acquire the same
         // records.
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut outlook = self.outlook(group, &poll).await?;
@@ -235,13 +235,13 @@ impl KafkaApi {
             Duration::from_millis(at.saturating_sub(self.member_client.clock.now().log_ms) + 1)
         });
         if !plan.partitions().is_empty() {
-            if self.claim_records(search, group, &poll, plan).await? {
-                return Ok(Acquisition::Records);
+            if self.lock_records(search, group, &poll, plan).await? {
+                return Ok(AcquireOutcome::Records);
             }
             // The offsets had no records, another member was faster, or the leader's clock is behind this one.
-            retry = CLAIM_PAUSE;
+            retry = ACQUIRE_PAUSE;
         }
-        Ok(Acquisition::Nothing { fetch: Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry })
+        Ok(AcquireOutcome::Nothing { fetch: Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry })
     }
 
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
@@ -287,7 +287,7 @@ impl KafkaApi {
     }
 
     /// Reads the records and locks them. Returns whether it got any.
-    async fn claim_records<'k>(
+    async fn lock_records<'k>(
         &'k self,
         search: &mut Search<'_, 'k>,
         group: GroupId,
@@ -297,7 +297,7 @@ impl KafkaApi {
         let mut offers = Vec::new();
         for (partition, offer) in plan.partitions().into_iter().zip(finish(plan).await) {
             match offer {
-                Ok(offer) if offer.claim.pieces.is_empty() => {}
+                Ok(offer) if offer.acquisition.pieces.is_empty() => {}
                 Ok(offer) => offers.push(offer),
                 Err(error) => search.found.at(partition).error_code = Rejection::from(error).code,
             }
@@ -312,11 +312,11 @@ impl KafkaApi {
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
-        // The session notes the partitions first, so that its end releases the locks even if the claim's outcome is
-        // unknown.
-        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
-        let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
-        let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };
+        // The session notes the partitions first, so that its end releases the locks even if the acquisition's outcome
+        // is unknown.
+        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.acquisition.partition));
+        let acquisitions = offers.iter().map(|offer| offer.acquisition.clone()).collect();
+        let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), acquisitions };
         let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {
             ShareReply::Acquired(acquired) => acquired,
             other => return Err(code_in(&other)),
@@ -324,7 +324,7 @@ impl KafkaApi {
 
         let mut has_records = false;
         for (offer, acquired) in offers.iter().zip(acquired).filter(|(_, acquired)| !acquired.is_empty()) {
-            let slot = search.found.at(offer.claim.partition);
+            let slot = search.found.at(offer.acquisition.partition);
             slot.records = Records(offer.records(&acquired));
             slot.acquired_records = acquired;
             has_records = true;
@@ -373,7 +373,7 @@ const BYTES_MAX: i32 = 1 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The longest pause between two looks. A poll notices within it that another member has released records.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The pause after a claim that got nothing.
-const CLAIM_PAUSE: Duration = Duration::from_millis(10);
+/// The pause after an acquisition that got nothing.
+const ACQUIRE_PAUSE: Duration = Duration::from_millis(10);
 /// The delay before a ShareFetch fails. Consumers repeat a failed one at once.
 const ERROR_DELAY: Duration = Duration::from_millis(100);

@@ -40,7 +40,7 @@ pub(super) struct Consumer {
 /// What the consumers of one share group have in common at this member.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// A lock for each group. Without it, all waiting consumers would read and claim the same new record.
+    /// A lock for each group. Without it, all waiting consumers would read and acquire the same new record.
     turns: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
     /// Signals that an acknowledgement may have made records available.
     pub(super) settled: Notify,

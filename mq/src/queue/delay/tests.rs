@@ -190,26 +190,29 @@ fn settings_and_records_that_could_not_be_delivered_are_rejected() {
 #[ignore = "slow: .ci/run has it"]
 fn each_committed_record_moves_exactly_once_under_faults() {
     for seed in 0..30 {
-        let (mut run, mut now_ms) = (Run::new(seed), 100);
+        let (mut simulation, mut now_ms) = (Simulation::new(seed), 100);
         for _ in 0..400 {
-            now_ms += run.rng.below(4);
-            run.step(now_ms);
+            now_ms += simulation.rng.below(4);
+            simulation.step(now_ms);
         }
-        run.end_transaction(true);
-        settle(&mut run.queue, 1 << 40);
+        simulation.end_transaction(true);
+        settle(&mut simulation.queue, 1 << 40);
         let mut last_of_time = BTreeMap::new();
-        for (partition, record) in (0..2).flat_map(|at| delivered(&run.queue, at).into_iter().map(move |it| (at, it))) {
+        for (partition, record) in
+            (0..2).flat_map(|at| delivered(&simulation.queue, at).into_iter().map(move |it| (at, it)))
+        {
             let number: u64 = String::from_utf8_lossy(&record.value.unwrap()).parse().unwrap();
-            let due_ms = run.committed.remove(&number).unwrap_or_else(|| panic!("seed {seed}: {number} is extra"));
+            let due_ms =
+                simulation.committed.remove(&number).unwrap_or_else(|| panic!("seed {seed}: {number} is extra"));
             assert!(record.timestamp_ms >= due_ms as i64, "seed {seed}: {number} is early");
             assert!(last_of_time.insert((partition, due_ms), number) < Some(number), "seed {seed}: {number} overtaken");
         }
-        assert_eq!(run.committed, BTreeMap::new(), "seed {seed}: these are lost");
-        assert!((0..2).all(|partition| waiting_offsets(&run.queue, partition).is_empty()), "seed {seed}");
+        assert_eq!(simulation.committed, BTreeMap::new(), "seed {seed}: these are lost");
+        assert!((0..2).all(|partition| waiting_offsets(&simulation.queue, partition).is_empty()), "seed {seed}");
     }
 }
 
-struct Run {
+struct Simulation {
     rng: Rng,
     queue: Queue,
     schedulers: [Scheduler; 2],
@@ -223,7 +226,7 @@ struct Run {
     next_number: u64,
 }
 
-impl Run {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut queue = start();
         Self {

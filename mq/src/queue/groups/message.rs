@@ -46,8 +46,8 @@ pub(crate) enum Message {
     /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
     /// Makes the receiver refuse a producer's requests that were sent before its abort and arrive late. Each number is
-    /// the hash of something that the abort concerns, and gets a *mark* (see `request_stamp.rs`).
-    Mark(Vec<u64>),
+    /// the hash of something that the abort concerns, and gets a sequence number (see `request_stamp.rs`).
+    Sequence(Vec<u64>),
     /// Appends a batch to the topic with this number, and not to a later one of the same name.
     Append(u64, Append),
     /// The steps of a transaction across stores that concern the receiver.
@@ -130,10 +130,11 @@ impl Delivery {
                     }
                 }
             }
-            Message::Mark(subjects) => {
-                // The request came through no connection to this group, so its marks refuse those of every connection.
+            Message::Sequence(subjects) => {
+                // The request came through no connection to this group, so its sequence numbers refuse those of every
+                // connection.
                 let no_connection = 0;
-                queue.mark(&subjects, no_connection);
+                queue.sequence_request(&subjects, no_connection);
             }
             other @ (Message::ResetShare(_)
             | Message::DeleteShare(_)
@@ -210,7 +211,7 @@ impl Wire for Message {
             }
             KEEP_TOPICS => Self::KeepTopics(reader.read()?),
             ABORT_ALL => Self::AbortAll,
-            MARK => Self::Mark(reader.read()?),
+            SEQUENCE => Self::Sequence(reader.read()?),
             SUBTRANSACTION => Self::Subtransaction(reader.read()?),
             RECOVERED => Self::Recovered(reader.read::<i32>()?.cast_unsigned()),
             REWOUND => Self::Rewound(reader.read()?),
@@ -231,7 +232,7 @@ impl Wire for Message {
             Self::KeepTopics(numbers) => writer.variant(KEEP_TOPICS, numbers),
             Self::ResetShare(reset) => writer.variant(RESET_SHARE, reset),
             Self::DeleteShare(id) => writer.variant(DELETE_SHARE, id),
-            Self::Mark(subjects) => writer.variant(MARK, subjects),
+            Self::Sequence(subjects) => writer.variant(SEQUENCE, subjects),
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => ABORT_ALL.encode(writer),
             Self::Recovered(group) => writer.variant(RECOVERED, &group.cast_signed()),
@@ -300,7 +301,7 @@ const END: i8 = 5;
 const APPEND: i8 = 6;
 const KEEP_TOPICS: i8 = 7;
 const ABORT_ALL: i8 = 8;
-const MARK: i8 = 9;
+const SEQUENCE: i8 = 9;
 const SUBTRANSACTION: i8 = 10;
 const RECOVERED: i8 = 11;
 const REWOUND: i8 = 12;

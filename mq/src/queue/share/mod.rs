@@ -20,7 +20,7 @@
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
 //! To serve a consumer, the embedder asks for an [`Outlook`], a read of what is available. It logs the resulting
-//! [`Claim`]s, which list the offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs
+//! [`Acquisition`]s, which list the offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs
 //! acknowledgements as [`Op::Settle`]. The reply's [`Rest`] names the records whose dead letters are still missing. The
 //! embedder reads [`Copies`] of those, and settles again until none is left.
 
@@ -39,8 +39,8 @@ use std::collections::BTreeSet;
 pub(crate) use self::members::are_valid_ids;
 pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll};
 pub use self::op::{
-    Ack, Acquire, Claim, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle, Settlement,
-    ShareReply, Start, Verdict,
+    Ack, Acquire, Acquisition, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle,
+    Settlement, ShareReply, Start, Verdict,
 };
 pub(crate) use self::settings::GroupSetting;
 pub use self::settings::{GroupSettings, Rules};

@@ -1,23 +1,24 @@
 //! What a server reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
 //!
 //! The ShareFetch handler calls it for one *group*, that is one replicated log. An *outlook* says what a consumer could
-//! get there. An *offer* has the batches, and a *claim* lists the offsets that the log entry should lock.
+//! get there. An *offer* has the batches, and an acquisition lists the offsets that the log entry should lock.
 //!
 //! A *window* is the share group's progress in one partition, and consists of *spans* of records in the same state. A
 //! partition without one is *unstarted*. A record is *exhausted* when the lock of its last delivery has ended. It must
 //! then be *settled*, which makes it done and may append a *dead letter* for it to another topic.
 //!
 //! ```text
-//! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and a Claim for the log
+//! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and an Acquisition for the log
 //! ```
-//! Applying an operation reads no records, so the claim says which offsets have some. A *vacancy* is a range of offsets
-//! that are available for delivery. Any replica can do these reads. One that lags only proposes what has no effect.
+//! Applying an operation reads no records, so the acquisition says which offsets have some. A *vacancy* is a range of
+//! offsets that are available for delivery. Any replica can do these reads. One that lags only proposes what has no
+//! effect.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::op::{Claim, Copies, Partition, Piece};
+use super::op::{Acquisition, Copies, Partition, Piece};
 use super::settings::Rules;
 use super::settle::LETTERS_MAX;
 use super::state::Place;
@@ -75,7 +76,7 @@ pub struct OfferPlan {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Offer {
     /// What to log. It has no pieces if earlier partitions have used up the limits.
-    pub claim: Claim,
+    pub acquisition: Acquisition,
     batches: Vec<Batch>,
 }
 
@@ -199,29 +200,30 @@ impl Plan for OfferPlan {
 }
 
 impl Vacancies {
-    /// Claims the available offsets of the batches, and takes the number of records from `left`.
+    /// Offers the available offsets of the batches, and takes the number of records from `left`.
     fn offer(&self, fetched: &Fetched, left: &mut i64, whole_batches: bool) -> Offer {
-        let mut offer = Offer { claim: Claim { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
+        let mut offer =
+            Offer { acquisition: Acquisition { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
         let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
         let mut offset = fetched.log_start_offset;
         // Retention has removed the records below the start offset.
-        self.claim_gap(0..offset, &mut offer);
+        self.offer_gap(0..offset, &mut offer);
         // The fetch began at the first vacancy, so whatever is missing before a batch is a gap.
         for batch in fetched.batches() {
-            if *left <= 0 || offer.claim.pieces.len() >= PIECES_MAX {
+            if *left <= 0 || offer.acquisition.pieces.len() >= PIECES_MAX {
                 break;
             }
             // Markers and aborted batches have nothing to deliver.
             let runs = if filter.accepts(&batch) { runs(&batch) } else { Vec::new() };
             let end = batch.end_offset();
             offer.batches.push(batch);
-            // The empty run at the end claims the gap after the last record.
+            // The empty run at the end offers the gap after the last record.
             for run in runs.into_iter().chain(std::iter::once(end..end)) {
-                self.claim_gap(offset..run.start, &mut offer);
+                self.offer_gap(offset..run.start, &mut offer);
                 for (offsets, is_alone) in self.within(run.start.max(offset)..run.end) {
-                    let has_records = offer.claim.pieces.iter().any(|piece| piece.has_records);
+                    let has_records = offer.acquisition.pieces.iter().any(|piece| piece.has_records);
                     // A record that must be delivered alone waits for the next offer if this one has others.
-                    if (is_alone && has_records) || offer.claim.pieces.len() >= PIECES_MAX {
+                    if (is_alone && has_records) || offer.acquisition.pieces.len() >= PIECES_MAX {
                         return offer;
                     }
                     let count_max = if whole_batches { i64::MAX } else { *left };
@@ -238,8 +240,8 @@ impl Vacancies {
         offer
     }
 
-    /// Claims the available ones among offsets without records, so that they become done.
-    fn claim_gap(&self, gap: Range<i64>, offer: &mut Offer) {
+    /// Offers the available ones among offsets without records, so that they become done.
+    fn offer_gap(&self, gap: Range<i64>, offer: &mut Offer) {
         for (offsets, _) in self.within(gap) {
             offer.push(Piece { offsets, has_records: false });
         }
@@ -281,9 +283,9 @@ impl Offer {
         self.batches.iter().filter(is_needed).map(|batch| batch.bytes().clone()).collect()
     }
 
-    /// Adds offsets to the claim, and joins them with the last piece if it is of the same kind.
+    /// Adds offsets to the acquisition, and joins them with the last piece if it is of the same kind.
     fn push(&mut self, Piece { offsets, has_records }: Piece) {
-        let pieces = &mut self.claim.pieces;
+        let pieces = &mut self.acquisition.pieces;
         match pieces.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {
             Some(last) => last.offsets.end = offsets.end,
             None => pieces.push(Piece { offsets, has_records }),
@@ -342,7 +344,7 @@ fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
 
 /// A read is sized by the partition's average record, but never below this.
 const READ_BYTES_MIN: usize = 64 << 10;
-/// Bounds the size of a claim.
+/// Bounds the size of an acquisition.
 const PIECES_MAX: usize = 1_000;
 /// Copying stops at this size. One more record may follow, so an entry has at most 2 MiB of copies.
 const COPIES_BYTES_MAX: usize = 1 << 20;

@@ -63,15 +63,15 @@ messages! {
         starts: BTreeMap<Partition, i64>,
     }
 
-    /// Takes the claimed records that are still available.
+    /// Takes the requested records that are still available.
     pub struct Acquire {
         group_id: String,
         holder: Holder,
         rules: Rules,
-        claims: Vec<Claim>,
+        acquisitions: Vec<Acquisition>,
     }
     /// Offsets that the proposer has read, in ascending order.
-    pub struct Claim {
+    pub struct Acquisition {
         partition: Partition,
         pieces: Vec<Piece>,
     }
@@ -158,7 +158,7 @@ pub enum ShareReply {
     Code(ErrorCode),
     /// The member's epoch and assignment. The message has the same form as for a consumer group.
     Heartbeat(ConsumerGroupHeartbeatResponse),
-    /// The locked records of each claim.
+    /// The locked records of each acquisition.
     Acquired(Vec<Vec<AcquiredRecords>>),
     /// One result for each settlement. `INVALID_CONFIG` means that the dead-letter topic has refused a record, which
     /// keeps its lock. The other acknowledgements have taken effect then.

@@ -5,16 +5,16 @@
 //! share group's dead-letter topic. If the letter needs a copy of the record that the operation lacks, the record stays
 //! as it is. The reply's [`Rest`] then names it for another try.
 //!
-//! `Queue::apply_share` calls it on every replica. A *claim* lists the offsets that a server has read for a consumer,
-//! and a *settlement* has the acknowledgements for one partition. A *window* is the share group's progress in a
-//! partition, and consists of *spans* of records in the same state. A record is *exhausted* when the lock of its last
+//! `Queue::apply_share` calls it on every replica. An acquisition lists the offsets that a server has read for a
+//! consumer, and a *settlement* has the acknowledgements for one partition. A *window* is the share group's progress in
+//! a partition, and consists of *spans* of records in the same state. A record is *exhausted* when the lock of its last
 //! delivery has ended.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::op::{Ack, Acquire, Claim, Rest, Settle, Settlement, Verdict};
+use super::op::{Ack, Acquire, Acquisition, Rest, Settle, Settlement, Verdict};
 use super::settings::Rules;
 use super::state::Place;
 use super::window::{Span, State, Window};
@@ -36,9 +36,9 @@ struct Settling<'a> {
 }
 
 impl Queue {
-    /// Applies an [`Acquire`], and returns the locked records of each claim.
+    /// Applies an [`Acquire`], and returns the locked records of each acquisition.
     pub(super) fn acquire_records(&mut self, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
-        op.claims.iter().map(|claim| self.acquire_claim(op, claim, now_ms)).collect()
+        op.acquisitions.iter().map(|acquisition| self.lock_available(op, acquisition, now_ms)).collect()
     }
 
     /// Applies a [`Settle`], and returns the result of each settlement.
@@ -83,16 +83,16 @@ impl Queue {
         if settling.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(settling.rest) }
     }
 
-    /// Locks the available records of a claim, as far as the window allows.
-    fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Vec<AcquiredRecords> {
-        let Some(place) = self.place_of(claim.partition) else { return Vec::new() };
+    /// Locks the available records of an acquisition, as far as the window allows.
+    fn lock_available(&mut self, op: &Acquire, acquisition: &Acquisition, now_ms: u64) -> Vec<AcquiredRecords> {
+        let Some(place) = self.place_of(acquisition.partition) else { return Vec::new() };
         let Some(mut window) = self.shares.window(&op.group_id, &place).cloned() else { return Vec::new() };
         // A share group that has used up its memory may deliver records again, but its window does not grow.
         let has_room = self.shares.has_room(&op.group_id);
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
         let mut limit = window.limit(&op.rules, has_room);
-        for piece in &claim.pieces {
+        for piece in &acquisition.pieces {
             // Another consumer may have taken some of the records since the proposer saw them.
             let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();

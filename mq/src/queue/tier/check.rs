@@ -12,7 +12,7 @@ use std::ops::Range;
 use prost::Message;
 
 use super::manifest::Extent;
-use super::{Claim, Keys};
+use super::{Keys, PrefixOwnership};
 use crate::Setting;
 use crate::queue::Queue;
 use crate::queue::rows::PartitionId;
@@ -40,11 +40,11 @@ pub struct Audit {
 /// What one member has to check. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checks {
-    /// The group's claim.
-    pub claim: Claim,
-    /// Whether objects of that claim are in use, so that the bucket must have its token.
+    /// The group's prefix.
+    pub ownership: PrefixOwnership,
+    /// Whether objects of that prefix are in use, so that the bucket must have its token.
     pub expects_token: bool,
-    /// Objects of earlier claims whose local copies are due to go. Another cluster may delete these objects at any
+    /// Objects of earlier prefixes whose local copies are due to go. Another cluster may delete these objects at any
     /// time, so log [`Op::Withdraw`](super::Op::Withdraw) for them.
     pub inherited: Keys,
     /// Some of the ranges whose local copies are due to go.
@@ -101,13 +101,13 @@ impl Queue {
         if manifest.is_empty() && !self.topics.iter().any(|topic| topic.settings.is_tiered()) {
             return None;
         }
-        let claim = manifest.claim();
+        let ownership = manifest.ownership();
         let day_ms = self.day_ms(query.now_ms).cast_signed();
         let mut inherited = BTreeSet::new();
         let mut due = Vec::new();
         for (id, _) in manifest.partitions() {
             let Some(extent) = self.locally_expired(id, day_ms) else { continue };
-            if !claim.owns(&extent.key) {
+            if !ownership.owns(&extent.key) {
                 inherited.insert(&extent.key);
             } else if manifest.uploader(&extent.key) != query.reader {
                 due.push((id, extent));
@@ -119,8 +119,11 @@ impl Queue {
         let recheck = lost.and_then(|lost| manifest.in_use_from(lost).next().filter(|&(key, _)| key == lost));
         let irreparable = recheck.map(|(key, _)| key).filter(|key| !self.has_local_copy(key)).cloned();
         Some(Checks {
-            claim: claim.clone(),
-            expects_token: manifest.partitions().flat_map(|(id, _)| manifest.last(id)).any(|it| claim.owns(&it.key)),
+            ownership: ownership.clone(),
+            expects_token: manifest
+                .partitions()
+                .flat_map(|(id, _)| manifest.last(id))
+                .any(|it| ownership.owns(&it.key)),
             inherited: Keys(inherited.into_iter().take(KEYS_MAX).cloned().collect()),
             read_backs: join_adjacent(due),
             audits,
@@ -131,8 +134,8 @@ impl Queue {
 
     /// Raises `local_start` over the verified extents, so that the sweep removes their chunks. Returns whether it did.
     pub(super) fn release_local_copies(&mut self, verified: &Verified, now_ms: u64) -> bool {
-        // The claim or the retention may have changed since the read, or another member may have been faster.
-        if !self.manifest.claim().owns(&verified.key) {
+        // The prefix or the retention may have changed since the read, or another member may have been faster.
+        if !self.manifest.ownership().owns(&verified.key) {
             return false;
         }
         let day_ms = self.day_ms(now_ms).cast_signed();

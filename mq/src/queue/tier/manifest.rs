@@ -14,15 +14,15 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
-use super::Claim;
+use super::PrefixOwnership;
 use crate::Block;
 use crate::queue::rows::{self, Malformed, PartitionId};
 use crate::tables::{EXTENTS, OBJECTS, TOTALS};
 
-/// The objects, the extents and the claim of one group.
+/// The objects, the extents and the prefix of one group.
 #[derive(Debug, Default)]
 pub(in crate::queue) struct Manifest {
-    claim: Claim,
+    ownership: PrefixOwnership,
     extents: BTreeMap<PartitionId, Extents>,
     objects: BTreeMap<String, Object>,
     /// The keys of the objects without extents.
@@ -90,8 +90,8 @@ struct Object {
 
 impl Manifest {
     pub(in crate::queue) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
-        let claim = Claim::decode(view.get(TOTALS, CLAIM_KEY)?.unwrap_or_default());
-        let mut all = Self { claim: claim.map_err(|_| rows::corrupt(TOTALS))?, ..Self::default() };
+        let ownership = PrefixOwnership::decode(view.get(TOTALS, OWNERSHIP_KEY)?.unwrap_or_default());
+        let mut all = Self { ownership: ownership.map_err(|_| rows::corrupt(TOTALS))?, ..Self::default() };
         rows::load(view, OBJECTS, |key, object: Object| {
             // The extents are counted again as they are added below.
             all.put_object(str::from_utf8(key).or(Err(Malformed))?, Object { extents: 0, ..object });
@@ -106,13 +106,13 @@ impl Manifest {
         Ok(all)
     }
 
-    pub(super) const fn claim(&self) -> &Claim {
-        &self.claim
+    pub(super) const fn ownership(&self) -> &PrefixOwnership {
+        &self.ownership
     }
 
-    pub(super) fn change_claim<T>(&mut self, change: impl FnOnce(&mut Claim) -> T) -> T {
-        let result = change(&mut self.claim);
-        self.changed_rows.insert((TOTALS, CLAIM_KEY.into()), Some(rows::encode(&self.claim)));
+    pub(super) fn change_ownership<T>(&mut self, change: impl FnOnce(&mut PrefixOwnership) -> T) -> T {
+        let result = change(&mut self.ownership);
+        self.changed_rows.insert((TOTALS, OWNERSHIP_KEY.into()), Some(rows::encode(&self.ownership)));
         result
     }
 
@@ -329,5 +329,5 @@ impl Extent {
 
 /// The table that lists a group's objects.
 pub const OBJECTS_TABLE: Table = OBJECTS;
-/// The key of the claim's row in [`TOTALS`].
-const CLAIM_KEY: &[u8] = b"c";
+/// The key of the prefix's row in [`TOTALS`].
+const OWNERSHIP_KEY: &[u8] = b"c";

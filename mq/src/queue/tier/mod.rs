@@ -7,21 +7,21 @@
 //! an object:  Reserve ─▶ put ─▶ Commit ─▶ in use ─ last extent gone ─▶ Retire ─▶ retired ─ delay, delete ─▶ Forget
 //!                └───────────── the upload fails, or its leader does ─────▲
 //! an extent:  in both ─ local retention, read back ─▶ Release ─▶ only in the bucket ─ retention ─▶ gone
-//!                └─ lost, or of an earlier claim ─▶ Withdraw ─▶ gone, and its records are only local again
+//!                └─ lost, or of an earlier prefix ─▶ Withdraw ─▶ gone, and its records are only local again
 //! ```
 //! The embedder asks for the [`Work`] and the [`Checks`], does them, and logs each [`Op`]. An *object* in the bucket
 //! has batches of one topic, and an *extent* is its part for one partition. Retention has removed the records below
 //! `trimmed_end`, and those below `local_start` have no local copy. An object without extents is *retired*, and deleted
-//! after a delay. The [`Claim`] says which objects are the group's own. `now_ms` is the time in the log entry, and
-//! `day_ms` the time of day.
+//! after a delay. The [`PrefixOwnership`] says which objects are the group's own. `now_ms` is the time in the log
+//! entry, and `day_ms` the time of day.
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.
-//! 3. Only a retired object of the current claim, or one that it has inherited, is deleted. A retired object never comes
-//!    into use. So any replica may do the work, however far it lags, and several may do it at once.
+//! 3. Only a retired object of the current prefix, or one that it has inherited, is deleted. A retired object never
+//!    comes into use. So any replica may do the work, however far it lags, and several may do it at once.
 //! 4. A partition's extents have no gaps, and cover all offsets from `trimmed_end` to `local_start`.
 //! 5. A partition with extents is not compacted.
-//! 6. `local_start` passes only an extent of the current claim that has just been read back. The reader is not the
+//! 6. `local_start` passes only an extent of the current prefix that has just been read back. The reader is not the
 //!    member that has uploaded it, unless the group has no other.
 
 mod check;
@@ -38,7 +38,7 @@ pub use self::check::{Audit, CheckQuery, Checks, ReadBack, Verified};
 use self::manifest::Extent;
 pub(super) use self::manifest::{Extents, Manifest};
 pub use self::manifest::{OBJECTS_TABLE, objects_in_use};
-pub use self::ownership::{Claim, Registration, Renewal};
+pub use self::ownership::{PrefixOwnership, Registration, Renewal};
 pub use self::upload::{Upload, Uploaded};
 use super::Queue;
 use super::rows;
@@ -65,17 +65,17 @@ pub enum Op {
     /// Drops the extents of these objects that still have a local copy, so that their records are uploaded again.
     #[prost(message, tag = "6")]
     Withdraw(Keys),
-    /// Tells the claim where a member runs, and founds a claim if there is none. Returns the name of the old claim if
+    /// Records where a member runs, and creates a prefix if there is none. Returns the name of the old prefix if
     /// the cluster turns out to be a copy.
     #[prost(message, tag = "7")]
     Register(Registration),
-    /// Issues a new token for the claim, and returns it.
+    /// Issues a new token for the prefix, and returns it.
     #[prost(message, tag = "8")]
     Renew(Renewal),
-    /// Gives up the claim with this name.
+    /// Gives up the prefix with this name.
     #[prost(string, tag = "9")]
     Abandon(String),
-    /// A second member has found the token of the claim with this name.
+    /// A second member has found the token of the prefix with this name.
     #[prost(string, tag = "10")]
     Confirm(String),
 }
@@ -101,9 +101,9 @@ struct Logged(#[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")] Opt
 /// What the leader of one group has to do. It does not borrow the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Work {
-    /// The group's claim.
-    pub claim: Claim,
-    /// Whether an object of that claim has the only copy of some records.
+    /// The group's prefix.
+    pub ownership: PrefixOwnership,
+    /// Whether an object of that prefix has the only copy of some records.
     pub is_relied_on: bool,
     /// Whether the group has any objects, in use or not.
     pub has_objects: bool,
@@ -111,7 +111,7 @@ pub struct Work {
     pub uploads: Vec<Upload>,
     /// Whether [`Op::Retire`] would have an effect.
     pub needs_retire: bool,
-    /// Some of the objects that were retired at least the delay ago. Delete those that the claim allows, and then log
+    /// Some of the objects that were retired at least the delay ago. Delete those that the group owns, and then log
     /// [`Op::Forget`].
     pub garbage: Vec<String>,
 }
@@ -134,15 +134,15 @@ impl Queue {
         let day_ms = self.day_ms(now_ms).cast_signed();
         let is_garbage = |retired_ms: u64| retired_ms.saturating_add(delete_delay_ms) <= now_ms;
         let garbage = self.manifest.unused().filter(|(_, retired_ms)| retired_ms.is_some_and(is_garbage));
-        let claim = self.manifest.claim();
-        // The claim's extents follow those of earlier claims, so the last one without a local copy decides.
+        let ownership = self.manifest.ownership();
+        // The prefix's extents follow those of earlier prefixes, so the last one without a local copy decides.
         let mut last_released = self.manifest.partitions().filter_map(|(id, _)| {
             let local_start = self.partitions.get(id).progress().local_start;
             self.manifest.first_above(id, local_start - 1).filter(|extent| extent.end_offset() == local_start)
         });
         Work {
-            claim: claim.clone(),
-            is_relied_on: last_released.any(|extent| claim.owns(&extent.key)),
+            ownership: ownership.clone(),
+            is_relied_on: last_released.any(|extent| ownership.owns(&extent.key)),
             has_objects: !self.manifest.is_empty(),
             uploads: self.topics.iter().filter_map(|topic| Upload::if_due(self, topic, day_ms)).collect(),
             needs_retire: self.manifest.unused().any(|(_, retired_ms)| retired_ms.is_none()),
@@ -183,14 +183,14 @@ impl Queue {
                 self.withdraw(keys);
                 None
             }
-            Op::Register(member) => self.manifest.change_claim(|claim| claim.register(member, seed)),
-            Op::Renew(renewal) => self.manifest.change_claim(|claim| claim.renew(renewal, seed)),
+            Op::Register(member) => self.manifest.change_ownership(|ownership| ownership.register(member, seed)),
+            Op::Renew(renewal) => self.manifest.change_ownership(|ownership| ownership.renew(renewal, seed)),
             Op::Abandon(name) => {
-                self.manifest.change_claim(|claim| claim.abandon(name));
+                self.manifest.change_ownership(|ownership| ownership.abandon(name));
                 None
             }
             Op::Confirm(name) => {
-                self.manifest.change_claim(|claim| claim.confirm(name));
+                self.manifest.change_ownership(|ownership| ownership.confirm(name));
                 None
             }
         }
@@ -200,7 +200,11 @@ impl Queue {
     pub(super) fn change_owner(&mut self, is_promotion: bool) {
         // A group without objects has nothing to inherit, and needs no row for that.
         if !self.manifest.is_empty() {
-            self.manifest.change_claim(if is_promotion { Claim::inherit } else { Claim::disown_pending });
+            self.manifest.change_ownership(if is_promotion {
+                PrefixOwnership::inherit
+            } else {
+                PrefixOwnership::disown_pending
+            });
         }
     }
 

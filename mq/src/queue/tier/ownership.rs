@@ -1,16 +1,16 @@
-//! The claim: a group's proof that some objects in the bucket are its own, and no other cluster's.
+//! Prefix ownership: a group's proof that some objects in the bucket are its own, and no other cluster's.
 //!
-//! Any disk may have been copied. The copy has the same cluster ID and the same rows, so neither proves anything. A
-//! *claim* has a random name, with which the keys of its objects begin. A group deletes only the objects of its current
-//! claim, and *abandons* that claim at any sign of a copy. It then still reads these objects, but never deletes them.
+//! Any disk may have been copied. The copy has the same cluster ID and the same rows, so neither proves anything. So a
+//! group puts its objects under a random key prefix. It deletes only the objects under its current prefix, and abandons
+//! that prefix at any sign of a copy. It then still reads these objects, but never deletes them.
 //!
 //! | the copy | is noticed because | and then |
 //! |---|---|---|
-//! | a restored backup | the cluster ID is new | the copy abandons the claim |
-//! | files in new directories | the claim records the members' directories | the copy abandons the claim |
+//! | a restored backup | the cluster ID is new | the copy abandons the prefix |
+//! | files in new directories | the group records the members' directories | the copy abandons the prefix |
 //! | a snapshot of whole disks | the bucket has a token that only the other log knows | both abandon it |
 //!
-//! A promoted standby is no copy, because the old cluster is gone for good. It founds a claim of its own too, which
+//! A promoted standby is no copy, because the old cluster is gone for good. It founds a prefix of its own too, which
 //! *inherits* the old one: it deletes those objects in due course. A copy of the promoted cluster inherits nothing.
 //!
 //! A *token* is a random number. Before the leader uploads or retires objects, it logs a new token, and puts it into
@@ -19,10 +19,10 @@
 //! retired, so the other cluster has that long to notice. All puts are plain, because servers disagree on conditional
 //! ones.
 //!
-//! The token also ties the group to its bucket: a member that does not find it sees another bucket. A claim
+//! The token also ties the group to its bucket: a member that does not find it sees another bucket. A prefix
 //! has its token in one bucket only, because each renewal but the first must have found it. The first may have gone to
 //! a mount point without its volume, so the bucket is *confirmed* only when a second member finds the token. Until
-//! then, a leader that does not find it abandons the claim. Afterwards, such a leader does nothing, unless the group
+//! then, a leader that does not find it abandons the prefix. Afterwards, such a leader does nothing, unless the group
 //! has no objects.
 
 use std::collections::BTreeMap;
@@ -31,8 +31,8 @@ use prost::Message;
 
 /// A group's right to delete the objects whose keys begin with its name.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Claim {
-    /// `<cluster ID>/<group>/<random number>`, or empty if the group has no claim.
+pub struct PrefixOwnership {
+    /// `<cluster ID>/<group>/<random number>`, or empty if the group has no prefix.
     #[prost(string, tag = "1")]
     name: String,
     /// The tokens that the bucket may have, with the newest last.
@@ -50,7 +50,7 @@ pub struct Claim {
     /// Whether another member has found the token too, or that member itself if there is no other.
     #[prost(bool, tag = "6")]
     is_confirmed: bool,
-    /// The names of the claims of the clusters that this one has replaced.
+    /// The names of the prefixes of the clusters that this one has replaced.
     #[prost(string, repeated, tag = "7")]
     inherited: Vec<String>,
 }
@@ -75,7 +75,7 @@ pub struct Registration {
 /// A request for a new token.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Renewal {
-    /// The name of the claim.
+    /// The name of the prefix.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The token that the bucket has now. It stays known, however many puts of newer ones fail.
@@ -86,11 +86,11 @@ pub struct Renewal {
     pub uploader: u32,
 }
 
-impl Claim {
+impl PrefixOwnership {
     /// The length of a token in bytes.
     pub const TOKEN_BYTES: u64 = 16;
 
-    /// Returns the start of the keys of the claim's objects, without the slash that follows it.
+    /// Returns the start of the keys of the prefix's objects, without the slash that follows it.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -100,7 +100,7 @@ impl Claim {
         format!("{}.token", self.name)
     }
 
-    /// Returns the key of the object that exists if two clusters have this claim.
+    /// Returns the key of the object that exists if two clusters have this prefix.
     pub fn shared_key(&self) -> String {
         format!("{}.shared", self.name)
     }
@@ -110,12 +110,12 @@ impl Claim {
         format!("{}.ballast", self.name)
     }
 
-    /// Whether the object was uploaded under this claim.
+    /// Whether the object was uploaded under this prefix.
     pub fn owns(&self, key: &str) -> bool {
         is_under(&self.name, key)
     }
 
-    /// Whether no other cluster needs the object, because it belongs to this claim or to one that this has inherited.
+    /// Whether no other cluster needs the object, because it belongs to this prefix or to one that this has inherited.
     pub fn may_delete(&self, key: &str) -> bool {
         self.owns(key) || self.inherited.iter().any(|name| is_under(name, key))
     }
@@ -146,7 +146,7 @@ impl Claim {
         self.has_tokens() && !self.is_confirmed && reader != Some(self.first_uploader)
     }
 
-    /// Whether the member may act on the claim, because it runs in the cluster and the directory that the claim knows.
+    /// Whether the member may act on the prefix, because it runs in the cluster and the directory that are registered.
     pub fn admits(&self, member: &Registration) -> bool {
         self.name.starts_with(&member.prefix) && self.directories.get(&member.disk) == Some(&member.directory)
     }
@@ -156,10 +156,10 @@ impl Claim {
         !self.admits(member) || self.doubted.is_some()
     }
 
-    /// Records where a member runs. Returns the name of the old claim if the member shows that the cluster is a copy.
+    /// Records where a member runs. Returns the name of the old prefix if the member shows that the cluster is a copy.
     pub(super) fn register(&mut self, member: &Registration, random: u64) -> Option<String> {
         if !self.name.starts_with(&member.prefix) {
-            // A claim without a name is what a promotion has left. One with another cluster's name is a copy's.
+            // An empty name is what a promotion has left. One with another cluster's name is a copy's.
             let inherited = if self.name.is_empty() { std::mem::take(&mut self.inherited) } else { Vec::new() };
             *self = Self { inherited, ..Self::founded_by(member, random) };
             return None;
@@ -184,7 +184,8 @@ impl Claim {
         None
     }
 
-    /// Issues a token. Returns `None` if the request is for an earlier claim, or could put a token into a second bucket.
+    /// Issues a token. Returns `None` if the request is for an earlier prefix, or could put a token into a second
+    /// bucket.
     pub(super) fn renew(&mut self, renewal: &Renewal, random: u64) -> Option<String> {
         if renewal.name != self.name || (self.has_tokens() && renewal.found.is_none()) {
             return None;
@@ -202,19 +203,19 @@ impl Claim {
         Some(token)
     }
 
-    /// Confirms the bucket of the claim if it has this name.
+    /// Confirms the bucket of the prefix if it has this name.
     pub(super) fn confirm(&mut self, name: &str) {
         self.is_confirmed |= name == self.name;
     }
 
-    /// Gives up the claim if it has this name. The next registration founds a new one.
+    /// Gives up the prefix if it has this name. The next registration founds a new one.
     pub(super) fn abandon(&mut self, name: &str) {
         if name == self.name {
             *self = Self::default();
         }
     }
 
-    /// Gives up the claim after a promotion. The next registration founds a new one, which inherits its objects.
+    /// Gives up the prefix after a promotion. The next registration founds a new one, which inherits its objects.
     pub(super) fn inherit(&mut self) {
         let Self { name, mut inherited, .. } = std::mem::take(self);
         if !name.is_empty() {
@@ -223,7 +224,7 @@ impl Claim {
         self.inherited = inherited;
     }
 
-    /// Drops an inheritance that waits for its claim, because this cluster is a copy of the promoted one.
+    /// Drops an inheritance that waits for its prefix, because this cluster is a copy of the promoted one.
     pub(super) fn disown_pending(&mut self) {
         if self.name.is_empty() {
             self.inherited.clear();
@@ -236,7 +237,7 @@ impl Claim {
     }
 }
 
-/// Whether the object was uploaded under the claim with this name.
+/// Whether the object was uploaded under the prefix with this name.
 fn is_under(name: &str, key: &str) -> bool {
     !name.is_empty() && key.strip_prefix(name).is_some_and(|rest| rest.starts_with('/'))
 }
@@ -251,25 +252,25 @@ mod tests {
         Registration { prefix: "c/0/".into(), disk, directory, is_alone: false }
     }
 
-    /// Returns a claim of three members, and the key of one of its objects.
-    fn claim_of_three() -> (Claim, String) {
-        let mut claim = Claim::default();
+    /// Returns a prefix of three members, and the key of one of its objects.
+    fn ownership_of_three() -> (PrefixOwnership, String) {
+        let mut ownership = PrefixOwnership::default();
         for disk in 1..=3 {
-            assert_eq!(claim.register(&member(disk, 0), disk), None);
+            assert_eq!(ownership.register(&member(disk, 0), disk), None);
         }
-        let key = format!("{}/t/1", claim.name());
-        (claim, key)
+        let key = format!("{}/t/1", ownership.name());
+        (ownership, key)
     }
 
     #[test]
     fn a_moved_member_is_admitted_when_another_vouches_for_it() {
-        let (mut claim, key) = claim_of_three();
+        let (mut ownership, key) = ownership_of_three();
         for disk in 1..=2 {
-            claim.register(&member(disk, 7), 4);
-            claim.register(&member(disk, 7), 5);
-            assert!(!claim.admits(&member(disk, 7)) && claim.awaits(&member(3, 0)));
-            claim.register(&member(3, 0), 6);
-            assert!(!claim.awaits(&member(disk, 7)) && claim.owns(&key));
+            ownership.register(&member(disk, 7), 4);
+            ownership.register(&member(disk, 7), 5);
+            assert!(!ownership.admits(&member(disk, 7)) && ownership.awaits(&member(3, 0)));
+            ownership.register(&member(3, 0), 6);
+            assert!(!ownership.awaits(&member(disk, 7)) && ownership.owns(&key));
         }
     }
 
@@ -279,44 +280,44 @@ mod tests {
         let restored = Registration { prefix: "d/0/".into(), ..member(4, 0) };
         let with_new_member = vec![member(1, 7), member(4, 0)];
         for members in [vec![member(1, 7), member(2, 7)], with_new_member, vec![alone], vec![restored]] {
-            let (mut claim, key) = claim_of_three();
+            let (mut ownership, key) = ownership_of_three();
             for member in &members {
-                claim.register(member, 9);
+                ownership.register(member, 9);
             }
-            assert!(!claim.owns(&key) && claim.admits(members.last().unwrap()), "{members:?}");
+            assert!(!ownership.owns(&key) && ownership.admits(members.last().unwrap()), "{members:?}");
         }
     }
 
     #[test]
     fn a_promoted_cluster_inherits_the_objects_and_a_copy_of_it_does_not() {
         let in_cluster = |prefix: &str| Registration { prefix: prefix.into(), ..member(4, 0) };
-        let (mut claim, key) = claim_of_three();
+        let (mut ownership, key) = ownership_of_three();
         for prefix in ["d/0/", "e/0/"] {
-            claim.inherit();
-            let mut early_copy = claim.clone();
-            claim.register(&in_cluster(prefix), 9);
-            assert!(claim.may_delete(&key) && !claim.owns(&key));
-            for copy in [&mut early_copy, &mut claim.clone()] {
+            ownership.inherit();
+            let mut early_copy = ownership.clone();
+            ownership.register(&in_cluster(prefix), 9);
+            assert!(ownership.may_delete(&key) && !ownership.owns(&key));
+            for copy in [&mut early_copy, &mut ownership.clone()] {
                 copy.disown_pending();
                 copy.register(&in_cluster("copy/0/"), 9);
                 assert!(!copy.may_delete(&key));
             }
         }
-        let name = claim.name().to_owned();
-        claim.abandon(&name);
-        assert!(!claim.may_delete(&key));
+        let name = ownership.name().to_owned();
+        ownership.abandon(&name);
+        assert!(!ownership.may_delete(&key));
     }
 
     #[test]
     fn the_token_in_the_bucket_stays_known_while_puts_fail() {
-        let (mut claim, _) = claim_of_three();
-        let name = claim.name().to_owned();
-        let found = claim.renew(&Renewal { name: name.clone(), found: None, uploader: 1 }, 0);
+        let (mut ownership, _) = ownership_of_three();
+        let name = ownership.name().to_owned();
+        let found = ownership.renew(&Renewal { name: name.clone(), found: None, uploader: 1 }, 0);
         let renewal = Renewal { name, found, uploader: 1 };
         for random in 1..100 {
-            claim.renew(&renewal, random);
+            ownership.renew(&renewal, random);
         }
-        assert!(claim.has_issued(&renewal.found.unwrap()));
-        assert_eq!(claim.tokens.len(), TOKENS_MAX);
+        assert!(ownership.has_issued(&renewal.found.unwrap()));
+        assert_eq!(ownership.tokens.len(), TOKENS_MAX);
     }
 }

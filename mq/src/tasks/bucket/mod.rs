@@ -153,10 +153,10 @@ impl Client {
                     );
                 }
             }
-            Finding::Copied { claim } => {
+            Finding::Copied { prefix } => {
                 state.problems.insert(COPIED);
                 tracing::warn!(
-                    prefix = format!("{claim}/"),
+                    prefix = format!("{prefix}/"),
                     "the cluster's disks were copied, so the objects under this prefix will never be deleted; \
                      delete them yourself when no copy needs them"
                 );

@@ -2,9 +2,9 @@
 //! can tell whether an upload has reached the bucket that all of them share.
 //!
 //! ```text
-//! register    log Register, if the claim does not know this member's directory or doubts another's
-//! inherit     log Withdraw for the objects of earlier claims whose local copies are due to go
-//! look        get the claim's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
+//! register    log Register, if the prefix does not know this member's directory or doubts another's
+//! inherit     log Withdraw for the objects of earlier prefixes whose local copies are due to go
+//! look        get the prefix's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
 //! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
 //! audit       for a lost object and the next few:  get its last byte
 //! ```
@@ -50,7 +50,7 @@ enum State {
         has_registered: bool,
     },
     Registering,
-    /// The answer to `Withdraw` for the objects of earlier claims.
+    /// The answer to `Withdraw` for the objects of earlier prefixes.
     Inheriting(Box<Checks>),
     GettingToken(Box<Checks>),
     /// The checks again, from a linearizable read, because the bucket's token is unknown.
@@ -106,7 +106,7 @@ impl CheckVisit {
                 _ => return Err(TaskError::UnexpectedReply),
             },
             State::Registering => match result_in(outcome)? {
-                Some(claim) => self.end_with(Next::Report(Finding::Copied { claim })),
+                Some(prefix) => self.end_with(Next::Report(Finding::Copied { prefix })),
                 None => self.find_checks(now, State::FindingChecks { has_registered: true })?,
             },
             State::Inheriting(checks) => {
@@ -116,7 +116,7 @@ impl CheckVisit {
             State::GettingToken(checks) => self.judge_token(now, *checks, token_in(outcome)?)?,
             State::ConfirmingToken { key, token } => match outcome? {
                 Output::Reply(QueueReply::TierChecks(Some(checks)))
-                    if checks.claim.token_key() == key && !checks.claim.has_issued(&token) =>
+                    if checks.ownership.token_key() == key && !checks.ownership.has_issued(&token) =>
                 {
                     self.end_with(Next::Report(Finding::WrongBucket { key }))
                 }
@@ -179,12 +179,12 @@ impl CheckVisit {
 
     fn begin(&mut self, mut checks: Box<Checks>, has_registered: bool) -> Next {
         let registration = self.visitor.registration();
-        if !has_registered && checks.claim.awaits(&registration) {
+        if !has_registered && checks.ownership.awaits(&registration) {
             self.state = State::Registering;
             return self.log(Op::Register(registration));
         }
         // The member's directory has changed, and no other member has vouched for it yet.
-        if !checks.claim.admits(&registration) {
+        if !checks.ownership.admits(&registration) {
             return self.done();
         }
         if checks.inherited.0.is_empty() {
@@ -208,28 +208,28 @@ impl CheckVisit {
             }
         }
         let is_idle = checks.read_backs.is_empty() && checks.recheck.is_none() && checks.audits.is_empty();
-        if is_idle && !checks.claim.awaits_confirmation(self.visitor.reader()) {
+        if is_idle && !checks.ownership.awaits_confirmation(self.visitor.reader()) {
             return self.done();
         }
-        let next = get_token(&checks.claim);
+        let next = get_token(&checks.ownership);
         self.state = State::GettingToken(checks);
         next
     }
 
     fn judge_token(&mut self, now: Now, checks: Checks, token: Option<String>) -> Result<Next, TaskError> {
-        let Checks { claim, expects_token, read_backs, audits, recheck, irreparable, .. } = checks;
-        let confirms = token.is_some() && claim.awaits_confirmation(self.visitor.reader());
+        let Checks { ownership, expects_token, read_backs, audits, recheck, irreparable, .. } = checks;
+        let confirms = token.is_some() && ownership.awaits_confirmation(self.visitor.reader());
         match token {
             None if expects_token => {
-                return Ok(self.end_with(Next::Report(Finding::WrongBucket { key: claim.token_key() })));
+                return Ok(self.end_with(Next::Report(Finding::WrongBucket { key: ownership.token_key() })));
             }
             // The leader's own visit follows, and decides whether the cluster was copied.
-            Some(token) if !claim.has_issued(&token) && now.is_leader => return Ok(self.done()),
+            Some(token) if !ownership.has_issued(&token) && now.is_leader => return Ok(self.done()),
             // Either this replica lags, or the leader puts its tokens into another bucket.
-            Some(token) if !claim.has_issued(&token) => {
-                return self.find_checks(now, State::ConfirmingToken { key: claim.token_key(), token });
+            Some(token) if !ownership.has_issued(&token) => {
+                return self.find_checks(now, State::ConfirmingToken { key: ownership.token_key(), token });
             }
-            _ => self.sees_newest_token = token.is_some_and(|token| claim.is_newest(&token)),
+            _ => self.sees_newest_token = token.is_some_and(|token| ownership.is_newest(&token)),
         }
         self.read_backs = read_backs.into_iter().rev().collect();
         self.audits = audits.into_iter().rev().collect();
@@ -237,7 +237,7 @@ impl CheckVisit {
         self.irreparable = irreparable;
         if confirms {
             self.state = State::ConfirmingBucket;
-            return Ok(self.log(Op::Confirm(claim.name().into())));
+            return Ok(self.log(Op::Confirm(ownership.name().into())));
         }
         Ok(self.next_check())
     }

@@ -4,19 +4,19 @@
 //! *retired*, and becomes *garbage* after a delay. A visit has four phases:
 //!
 //! ```text
-//! prove    get the claim's token ─▶ get the mark of a shared claim;  at a sign of a copy, log Abandon and end
+//! prove    get the prefix's token ─▶ get the mark of a shared prefix;  at a sign of a copy, log Abandon and end
 //! delete   for each object of the garbage:  delete it;  then log Forget for all that are gone
 //! renew    log Renew ─▶ put the new token ─▶ log Retire for the objects that are not in use ─▶ put a missing ballast
 //! upload   for each topic that is due:  build the object ─▶ log Reserve ─▶ put it ─▶ log Commit
 //! ```
 //!
-//! 1. An object is deleted only if the claim owns or has inherited it, and the same visit has proved that claim.
+//! 1. An object is deleted only if the prefix owns or has inherited it, and the same visit has proved that prefix.
 //! 2. Objects are retired only after the same visit has put a new token, which a copy of the cluster will notice.
 //! 3. An object is put only after its key is reserved, and committed only after its put has succeeded.
-//! 4. A key is forgotten only after its object was deleted, or if the object belongs to an earlier claim.
+//! 4. A key is forgotten only after its object was deleted, or if the object belongs to an earlier prefix.
 //! 5. Deletions come first, because they empty a bucket that is full. A failed one ends only their phase. Any other
 //!    failed request ends the visit, so a bucket that hangs costs one timeout for all uploads.
-//! 6. The exception is a put that retiring waits for, or that marks a claim as shared. The bucket may be full, so the
+//! 6. The exception is a put that retiring waits for, or that marks a prefix as shared. The bucket may be full, so the
 //!    visit deletes the *ballast*, an object that only reserves room, and starts over once.
 
 use std::sync::LazyLock;
@@ -56,7 +56,7 @@ enum State {
     GettingSharedMark,
     PuttingSharedMark,
     Abandoning,
-    /// The answer to `Abandon` for a claim whose token is missing. The next visit founds a new one.
+    /// The answer to `Abandon` for a prefix whose token is missing. The next visit founds a new one.
     Discarding,
     /// The deletion of the garbage's key at this index.
     Deleting(usize),
@@ -102,35 +102,39 @@ impl TierVisit {
             State::FindingWork => {
                 self.work = work_in(outcome)?;
                 let is_idle = !self.work.has_objects && self.work.uploads.is_empty();
-                // The member's `CheckVisit` registers it with the claim.
-                if is_idle || !self.work.claim.admits(&self.visitor.registration()) {
+                // The member's `CheckVisit` registers it with the prefix.
+                if is_idle || !self.work.ownership.admits(&self.visitor.registration()) {
                     return Ok(self.done());
                 }
                 self.state = State::GettingToken;
-                Ok(get_token(&self.work.claim))
+                Ok(get_token(&self.work.ownership))
             }
             State::GettingToken => {
                 self.token = token_in(outcome)?;
                 self.judge_token(now)
             }
             State::ConfirmingCopy => {
-                let Work { claim, .. } = work_in(outcome)?;
-                if claim.name() != self.work.claim.name() || self.token.iter().any(|token| claim.has_issued(token)) {
+                let Work { ownership, .. } = work_in(outcome)?;
+                if ownership.name() != self.work.ownership.name()
+                    || self.token.iter().any(|token| ownership.has_issued(token))
+                {
                     return Err(TaskError::Outdated);
                 }
                 self.state = State::PuttingSharedMark;
-                Ok(Next::Put { key: claim.shared_key(), object: Bytes::from_static(SHARED_MARK) })
+                Ok(Next::Put { key: ownership.shared_key(), object: Bytes::from_static(SHARED_MARK) })
             }
             State::GettingSharedMark => match bytes_in(outcome)? {
-                Some(_) => self.log(now, Op::Abandon(self.work.claim.name().into()), State::Abandoning),
+                Some(_) => self.log(now, Op::Abandon(self.work.ownership.name().into()), State::Abandoning),
                 None => self.delete_from(now, 0),
             },
             State::PuttingSharedMark if outcome.is_err() => Ok(self.make_room()),
-            State::PuttingSharedMark => self.log(now, Op::Abandon(self.work.claim.name().into()), State::Abandoning),
+            State::PuttingSharedMark => {
+                self.log(now, Op::Abandon(self.work.ownership.name().into()), State::Abandoning)
+            }
             State::Abandoning => {
                 result_in(outcome)?;
                 self.state = State::Reporting;
-                Ok(Next::Report(Finding::Copied { claim: self.work.claim.name().into() }))
+                Ok(Next::Report(Finding::Copied { prefix: self.work.ownership.name().into() }))
             }
             State::Discarding => {
                 result_in(outcome)?;
@@ -147,7 +151,7 @@ impl TierVisit {
             State::Renewing => {
                 let token = result_in(outcome)?.ok_or(TaskError::Outdated)?;
                 self.state = State::PuttingToken;
-                Ok(Next::Put { key: self.work.claim.token_key(), object: token.into() })
+                Ok(Next::Put { key: self.work.ownership.token_key(), object: token.into() })
             }
             // Without a new token nothing is retired, so retention could never empty a full bucket.
             State::PuttingToken if outcome.is_err() && self.work.needs_retire => Ok(self.make_room()),
@@ -171,7 +175,7 @@ impl TierVisit {
                     return Ok(self.begin_upload());
                 }
                 self.state = State::PuttingBallast;
-                Ok(Next::Put { key: self.work.claim.ballast_key(), object: BALLAST.clone() })
+                Ok(Next::Put { key: self.work.ownership.ballast_key(), object: BALLAST.clone() })
             }
             State::PuttingBallast => {
                 // A failure ends the visit, so that no upload takes the room of the ballast.
@@ -214,32 +218,33 @@ impl TierVisit {
 
     /// Decides what follows from the token that the bucket has.
     fn judge_token(&mut self, now: Now) -> Result<Next, TaskError> {
-        let claim = &self.work.claim;
+        let ownership = &self.work.ownership;
         match &self.token {
-            Some(token) if claim.has_issued(token) => {
+            Some(token) if ownership.has_issued(token) => {
                 self.state = State::GettingSharedMark;
-                Ok(Next::Get { key: claim.shared_key(), bytes: 0..1 })
+                Ok(Next::Get { key: ownership.shared_key(), bytes: 0..1 })
             }
             // This replica may only lag behind the leader that has issued the token.
             Some(_) => self.find_work(now, State::ConfirmingCopy),
             // The group's objects are in another bucket than this one. A volume may not be mounted.
-            None if self.work.is_relied_on || (claim.is_confirmed() && self.work.has_objects) => {
+            None if self.work.is_relied_on || (ownership.is_confirmed() && self.work.has_objects) => {
                 self.state = State::Reporting;
-                Ok(Next::Report(Finding::WrongBucket { key: claim.token_key() }))
+                Ok(Next::Report(Finding::WrongBucket { key: ownership.token_key() }))
             }
             // The first put has failed, or nobody can tell yet which bucket is the right one. With a token in both, the
             // group would delete in the wrong one, and take the older token for that of a copy.
-            None if claim.has_tokens() => self.log(now, Op::Abandon(claim.name().into()), State::Discarding),
-            // The claim is new. Uploads may begin in any bucket, because they are read back.
+            None if ownership.has_tokens() => self.log(now, Op::Abandon(ownership.name().into()), State::Discarding),
+            // The prefix is new. Uploads may begin in any bucket, because they are read back.
             None => self.renew(now),
         }
     }
 
     /// Deletes the next own object of the garbage, of which the first `done` keys are finished.
     fn delete_from(&mut self, now: Now, done: usize) -> Result<Next, TaskError> {
-        let Work { claim, garbage, .. } = &self.work;
-        // Another cluster may need the objects of other earlier claims. They are forgotten, but not deleted.
-        let Some((index, key)) = garbage.iter().enumerate().skip(done).find(|(_, key)| claim.may_delete(key)) else {
+        let Work { ownership, garbage, .. } = &self.work;
+        // Another cluster may need the objects of other earlier prefixes. They are forgotten, but not deleted.
+        let Some((index, key)) = garbage.iter().enumerate().skip(done).find(|(_, key)| ownership.may_delete(key))
+        else {
             return self.forget(now, garbage.len());
         };
         self.state = State::Deleting(index);
@@ -259,11 +264,12 @@ impl TierVisit {
 
     /// Asks for a new token, unless the visit changes nothing more and the bucket has the newest one.
     fn renew(&mut self, now: Now) -> Result<Next, TaskError> {
-        let Work { claim, uploads, needs_retire, .. } = &self.work;
-        if uploads.is_empty() && !needs_retire && self.token.iter().any(|token| claim.is_newest(token)) {
+        let Work { ownership, uploads, needs_retire, .. } = &self.work;
+        if uploads.is_empty() && !needs_retire && self.token.iter().any(|token| ownership.is_newest(token)) {
             return Ok(self.done());
         }
-        let renewal = Renewal { name: claim.name().into(), found: self.token.clone(), uploader: self.visitor.ordinal };
+        let renewal =
+            Renewal { name: ownership.name().into(), found: self.token.clone(), uploader: self.visitor.ordinal };
         self.log(now, Op::Renew(renewal), State::Renewing)
     }
 
@@ -274,12 +280,12 @@ impl TierVisit {
         }
         self.has_deleted_ballast = true;
         self.state = State::DeletingBallast;
-        Next::Delete(self.work.claim.ballast_key())
+        Next::Delete(self.work.ownership.ballast_key())
     }
 
     fn get_ballast(&mut self) -> Next {
         self.state = State::GettingBallast;
-        Next::Get { key: self.work.claim.ballast_key(), bytes: BALLAST_BYTES - 1..BALLAST_BYTES }
+        Next::Get { key: self.work.ownership.ballast_key(), bytes: BALLAST_BYTES - 1..BALLAST_BYTES }
     }
 
     /// Begins the next upload, or ends the visit.
@@ -297,7 +303,7 @@ impl TierVisit {
             return Ok(self.begin_upload());
         };
         let upload = self.work.uploads.last().expect("an upload is listed until it ends");
-        let prefix = format!("{}/{}/", self.work.claim.name(), upload.topic());
+        let prefix = format!("{}/{}/", self.work.ownership.name(), upload.topic());
         let reservation = Reservation { prefix, uploader: self.visitor.ordinal };
         self.log(now, Op::Reserve(reservation), State::Reserving(object, uploaded))
     }
@@ -337,7 +343,7 @@ fn work_in(outcome: Outcome) -> Result<Work, TaskError> {
     }
 }
 
-/// The content of the object that marks a claim as shared. Only its existence counts.
+/// The content of the object that marks a prefix as shared. Only its existence counts.
 const SHARED_MARK: &[u8] = b"Two copies of a cluster have used the objects under this name. Neither deletes them.\n";
 
 const BALLAST_BYTES: u64 = 1 << 20;

@@ -3,11 +3,11 @@
 //!
 //! | task | runs on | does |
 //! |---|---|---|
-//! | `lead.rs` | the leader | keeps the claim, deletes and uploads |
+//! | `lead.rs` | the leader | keeps the prefix, deletes and uploads |
 //! | `check.rs` | every member that has the group | reads objects back, releases their local copies, and audits |
 //!
-//! An *object* in the bucket has batches of one topic. The group's *claim* says which objects are its own, and the
-//! bucket has the claim's *token*.
+//! An *object* in the bucket has batches of one topic. The group's *prefix* says which objects are its own, and the
+//! bucket has the prefix's *token*.
 
 mod check;
 mod lead;
@@ -19,7 +19,7 @@ pub use self::check::CheckVisit;
 pub use self::lead::TierVisit;
 use super::task::{Next, Outcome, Output, TaskError};
 use crate::store::{Op, QueueReply};
-use crate::tier::{self, Claim, Registration};
+use crate::tier::{self, PrefixOwnership, Registration};
 
 /// The member that visits a group.
 #[derive(Clone, Copy, Debug)]
@@ -54,8 +54,8 @@ fn write(op: tier::Op) -> Call {
     Call::write(Op::Tier(op))
 }
 
-fn get_token(claim: &Claim) -> Next {
-    Next::Get { key: claim.token_key(), bytes: 0..Claim::TOKEN_BYTES }
+fn get_token(ownership: &PrefixOwnership) -> Next {
+    Next::Get { key: ownership.token_key(), bytes: 0..PrefixOwnership::TOKEN_BYTES }
 }
 
 /// Takes the bytes from the outcome of [`Next::Get`]. Returns `None` if the object is missing.

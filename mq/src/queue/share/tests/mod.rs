@@ -130,9 +130,10 @@ impl Cluster {
 
     /// Returns offsets with their delivery counts, after checking that the response has their records.
     fn acquire(&mut self, member: &str, offer: &Offer) -> Vec<(i64, i16)> {
-        let (holder, rules, claims) = (Holder::new(member, 0), self.rules.clone(), vec![offer.claim.clone()]);
-        let op = Op::Acquire(Acquire { group_id: "g".into(), holder, rules, claims });
-        let ShareReply::Acquired(acquired) = self.apply(offer.claim.partition.1 as usize, &op) else { panic!() };
+        let (holder, rules, acquisitions) =
+            (Holder::new(member, 0), self.rules.clone(), vec![offer.acquisition.clone()]);
+        let op = Op::Acquire(Acquire { group_id: "g".into(), holder, rules, acquisitions });
+        let ShareReply::Acquired(acquired) = self.apply(offer.acquisition.partition.1 as usize, &op) else { panic!() };
         let batches = offer.records(&acquired[0]).into_iter().flat_map(Batch::split);
         let sent: BTreeMap<_, _> = batches.flat_map(|it| it.records().unwrap()).map(|it| (it.offset, it)).collect();
         let each = acquired[0].iter().flat_map(|it| (it.first_offset..=it.last_offset).map(|n| (n, it.delivery_count)));
@@ -412,10 +413,10 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
     let codes = (0..60).map(|partition| {
         all.queues[0].append(&Append { topic: "wide".into(), partition, batch: batch.clone() }, 0).unwrap();
         let pieces = vec![Piece { offsets: 0..10_000, has_records: true }];
-        let (claims, rules) = (vec![Claim { partition: (id, partition), pieces }], all.rules.clone());
+        let (acquisitions, rules) = (vec![Acquisition { partition: (id, partition), pieces }], all.rules.clone());
         let rules = Rules { window_max: 10_000, ..rules };
         let code = all.code(start("g", partition));
-        all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, claims, ..Acquire::default() }));
+        all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, acquisitions, ..Acquire::default() }));
         code
     });
     assert_eq!(codes.collect::<Vec<_>>()[52..54], [ErrorCode::NONE, ErrorCode::POLICY_VIOLATION]);

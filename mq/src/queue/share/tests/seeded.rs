@@ -133,7 +133,8 @@ impl World {
 
     fn acquire(&mut self, member: &'static str, offer: &Offer) {
         for (offset, deliveries) in self.all.acquire(member, offer) {
-            let fate = self.fates.get_mut(&(offer.claim.partition.1 as usize, offset)).expect("it is not a marker");
+            let fate =
+                self.fates.get_mut(&(offer.acquisition.partition.1 as usize, offset)).expect("it is not a marker");
             assert!(fate.lock.is_none_or(|(_, until)| until <= self.all.now_ms), "{offset} has two locks");
             let is_hidden = fate.is_aborted && self.all.rules.read_committed;
             assert!(!fate.is_accepted && !is_hidden, "{offset} is delivered");

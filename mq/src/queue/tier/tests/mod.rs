@@ -65,7 +65,7 @@ fn register(prefix: &str) -> Op {
 }
 
 fn reserve(queue: &Queue) -> Op {
-    Op::Reserve(Reservation { prefix: format!("{}/", queue.manifest.claim().name()), uploader: UPLOADER })
+    Op::Reserve(Reservation { prefix: format!("{}/", queue.manifest.ownership().name()), uploader: UPLOADER })
 }
 
 fn checks(queue: &Queue, now_ms: u64, reader: Option<u32>) -> Option<Checks> {

@@ -132,7 +132,7 @@ fn a_full_bucket_that_refuses_even_the_token_can_be_emptied() {
     group.lead(0);
     group.lead(0);
     assert!(group.keys().is_empty());
-    assert!(group.objects.contains_key(&group.queue.manifest.claim().ballast_key()));
+    assert!(group.objects.contains_key(&group.queue.manifest.ownership().ballast_key()));
 }
 
 #[test]
@@ -146,20 +146,20 @@ fn nothing_is_deleted_while_no_token_can_be_put() {
 }
 
 #[test]
-fn a_copy_marks_the_claim_as_shared_in_a_full_bucket() {
+fn a_copy_marks_the_prefix_as_shared_in_a_full_bucket() {
     let mut group = Group::with_objects(1);
-    let claim = group.queue.manifest.claim().clone();
-    group.objects.insert(claim.token_key(), "the twin's token".into());
+    let ownership = group.queue.manifest.ownership().clone();
+    group.objects.insert(ownership.token_key(), "the twin's token".into());
     group.fill_bucket();
     group.lead(0);
-    assert!(group.objects.contains_key(&claim.shared_key()));
-    assert_eq!(group.findings, [Finding::Copied { claim: claim.name().into() }]);
+    assert!(group.objects.contains_key(&ownership.shared_key()));
+    assert_eq!(group.findings, [Finding::Copied { prefix: ownership.name().into() }]);
 }
 
 #[test]
-fn a_leader_without_its_volume_neither_forgets_objects_nor_ends_the_claim() {
+fn a_leader_without_its_volume_neither_forgets_objects_nor_abandons_the_prefix() {
     let mut group = Group::with_objects(2);
-    let key = group.queue.manifest.claim().token_key();
+    let key = group.queue.manifest.ownership().token_key();
     group.queue.delete_topic("t").unwrap();
     let volume = std::mem::take(&mut group.objects);
     group.lead(2);
@@ -179,7 +179,7 @@ fn a_first_token_in_the_wrong_bucket_does_not_stop_the_next_leader() {
     group.produce();
     group.lead(2);
     group.lead(2);
-    let stray = group.queue.manifest.claim().clone();
+    let stray = group.queue.manifest.ownership().clone();
     assert!(stray.has_tokens() && !stray.is_confirmed());
 
     group.objects.clear();
@@ -187,7 +187,7 @@ fn a_first_token_in_the_wrong_bucket_does_not_stop_the_next_leader() {
     group.lead(0);
     group.lead(0);
     group.check(1);
-    assert!(group.queue.manifest.claim().is_confirmed() && !group.objects.contains_key(&stray.token_key()));
+    assert!(group.queue.manifest.ownership().is_confirmed() && !group.objects.contains_key(&stray.token_key()));
     assert_eq!(group.keys().len(), 1);
 }
 

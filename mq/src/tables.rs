@@ -20,8 +20,7 @@ pub(crate) fn load<C: Default>(
 ) -> Result<C, StoreError> {
     let mut coordinator = C::default();
     let mut intact = true;
-    let reverse = false;
-    rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), reverse, &mut |key, value| {
+    rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
         intact = load_row(&mut coordinator, key, value).is_ok();
         intact
     })?;

@@ -48,7 +48,7 @@ fn run(c: &mut Criterion, name: &str, store: &dyn OrderedStore) {
             store
                 .view()
                 .unwrap()
-                .scan(Table(1), range, false, &mut |_, _| {
+                .scan(Table(1), range, &mut |_, _| {
                     left -= 1;
                     left > 0
                 })

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    Disk, DiskError, Entry, Epoch, Fate, Index, IoSeq, MemDisk, OpenMode, OrderedStore, Position, StoreBatch,
-    StreamBatch, StreamId, Table, Wal, WalConfig,
+    Direction, Disk, DiskError, Entry, Epoch, Fate, Index, IoSeq, MemDisk, OpenMode, OrderedStore, Position,
+    StoreBatch, StreamBatch, StreamId, Table, Wal, WalConfig,
 };
 
 /// A rule that was broken.
@@ -268,29 +268,29 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     require(rule, get(t1, "a")?.is_none() && get(t1, "b")? == Some(key("5")), "a new view sees the commit")?;
 
     let rule = "scans are ordered, bounded and stop when told";
-    let scan = |low: Bound<&[u8]>, high: Bound<&[u8]>, reverse: bool, limit: usize| {
+    let scan = |low: Bound<&[u8]>, high: Bound<&[u8]>, direction: Direction, limit: usize| {
         let mut seen = String::new();
         let view = must(rule, store.view())?;
         let visit = &mut |k: &[u8], _: &[u8]| {
             seen.push_str(&String::from_utf8_lossy(k));
             seen.len() < limit
         };
-        must(rule, view.scan(t1, (low, high), reverse, visit))?;
+        must(rule, view.scan_directed(t1, (low, high), direction, visit))?;
         Ok(seen)
     };
     use Bound::{Excluded, Included, Unbounded};
-    for (low, high, reverse, limit, wanted) in [
-        (Unbounded, Unbounded, false, 9, "bcd"),
-        (Unbounded, Unbounded, true, 9, "dcb"),
-        (Unbounded, Unbounded, false, 2, "bc"),
-        (Included(b"b".as_slice()), Excluded(b"d".as_slice()), false, 9, "bc"),
-        (Excluded(b"b".as_slice()), Included(b"d".as_slice()), true, 9, "dc"),
-        (Included(b"c".as_slice()), Included(b"c".as_slice()), false, 9, "c"),
-        (Excluded(b"c".as_slice()), Excluded(b"c".as_slice()), false, 9, ""),
-        (Included(b"d".as_slice()), Included(b"b".as_slice()), false, 9, ""),
+    for (low, high, direction, limit, wanted) in [
+        (Unbounded, Unbounded, Direction::Forward, 9, "bcd"),
+        (Unbounded, Unbounded, Direction::Reverse, 9, "dcb"),
+        (Unbounded, Unbounded, Direction::Forward, 2, "bc"),
+        (Included(b"b".as_slice()), Excluded(b"d".as_slice()), Direction::Forward, 9, "bc"),
+        (Excluded(b"b".as_slice()), Included(b"d".as_slice()), Direction::Reverse, 9, "dc"),
+        (Included(b"c".as_slice()), Included(b"c".as_slice()), Direction::Forward, 9, "c"),
+        (Excluded(b"c".as_slice()), Excluded(b"c".as_slice()), Direction::Forward, 9, ""),
+        (Included(b"d".as_slice()), Included(b"b".as_slice()), Direction::Forward, 9, ""),
     ] {
-        let seen = scan(low, high, reverse, limit)?;
-        require(rule, seen == wanted, format!("{low:?} {high:?} reverse {reverse}: {seen}, not {wanted}"))?;
+        let seen = scan(low, high, direction, limit)?;
+        require(rule, seen == wanted, format!("{low:?} {high:?} {direction:?}: {seen}, not {wanted}"))?;
     }
     Ok(())
 }
@@ -318,7 +318,7 @@ pub fn store_survives_power_loss(
                 seen.push(value.to_vec());
                 true
             };
-            must(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), false, visit))?;
+            must(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), visit))?;
             let wanted = committed.to_le_bytes();
             let whole = seen.iter().all(|value| *value == wanted) && (committed == 0 || seen.len() == KEYS as usize);
             require(rule, whole, format!("seed {seed}: batch {committed}, found {seen:?}"))?;

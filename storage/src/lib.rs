@@ -96,7 +96,7 @@ pub use mem::MemDisk;
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore, ScrubCursor};
 pub use state_file::{ChunkSummary, Finish, KeptChunks, PlainFile, Staged, StateFile, StateView};
-pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+pub use store::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{
     Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError, WalReader,

@@ -27,7 +27,9 @@ use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, TableDefi
 use self::backend::Backend;
 use self::defrag::Journal;
 use crate::disk::parent;
-use crate::{Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use crate::{
+    Direction, Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table,
+};
 
 pub use self::defrag::Defragmentation;
 pub use self::scrub::ScrubCursor;
@@ -348,11 +350,11 @@ impl StoreView for RedbView {
         })
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if crate::store::is_empty_range(&range) {
@@ -364,7 +366,7 @@ impl StoreView for RedbView {
             let Some(opened) = self.table(table)? else { return Ok(()) };
             let mut pairs = opened.range::<&[u8]>(range).map_err(engine_error)?;
             let mut passed = 0;
-            while let Some(pair) = if reverse { pairs.next_back() } else { pairs.next() } {
+            while let Some(pair) = if direction == Direction::Reverse { pairs.next_back() } else { pairs.next() } {
                 let (key, value) = pair.map_err(engine_error)?;
                 passed += 1;
                 if passed <= visited {
@@ -472,7 +474,7 @@ mod tests {
             store
                 .view()
                 .unwrap()
-                .scan(Table(1), (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded), false, &mut |_, v| {
+                .scan(Table(1), (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded), &mut |_, v| {
                     seen.push(String::from_utf8_lossy(v).split(' ').next().unwrap().parse::<u64>().unwrap());
                     true
                 })
@@ -540,7 +542,7 @@ mod tests {
             let (held, began) = (store.view().unwrap(), store.view().unwrap());
             let mut seen = 0;
             let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-            let scanned = began.scan(Table(1), all, false, &mut |key, found| {
+            let scanned = began.scan(Table(1), all, &mut |key, found| {
                 if seen == 100 {
                     assert!(matches!(store.commit(more.clone()), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
                 }

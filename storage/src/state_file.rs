@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use crate::store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use crate::store::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 /// An [`OrderedStore`] that can be copied while it changes, and replaced atomically.
 ///
@@ -212,14 +212,14 @@ impl StoreView for PlainView {
         self.0.get(table, key)
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        self.0.scan(table, range, reverse, visit)
+        self.0.scan_directed(table, range, direction, visit)
     }
 }
 

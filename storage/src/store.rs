@@ -75,6 +75,15 @@ pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
     }
 }
 
+/// The order in which a scan visits keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// In ascending byte order.
+    Forward,
+    /// In descending byte order.
+    Reverse,
+}
+
 /// A consistent read snapshot of a store.
 pub trait StoreView: Send {
     /// The value of `key`.
@@ -83,7 +92,19 @@ pub trait StoreView: Send {
     /// [`StoreError::Corrupt`] on a checksum mismatch, or a disk error.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Calls `visit` with each pair of `range` in ascending order (descending if `reverse`) until it returns `false`.
+    /// Calls `visit` with each pair of `range`, in the order of `direction`, until it returns `false`.
+    ///
+    /// # Errors
+    /// As [`StoreView::get`].
+    fn scan_directed(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        direction: Direction,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError>;
+
+    /// Calls `visit` with each pair of `range` in ascending order until it returns `false`.
     ///
     /// # Errors
     /// As [`StoreView::get`].
@@ -91,11 +112,25 @@ pub trait StoreView: Send {
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StoreError>;
+    ) -> Result<(), StoreError> {
+        self.scan_directed(table, range, Direction::Forward, visit)
+    }
 
-    /// Like an ascending [`StoreView::scan`], but `visit` may keep the values. A value may be part of a larger buffer.
+    /// Calls `visit` with each pair of `range` in descending order until it returns `false`.
+    ///
+    /// # Errors
+    /// As [`StoreView::get`].
+    fn scan_rev(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        self.scan_directed(table, range, Direction::Reverse, visit)
+    }
+
+    /// Like [`StoreView::scan`], but `visit` may keep the values. A value may be part of a larger buffer.
     ///
     /// # Errors
     /// As [`StoreView::get`].
@@ -105,14 +140,14 @@ pub trait StoreView: Send {
         range: KeyRange<'_>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), StoreError> {
-        self.scan(table, range, false, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
+        self.scan(table, range, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
     }
 
     /// Announces a [`StoreView::scan_shared`] of the first `bytes` of values in `range`. A store that keeps its values
     /// elsewhere may read them now. The scan reports any errors.
     fn prefetch(&self, _table: Table, _range: KeyRange<'_>, _bytes: usize) {}
 
-    /// Like an ascending [`StoreView::scan`], but a store that keeps its values elsewhere does not read them.
+    /// Like [`StoreView::scan`], but a store that keeps its values elsewhere does not read them.
     ///
     /// # Errors
     /// As [`StoreView::get`].
@@ -122,7 +157,7 @@ pub trait StoreView: Send {
         range: KeyRange<'_>,
         visit: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        self.scan(table, range, false, &mut |key, _| visit(key))
+        self.scan(table, range, &mut |key, _| visit(key))
     }
 }
 

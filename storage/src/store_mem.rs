@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use crate::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use crate::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 type Tree = BTreeMap<Bytes, Bytes>;
 type Tables = BTreeMap<Table, Arc<Tree>>;
@@ -59,11 +59,11 @@ impl StoreView for MemView {
         Ok(self.tables.get(&table).and_then(|tree| tree.get(key)).cloned())
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if crate::store::is_empty_range(&range) {
@@ -71,7 +71,7 @@ impl StoreView for MemView {
         }
         let Some(tree) = self.tables.get(&table) else { return Ok(()) };
         let mut pairs = tree.range::<[u8], _>(range);
-        while let Some((key, value)) = if reverse { pairs.next_back() } else { pairs.next() } {
+        while let Some((key, value)) = if direction == Direction::Reverse { pairs.next_back() } else { pairs.next() } {
             if !visit(key, value) {
                 break;
             }

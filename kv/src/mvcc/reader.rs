@@ -86,9 +86,8 @@ impl Reader<'_> {
             let to = tail_start.map(|first| first.row_key(tombstone));
             let to = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let from = start.row_key(tombstone);
-            let reverse = false;
             let mut corrupt = false;
-            self.view()?.scan(table, (Bound::Included(&from), to), reverse, &mut |key, row| {
+            self.view()?.scan(table, (Bound::Included(&from), to), &mut |key, row| {
                 match Row::decode(key, Bytes::copy_from_slice(row)) {
                     Some(row) => wants_more = row.visit(start, visit),
                     None => corrupt = true,

@@ -610,7 +610,7 @@ impl Store {
 
     fn restore_leases(&mut self, view: &dyn StoreView) -> Result<(), OpenError> {
         let mut bad = false;
-        view.scan(self.tables.leases, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, row| {
+        view.scan(self.tables.leases, (Bound::Unbounded, Bound::Unbounded), &mut |key, row| {
             let id = <[u8; 8]>::try_from(key).map(LeaseId::from_be_bytes);
             match (id, LeaseRow::decode(row)) {
                 (Ok(id), Ok(row)) => self.leases.restore(id, row.ttl_s, row.remaining_s, row.granted),
@@ -642,7 +642,7 @@ impl Store {
         let mut bad = false;
         // Row order alone does not make revisions ascend: a row can be negative, or both a put and a deletion.
         let mut previous = Rev::new(0, 0);
-        view.scan(self.tables.revisions, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, row| {
+        view.scan(self.tables.revisions, (Bound::Unbounded, Bound::Unbounded), &mut |key, row| {
             match Row::decode(key, Bytes::copy_from_slice(row)) {
                 Some(row) if row.first() > previous && row.first().main <= self.revision => {
                     previous = row.last();

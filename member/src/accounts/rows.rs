@@ -49,7 +49,7 @@ impl Accounts {
             Ok(true)
         };
         let mut damaged = None;
-        view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+        view.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             if add(key, row) != Ok(true) {
                 damaged = Some(key.to_vec());
             }

@@ -12,7 +12,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::GroupId;
 
 /// One generation of one group's rows, presented as a store of its own.
@@ -66,7 +66,7 @@ impl GroupRows {
             loop {
                 let mut ops = Vec::new();
                 let from = last.as_deref().map_or(Unbounded, Excluded);
-                self.view()?.scan(table, (from, Unbounded), false, &mut |key, _| {
+                self.view()?.scan(table, (from, Unbounded), &mut |key, _| {
                     ops.push((table, Bytes::copy_from_slice(key), None));
                     ops.len() < CLEAR_ROWS_MAX
                 })?;
@@ -139,11 +139,11 @@ impl StoreView for GroupView {
         self.file.get(table, &self.prefix.key(key))
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         (low, high): KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         // An unbounded range must stop at the limits of the prefix. The next generation's prefix is the first key
@@ -152,7 +152,9 @@ impl StoreView for GroupView {
         let low = if low == Unbounded { Included(self.prefix.key(&[])) } else { low.map(|key| self.prefix.key(key)) };
         let high = if high == Unbounded { Excluded(end.key(&[])) } else { high.map(|key| self.prefix.key(key)) };
         let range = (low.as_ref().map(Bytes::as_ref), high.as_ref().map(Bytes::as_ref));
-        self.file.scan(table, range, reverse, &mut |key, row| visit(key.get(PREFIX_BYTES..).unwrap_or_default(), row))
+        self.file.scan_directed(table, range, direction, &mut |key, row| {
+            visit(key.get(PREFIX_BYTES..).unwrap_or_default(), row)
+        })
     }
 }
 
@@ -182,7 +184,7 @@ mod tests {
             keys.push(Bytes::copy_from_slice(key));
             true
         };
-        store.view().unwrap().scan(SESSION_TABLE, (Unbounded, Unbounded), false, &mut visit).unwrap();
+        store.view().unwrap().scan(SESSION_TABLE, (Unbounded, Unbounded), &mut visit).unwrap();
         keys
     }
 

@@ -100,7 +100,7 @@ pub fn length(view: &dyn StateView, tables: &BTreeSet<Table>) -> Result<u64, Sto
 fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> Result<u64, StoreError> {
     let mut bytes = (MAGIC.len() + END_BYTES) as u64;
     for table in tables {
-        view.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+        view.scan(table, (Unbounded, Unbounded), &mut |key, value| {
             bytes += (ROW_HEADER_BYTES + key.len() + value.len()) as u64;
             true
         })?;
@@ -199,7 +199,7 @@ impl Cursor {
         let (first, after) = self.last_row.take().unwrap_or((Table(END), Vec::new()));
         for &table in tables.range(first..) {
             let from = if table == first { Excluded(after.as_slice()) } else { Unbounded };
-            view.scan(table, (from, Unbounded), false, &mut |key, value| {
+            view.scan(table, (from, Unbounded), &mut |key, value| {
                 piece.put_u8(table.0);
                 piece.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
                 piece.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));

@@ -34,7 +34,7 @@ impl StoredState {
         let view = rows.view()?;
         let applied = AppliedState::read(&*view)?.unwrap_or_default();
         let mut sessions = Vec::new();
-        view.scan(SESSION_TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
+        view.scan(SESSION_TABLE, (Unbounded, Unbounded), &mut |key, value| {
             sessions.push((key.to_vec(), value.to_vec()));
             true
         })?;

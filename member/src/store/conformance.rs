@@ -166,7 +166,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
                 ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(row))));
                 true
             };
-            self.rows.view().unwrap().scan(table, (Unbounded, Unbounded), false, &mut copy).unwrap();
+            self.rows.view().unwrap().scan(table, (Unbounded, Unbounded), &mut copy).unwrap();
         }
         StoreBatch { ops }
     }

@@ -144,7 +144,7 @@ impl<S: PlainStore> Engine for Plain<S> {
 
     fn load(file: &Arc<dyn OrderedStore>) -> Result<Rows, StateError> {
         let mut rows = Rows::default();
-        file.view()?.scan(Self::TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
+        file.view()?.scan(Self::TABLE, (Unbounded, Unbounded), &mut |key, value| {
             rows.set(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             true
         })?;

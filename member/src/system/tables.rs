@@ -92,7 +92,7 @@ impl System {
     pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
         let mut system = Self { config: AppliedState::read(view)?.unwrap_or_default().config, ..Self::default() };
         let mut damaged = None;
-        view.scan(META_TABLE, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        view.scan(META_TABLE, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
             if key != APPLIED_STATE_KEY {
                 damaged = system.load_row(key, value).err();
             }

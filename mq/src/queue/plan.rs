@@ -91,9 +91,8 @@ impl Store {
         id: PartitionId,
         visit: &mut dyn FnMut(Prefix) -> bool,
     ) -> Result<(), QueueError> {
-        let reverse = false;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), reverse, &mut |key, mut row| {
+            view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), &mut |key, mut row| {
                 let Ok(end_offset) = row.try_get_i64() else { return true };
                 let Ok(bytes) = row.try_get_u64() else { return true };
                 visit(Prefix { end_offset, bytes, max_timestamp_ms: PartitionId::from_key_with(key).map(|(_, ms)| ms) })
@@ -113,9 +112,8 @@ impl Store {
         let from = id.key_with(offset + 1);
         let below = id.key_with(i64::MAX);
         let mut found = Vec::new();
-        let reverse = false;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::ORDER, rows::between(&from, &below), reverse, &mut |key, row| {
+            view.scan(tables::ORDER, rows::between(&from, &below), &mut |key, row| {
                 if let Some((_, end)) = PartitionId::from_key_with(key) {
                     found.push((end, Bytes::copy_from_slice(row)));
                 }
@@ -131,9 +129,8 @@ impl Store {
         let below = id.key_with(timestamp_ms);
         let mut offset = 0;
         // Only the last row before the timestamp is read.
-        let reverse = true;
         let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::TIMES, rows::between(&from, &below), reverse, &mut |_, value| {
+            view.scan_rev(tables::TIMES, rows::between(&from, &below), &mut |_, value| {
                 offset = rows::time_index_offset(value);
                 false
             })

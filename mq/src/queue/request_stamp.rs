@@ -105,8 +105,7 @@ impl RequestSeqs {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         let mut valid = true;
-        let reverse = false;
-        view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), reverse, &mut |key, row| {
+        view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), &mut |key, row| {
             let subject = key.last_chunk().copied().map(u64::from_be_bytes);
             match subject.zip(RequestSeq::decode(row).ok()) {
                 Some((subject, seq)) if seq.number > 0 => {

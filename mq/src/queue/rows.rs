@@ -59,8 +59,7 @@ pub(super) fn load<M: Message + Default>(
     mut visit: impl FnMut(&[u8], M) -> Result<(), Malformed>,
 ) -> Result<(), StoreError> {
     let mut result = Ok(());
-    let reverse = false;
-    view.scan(table, (Bound::Unbounded, Bound::Unbounded), reverse, &mut |key, value| {
+    view.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
         result = match M::decode(value) {
             Ok(row) => visit(key, row),
             Err(_) => Err(Malformed),

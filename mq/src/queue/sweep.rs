@@ -60,8 +60,7 @@ impl Sweep<'_> {
         }
         let Self { view, batch, budget } = self;
         // The time index is sorted by timestamp, so the offset is in the value of each row.
-        let reverse = false;
-        view.scan(TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), reverse, &mut |key, row| {
+        view.scan(TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), &mut |key, row| {
             rows::time_index_offset(row) <= trimmed_end && remove(TIMES, key, batch, budget)
         })?;
         Ok(*budget > 0)

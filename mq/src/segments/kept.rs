@@ -23,7 +23,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::{ChunkSummary, StoreBatch, StoreError, StoreView};
+use triune_storage::{ChunkSummary, Direction, StoreBatch, StoreError, StoreView};
 
 use super::files::is_compacted;
 use super::location::{Location, SegmentId};
@@ -118,8 +118,7 @@ impl KeptChunks {
         let mut last = None;
         // The current partition, and the first offset that the snapshot needs of it.
         let mut needed_from = None;
-        let reverse = false;
-        old.scan_locations((Excluded(after), Unbounded), reverse, &mut |key, id, location| {
+        old.scan_locations((Excluded(after), Unbounded), Direction::Forward, &mut |key, id, location| {
             let is_kept = match original(key) {
                 None => {
                     let is_equal = self.compacted.get(key) == Some(&summary(location));
@@ -168,8 +167,9 @@ impl PinnedView {
         from: Bound<&[u8]>,
         mut visit: impl FnMut(&[u8], ChunkSummary) -> bool,
     ) -> Result<(), StoreError> {
-        let reverse = false;
-        self.scan_locations((from, Unbounded), reverse, &mut |key, _, location| Ok(visit(key, summary(location))))
+        self.scan_locations((from, Unbounded), Direction::Forward, &mut |key, _, location| {
+            Ok(visit(key, summary(location)))
+        })
     }
 }
 
@@ -188,8 +188,7 @@ fn original(key: &[u8]) -> Option<(Partition, i64)> {
 fn last_end(view: &PinnedView, partition: Partition) -> Result<i64, StoreError> {
     let highest = [&partition[..], &[0xff; 8]].concat();
     let mut end = 0;
-    let reverse = true;
-    view.scan_locations((Included(&partition), Included(&highest)), reverse, &mut |key, _, _| {
+    view.scan_locations((Included(&partition), Included(&highest)), Direction::Reverse, &mut |key, _, _| {
         end = original(key).map_or(0, |(_, end)| end);
         Ok(false)
     })?;

@@ -439,8 +439,7 @@ fn segments(
     count_max: usize,
 ) -> Result<BTreeMap<SegmentId, Segment>, StoreError> {
     let mut found = Vec::new();
-    let reverse = true;
-    view.scan(SEGMENTS, range, reverse, &mut |key, value| {
+    view.scan_rev(SEGMENTS, range, &mut |key, value| {
         found.push(SegmentId::from_key(key).zip(Segment::decode(value).ok()).ok_or(CORRUPT));
         found.len() < count_max
     })?;

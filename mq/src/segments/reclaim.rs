@@ -105,8 +105,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         let mut reader = self.files.reader();
         let mut cost = 0;
         let mut result = Ok(());
-        let reverse = false;
-        self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), reverse, &mut |key, row| {
+        self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), &mut |key, row| {
             key.clone_into(&mut pass.last_key);
             cost += ROW_COST_BYTES;
             result = Location::from_row(key, row).and_then(|(id, location)| {

@@ -33,7 +33,7 @@ fn batch(changes: &[(u64, u64, u64)]) -> StoreBatch {
 
 fn contents(store: &dyn OrderedStore) -> Result<Vec<Vec<u8>>, StoreError> {
     let mut all = Vec::new();
-    store.view()?.scan(RECORDS, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+    store.view()?.scan(RECORDS, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
         all.push([key, value].concat());
         true
     })?;

@@ -9,7 +9,7 @@ use std::ops::Bound::Included;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{KeyRange, StoreError, StoreView, Table};
+use triune_storage::{Direction, KeyRange, StoreError, StoreView, Table};
 
 use super::files::Files;
 use super::location::{Location, SegmentId};
@@ -28,8 +28,7 @@ pub struct PinnedView {
 impl PinnedView {
     pub(super) fn locate(&self, key: &[u8]) -> Result<Option<(SegmentId, Location)>, StoreError> {
         let mut found = None;
-        let reverse = false;
-        self.scan_locations((Included(key), Included(key)), reverse, &mut |_, id, location| {
+        self.scan_locations((Included(key), Included(key)), Direction::Forward, &mut |_, id, location| {
             found = Some((id, location));
             Ok(false)
         })?;
@@ -41,13 +40,13 @@ impl PinnedView {
     pub(super) fn scan_locations(
         &self,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut Visit<'_>,
     ) -> Result<(), StoreError> {
         let mut more = Ok(true);
         // The last segment that is known to have a row. It spares a look-up for each of its chunks.
         let mut listed = None;
-        self.inner.scan(RECORDS, range, reverse, &mut |key, row| {
+        self.inner.scan_directed(RECORDS, range, direction, &mut |key, row| {
             more = Location::from_row(key, row).and_then(|(id, location)| {
                 if listed != Some(id) && self.inner.get(SEGMENTS, &id.key())?.is_none() {
                     return Ok(true);
@@ -69,26 +68,25 @@ impl StoreView for PinnedView {
             return self.inner.get(table, key);
         }
         let mut found = None;
-        let reverse = false;
-        self.scan(table, (Included(key), Included(key)), reverse, &mut |_, chunk| {
+        self.scan(table, (Included(key), Included(key)), &mut |_, chunk| {
             found = Some(Bytes::copy_from_slice(chunk));
             false
         })?;
         Ok(found)
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if table != RECORDS {
-            return self.inner.scan(table, range, reverse, visit);
+            return self.inner.scan_directed(table, range, direction, visit);
         }
         let mut reader = self.files.reader();
-        self.scan_locations(range, reverse, &mut |key, id, location| Ok(visit(key, reader.read(key, id, location)?)))
+        self.scan_locations(range, direction, &mut |key, id, location| Ok(visit(key, reader.read(key, id, location)?)))
     }
 
     fn scan_shared(
@@ -101,8 +99,7 @@ impl StoreView for PinnedView {
             return self.inner.scan_shared(table, range, visit);
         }
         let mut reader = self.files.reader();
-        let reverse = false;
-        self.scan_locations(range, reverse, &mut |key, id, location| {
+        self.scan_locations(range, Direction::Forward, &mut |key, id, location| {
             let run = lock(&self.files.read_ahead).find(id, location);
             let read_bulk = |id, at, len| self.files.read_bulk(id, at, len).ok();
             let chunk = match run.and_then(|run| run.fetch(&read_bulk, id, location)) {
@@ -119,8 +116,7 @@ impl StoreView for PinnedView {
         }
         let mut chunks = Vec::new();
         let mut left = bytes as u64;
-        let reverse = false;
-        let _reported_by_the_scan = self.scan_locations(range, reverse, &mut |_, id, location| {
+        let _reported_by_the_scan = self.scan_locations(range, Direction::Forward, &mut |_, id, location| {
             chunks.push((id, location));
             left = left.saturating_sub(location.len);
             Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)

@@ -151,7 +151,7 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
         }
         true
     };
-    store.view().unwrap().scan(TOPICS, (Unbounded, Unbounded), false, &mut visit).unwrap();
+    store.view().unwrap().scan(TOPICS, (Unbounded, Unbounded), &mut visit).unwrap();
     number
 }
 
@@ -159,5 +159,5 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
 fn is_readable((store, disk): &(Arc<Store>, MemDisk), ranges: &[KeyRange<'_>]) -> bool {
     let disk = Arc::new(disk.power_loss(&mut |_| Fate::Kept));
     let twin = SegmentStore::open(Arc::clone(store.inner()), disk, "mq").unwrap();
-    ranges.iter().all(|range| twin.view().unwrap().scan(RECORDS, *range, false, &mut |_, _| true).is_ok())
+    ranges.iter().all(|range| twin.view().unwrap().scan(RECORDS, *range, &mut |_, _| true).is_ok())
 }

@@ -149,12 +149,7 @@ impl Files {
                     batch.ops.push((table, key.to_vec().into(), Some(value.to_vec().into())));
                     true
                 };
-                store
-                    .inner()
-                    .view()
-                    .unwrap()
-                    .scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut add)
-                    .unwrap();
+                store.inner().view().unwrap().scan(table, (Bound::Unbounded, Bound::Unbounded), &mut add).unwrap();
             }
             let rows = Arc::clone(copy.store(*group).0.inner());
             rows.commit(batch).unwrap();

@@ -406,7 +406,7 @@ pub fn nothing_remains(groups: &[Arc<dyn OrderedStore>]) -> bool {
     let mut remains = false;
     for (rows, table) in groups.iter().flat_map(|rows| [(rows, Table(9)), (rows, Table(41))]) {
         let mut visit = |_: &[u8], _: &[u8]| !std::mem::replace(&mut remains, true);
-        rows.view().unwrap().scan(table, (Excluded(&[]), Unbounded), false, &mut visit).unwrap();
+        rows.view().unwrap().scan(table, (Excluded(&[]), Unbounded), &mut visit).unwrap();
     }
     !remains
 }

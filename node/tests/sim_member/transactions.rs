@@ -320,7 +320,7 @@ fn scan(rows: &dyn OrderedStore, table: triune_storage::Table, mut visit: impl F
         visit(key, row);
         true
     };
-    rows.view().unwrap().scan(table, (Unbounded, Unbounded), false, visit).unwrap();
+    rows.view().unwrap().scan(table, (Unbounded, Unbounded), visit).unwrap();
 }
 
 fn offset_commit(committed_offset: i64) -> wire::OffsetCommitRequest {

@@ -46,7 +46,7 @@ impl Blobs {
     pub(super) fn read(self, view: &dyn StoreView, table: Table, rest: &[u8]) -> Result<Vec<u8>, StoreError> {
         let [first, last] = [0, self.count.saturating_sub(1)].map(|number| self.key(table, number));
         let mut value = Vec::with_capacity(self.bytes.min(RESERVED_BYTES_MAX) as usize + rest.len());
-        view.scan(OWN_TABLE, (Included(&first), Included(&last)), false, &mut |_, blob| {
+        view.scan(OWN_TABLE, (Included(&first), Included(&last)), &mut |_, blob| {
             value.extend_from_slice(blob);
             true
         })?;

@@ -189,7 +189,7 @@ impl Cursor {
         self.block.clear();
         self.spans.clear();
         let first = [self.prefix.as_slice(), from.as_slice()].concat();
-        view.scan(OWN_TABLE, (Included(&first), Unbounded), false, &mut |key, block| {
+        view.scan(OWN_TABLE, (Included(&first), Unbounded), &mut |key, block| {
             if key.starts_with(&self.prefix) {
                 self.block.extend_from_slice(block);
             }

@@ -169,7 +169,7 @@ impl<S: OrderedStore> LsmStore<S> {
     /// Moves one slice of a table's plain rows. Returns whether there was one.
     fn adopt_rows(&self, table: Table) -> Result<bool, StoreError> {
         let (mut batch, mut removals, mut bytes) = (StoreBatch::default(), Vec::new(), 0);
-        self.inner.view()?.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+        self.inner.view()?.scan(table, (Unbounded, Unbounded), &mut |key, value| {
             let key = Bytes::copy_from_slice(key);
             bytes += key.len() + value.len();
             removals.push((table, key.clone(), None));

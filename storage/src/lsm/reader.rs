@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::block::{Cursor, Row, Value};
 use super::manifest::{Manifest, SortedRun};
-use crate::{KeyRange, StoreBatch, StoreError, StoreView, Table};
+use crate::{Direction, KeyRange, StoreBatch, StoreError, StoreView, Table};
 
 /// Yields the newest row of each key, in the order of the keys.
 pub(super) struct Reader {
@@ -158,17 +158,17 @@ impl StoreView for LsmView {
         Ok(found)
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if !self.tables.contains(&table) {
-            return self.inner.scan(table, range, reverse, visit);
+            return self.inner.scan_directed(table, range, direction, visit);
         }
-        if !reverse {
+        if direction == Direction::Forward {
             return self.scan_runs(table, range, visit);
         }
         let mut rows = Vec::new();

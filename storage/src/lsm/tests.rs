@@ -7,7 +7,7 @@ use triune_sim::Rng;
 
 use super::manifest::OWN_TABLE;
 use super::*;
-use crate::MemStore;
+use crate::{Direction, MemStore};
 
 const TABLE: Table = Table(8);
 const PLAIN: Table = Table(9);
@@ -23,7 +23,7 @@ struct Metered {
 
 impl Metered {
     fn bytes(&self) -> usize {
-        let rows = scan(&*self.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), false, usize::MAX);
+        let rows = scan(&*self.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), Direction::Forward, usize::MAX);
         rows.iter().map(|(key, value)| key.len() + value.len()).sum()
     }
 }
@@ -67,13 +67,13 @@ fn merge_one_row(store: &LsmStore<Arc<Metered>>) {
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn scan(view: &dyn StoreView, table: Table, range: crate::KeyRange<'_>, reverse: bool, limit: usize) -> Rows {
+fn scan(view: &dyn StoreView, table: Table, range: crate::KeyRange<'_>, direction: Direction, limit: usize) -> Rows {
     let mut rows = Vec::new();
     let visit = &mut |key: &[u8], value: &[u8]| {
         rows.push((key.to_vec(), value.to_vec()));
         rows.len() < limit
     };
-    view.scan(table, range, reverse, visit).unwrap();
+    view.scan_directed(table, range, direction, visit).unwrap();
     rows
 }
 
@@ -123,9 +123,10 @@ fn assert_equal(rng: &mut Rng, [view, model]: [&dyn StoreView; 2], seed: u64) {
         let keys = [key(rng), key(rng)];
         let [low, high]: [Bound<&[u8]>; 2] =
             keys.each_ref().map(|key| [Included(&**key), Excluded(&**key), Unbounded][rng.below(3) as usize]);
-        let (table, reverse) = (if rng.below(8) == 0 { PLAIN } else { TABLE }, rng.below(8) == 0);
+        let table = if rng.below(8) == 0 { PLAIN } else { TABLE };
+        let direction = if rng.below(8) == 0 { Direction::Reverse } else { Direction::Forward };
         let limit = if rng.below(4) == 0 { usize::MAX } else { 3 };
-        let [seen, wanted] = [view, model].map(|view| scan(view, table, (low, high), reverse, limit));
+        let [seen, wanted] = [view, model].map(|view| scan(view, table, (low, high), direction, limit));
         assert_eq!(seen, wanted, "seed {seed}");
         assert_eq!(view.get(table, &keys[0]), model.get(table, &keys[0]), "seed {seed}");
     }
@@ -168,7 +169,7 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
         }
 
         inner.bytes_max.store(0, Relaxed);
-        let left = scan(&*model.view().unwrap(), TABLE, (Unbounded, Unbounded), false, usize::MAX);
+        let left = scan(&*model.view().unwrap(), TABLE, (Unbounded, Unbounded), Direction::Forward, usize::MAX);
         store.commit(StoreBatch { ops: left.into_iter().map(|(key, _)| (TABLE, key.into(), None)).collect() }).unwrap();
         merge_all(&store);
         assert!(inner.bytes() < 10, "seed {seed}: a blob or a block has outlived its rows");
@@ -196,8 +197,9 @@ fn a_merge_that_overtakes_another_keeps_the_newest_rows_and_their_blobs() {
     // The new merge must not end in its first step.
     merge_one_row(&store);
     assert_eq!(running_merges(&inner), 2);
-    let all =
-        |store: &dyn OrderedStore| scan(&*store.view().unwrap(), TABLE, (Unbounded, Unbounded), false, usize::MAX);
+    let all = |store: &dyn OrderedStore| {
+        scan(&*store.view().unwrap(), TABLE, (Unbounded, Unbounded), Direction::Forward, usize::MAX)
+    };
     loop {
         assert!(all(&store) == all(&model));
         if !store.merge_step() {
@@ -278,7 +280,7 @@ fn a_missing_blob_is_reported() {
     let inner = Arc::new(Metered::default());
     let store = open_with(&inner, LsmConfig::default());
     store.commit(large_rows([0], 12 << 10)).unwrap();
-    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), true, 1).remove(0);
+    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), Direction::Reverse, 1).remove(0);
     inner.commit(StoreBatch { ops: vec![(OWN_TABLE, key.into(), None)] }).unwrap();
     assert_eq!(store.get(TABLE, &[0; 8]), Err(StoreError::Corrupt { table: TABLE.0 }));
 }
@@ -402,7 +404,7 @@ fn a_damaged_block_that_a_merge_meets_fails_the_next_commit() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);
     (0..2).for_each(|_| store.commit(rows(0..4, true)).unwrap());
-    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), false, 2).remove(1);
+    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), Direction::Forward, 2).remove(1);
     inner.commit(StoreBatch { ops: vec![(OWN_TABLE, key.into(), Some(Bytes::from_static(&[9, 9])))] }).unwrap();
     store.request_full_merge();
     assert!(!store.merge_step());

@@ -246,8 +246,7 @@ impl Target {
             // Only the cursor's own table is continued. The later ones are read from their start.
             let after = after.take();
             let range = (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            let reverse = false;
-            view.scan(table, range, reverse, &mut |key, value| {
+            view.scan(table, range, &mut |key, value| {
                 batch.ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value))));
                 bytes = bytes.saturating_sub(key.len() + value.len());
                 bytes > 0
@@ -337,7 +336,7 @@ mod tests {
                 rows.push((table, key.to_vec(), value.to_vec()));
                 true
             };
-            view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut visit).unwrap();
+            view.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut visit).unwrap();
         }
         rows
     }

@@ -23,7 +23,7 @@ impl RedbStore {
         for table in from.table..=u8::MAX {
             let after = from.after.as_deref().filter(|_| table == from.table);
             let mut keys = Vec::new();
-            view.scan(Table(table), (after.map_or(Unbounded, Excluded), Unbounded), false, &mut |key, value| {
+            view.scan(Table(table), (after.map_or(Unbounded, Excluded), Unbounded), &mut |key, value| {
                 keys.push(key.to_vec());
                 bytes = bytes.saturating_sub((key.len() + value.len()).max(ROW_COST_BYTES_MIN));
                 bytes > 0

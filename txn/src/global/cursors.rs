@@ -113,8 +113,7 @@ impl Engine for Cursors {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
         let mut damaged = None;
-        let reverse = false;
-        rows.view()?.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
                 (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
                 _ => damaged = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),

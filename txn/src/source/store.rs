@@ -387,8 +387,7 @@ impl Engine for SourceStore {
         // The cursors come first, because a batch is added to its source.
         for table in [CURSORS, BATCHES] {
             let mut result = Ok(());
-            let reverse = false;
-            view.scan(table, (Unbounded, Unbounded), reverse, &mut |key, row| {
+            view.scan(table, (Unbounded, Unbounded), &mut |key, row| {
                 result = stored.add_row(table, key, row);
                 result.is_ok()
             })?;

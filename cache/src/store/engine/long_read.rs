@@ -38,8 +38,7 @@ impl Reading {
         let first_error = &mut failure;
         let scan = move |keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
             if first_error.is_none() {
-                let reverse = false;
-                *first_error = view.scan(TABLE, (Included(keys.start), Excluded(keys.end)), reverse, visit).err();
+                *first_error = view.scan(TABLE, (Included(keys.start), Excluded(keys.end)), visit).err();
             }
         };
         let replies = checkpoint.read(*batch, seed, Box::new(scan));

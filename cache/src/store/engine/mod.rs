@@ -163,8 +163,7 @@ impl Engine for CacheStore {
         let view = rows.view()?;
         let mut loader = Loader::default();
         let mut added = Ok(());
-        let reverse = false;
-        view.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, value| {
+        view.scan(TABLE, (Unbounded, Unbounded), &mut |key, value| {
             added = loader.add(key, value);
             added.is_ok()
         })?;

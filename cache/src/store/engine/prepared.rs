@@ -69,8 +69,7 @@ impl PreparedLocks {
     pub(super) fn load(rows: &dyn StoreView) -> Result<Self, StateError> {
         let mut locks = Self::default();
         let mut result = Ok(());
-        let reverse = false;
-        rows.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
+        rows.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             result = locks.add_row(key, row);
             result.is_ok()
         })?;

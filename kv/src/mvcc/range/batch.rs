@@ -129,8 +129,7 @@ impl RowBatch {
         budget.spend(cost::SEEK);
         // The cost of the unwanted rows since the last wanted one.
         let mut wasted = 0;
-        let reverse = false;
-        view.scan(table, (Bound::Excluded(&after.row_key(IS_TOMBSTONE)), Bound::Unbounded), reverse, &mut |key, row| {
+        view.scan(table, (Bound::Excluded(&after.row_key(IS_TOMBSTONE)), Bound::Unbounded), &mut |key, row| {
             let Some((rev, _)) = Rev::parse(key) else { return false };
             if self.first_wanted() == Some(rev) {
                 self.keep(row, budget);

@@ -160,7 +160,7 @@ fn rows(disk: &MemStore) -> Vec<(Table, Bytes, Bytes)> {
             rows.push((table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             true
         };
-        view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut visit).unwrap();
+        view.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut visit).unwrap();
     }
     rows
 }

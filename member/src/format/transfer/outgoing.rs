@@ -12,7 +12,7 @@ use std::ops::Bound::{Included, Unbounded};
 
 use bytes::{BufMut, Bytes};
 use triune_consensus::SnapshotMeta;
-use triune_storage::{ChunkSummary, KeyRange, StateView, StoreError, StoreView, Table};
+use triune_storage::{ChunkSummary, Direction, KeyRange, StateView, StoreError, StoreView, Table};
 
 use super::{HEADER_BYTES, MAGIC, frame_crc, frame_len};
 use crate::error::StateError;
@@ -148,7 +148,7 @@ impl Outgoing {
         };
 
         let mut bytes = Vec::with_capacity((next - frames.offset) as usize);
-        self.listing.0.scan(table, (Included(first), Included(last)), false, &mut |key, chunk| {
+        self.listing.0.scan(table, (Included(first), Included(last)), &mut |key, chunk| {
             bytes.put_u32_le(key.len() as u32);
             bytes.put_u32_le(chunk.len() as u32);
             bytes.put_u32_le(frame_crc(key, chunk));
@@ -169,17 +169,17 @@ impl StoreView for Listing {
         self.0.get(table, key)
     }
 
-    fn scan(
+    fn scan_directed(
         &self,
         table: Table,
         range: KeyRange<'_>,
-        reverse: bool,
+        direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
         if Some(table) != self.0.chunk_table() {
-            return self.0.scan(table, range, reverse, visit);
+            return self.0.scan_directed(table, range, direction, visit);
         }
-        assert!(range.1 == Unbounded && !reverse, "a snapshot is written in order, to its end");
+        assert!(range.1 == Unbounded && direction == Direction::Forward, "a snapshot is written in order, to its end");
         self.0.scan_summaries(range.0, &mut |key, chunk| visit(key, &encode(chunk)))
     }
 }

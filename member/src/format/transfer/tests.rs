@@ -89,7 +89,7 @@ impl Replica {
             batches.extend(Batch::split(Bytes::copy_from_slice(chunk)).map(|it| (key[..12].to_vec(), it.end_offset())));
             true
         };
-        self.store.view().unwrap().scan(RECORDS, (Unbounded, Unbounded), false, &mut visit).unwrap();
+        self.store.view().unwrap().scan(RECORDS, (Unbounded, Unbounded), &mut visit).unwrap();
         !batches.is_sorted_by(|a, b| a < b)
     }
 }

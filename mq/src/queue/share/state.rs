@@ -51,8 +51,7 @@ impl Shares {
     pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut shares = Self::default();
         let mut intact = true;
-        let reverse = false;
-        view.scan(tables::SHARES, (Bound::Unbounded, Bound::Unbounded), reverse, &mut |key, value| {
+        view.scan(tables::SHARES, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
             intact = shares.load_row(key, Bytes::copy_from_slice(value)).is_ok();
             intact
         })?;

@@ -10,7 +10,7 @@ use std::ops::Bound::Included;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::StoreError;
+use triune_storage::{Direction, StoreError};
 
 use super::AnySegmentStore;
 use crate::batch::BatchView;
@@ -36,8 +36,7 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     // The first chunk that reaches the end offset has the last of the bytes.
     let mut last_key = None;
     let highest = [partition, &[0xff; 8]].concat();
-    let reverse = false;
-    view.scan_locations((Included(key), Included(&highest)), reverse, &mut |found, _, _| {
+    view.scan_locations((Included(key), Included(&highest)), Direction::Forward, &mut |found, _, _| {
         last_key = Some(found.to_vec());
         Ok(false)
     })?;
@@ -48,8 +47,7 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     let mut parts = Vec::new();
     let mut is_intact = true;
     // The bytes are collected backwards from that chunk.
-    let reverse = true;
-    view.scan_locations((Included(partition), Included(&last_key)), reverse, &mut |found, id, location| {
+    view.scan_locations((Included(partition), Included(&last_key)), Direction::Reverse, &mut |found, id, location| {
         let (chunk, matches) = reader.read_unchecked(id, location)?;
         if !matches {
             store.files.report_damage(found);

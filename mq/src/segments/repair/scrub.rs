@@ -6,7 +6,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use triune_storage::StoreError;
+use triune_storage::{Direction, StoreError};
 use triune_transport::Nanos;
 
 use super::{AnySegmentStore, GroupStores, RepairStats};
@@ -60,8 +60,7 @@ fn read_slice(
 ) -> Result<(), StoreError> {
     let after = last_key.clone();
     let mut reader = store.files.reader();
-    let reverse = false;
-    store.locations()?.scan_locations((Excluded(&after), Unbounded), reverse, &mut |key, id, location| {
+    store.locations()?.scan_locations((Excluded(&after), Unbounded), Direction::Forward, &mut |key, id, location| {
         match reader.read_unchecked(id, location) {
             Ok((_, true)) => {}
             Ok((_, false)) => store.files.report_damage(key),

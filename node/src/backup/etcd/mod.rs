@@ -137,8 +137,7 @@ fn scan(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut result = Ok(());
-    let reverse = false;
-    view.scan(table, (Unbounded, Unbounded), reverse, &mut |key, value| {
+    view.scan(table, (Unbounded, Unbounded), &mut |key, value| {
         result = visit(key, value);
         result.is_ok()
     })?;

@@ -167,8 +167,7 @@ impl<V: Voter> Engine for Decisions<V> {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
         let mut log = DecisionLog::default();
         let mut damaged = None;
-        let reverse = false;
-        rows.view()?.scan(TABLE, (Unbounded, Unbounded), reverse, &mut |key, row| {
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             if let Err(error) = log.add_row(key, row) {
                 damaged = Some(error);
             }

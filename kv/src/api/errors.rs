@@ -3,14 +3,38 @@
 //!
 //! A `Refusal` is the member's error for a call. Every handler of the port passes it through `status_of`.
 
+use std::error::Error as _;
+use std::sync::Arc;
+
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use triune_member::api::{AuthError, Refusal, TokenError};
 
 use crate::store::KvError;
 
-/// The status a client of etcd expects for this refusal.
+/// The status a client of etcd expects for this refusal. The refusal is kept as its `source`, which is not sent.
 pub fn status_of(refusal: &Refusal) -> Status {
+    caused_by(wire_status(refusal), refusal.clone())
+}
+
+/// Whether a status that a client has received stands for this refusal. etcd's protocol has no error numbers: the code
+/// and the exact text together identify an error.
+pub fn is_status_of(status: &Status, refusal: impl Into<Refusal>) -> bool {
+    let expected = wire_status(&refusal.into());
+    status.code() == expected.code() && status.message() == expected.message()
+}
+
+/// Returns the refusal from which this server has made `status`.
+pub(super) fn refusal_of(status: &Status) -> Option<&Refusal> {
+    status.source()?.downcast_ref()
+}
+
+fn caused_by(mut status: Status, refusal: Refusal) -> Status {
+    status.set_source(Arc::new(refusal));
+    status
+}
+
+fn wire_status(refusal: &Refusal) -> Status {
     if let Refusal::Auth(error) = refusal {
         return auth_status(error.clone());
     }
@@ -62,14 +86,12 @@ fn token_status(reason: TokenError) -> Status {
     }
 }
 
-/// Begins the error of `Authenticate` for a wrong password, and for a refused token in its place.
-pub(super) const LOGIN_FAILED: &str = "etcdserver: authentication failed";
-
 /// Like [`status_of`], for `Authenticate`. There a token is the password, and another login would not help.
 pub(super) fn login_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Auth(AuthError::Token(reason)) if reason != TokenError::KeysUnavailable => {
-            Status::invalid_argument(format!("{LOGIN_FAILED}: {reason}"))
+            let status = Status::invalid_argument(format!("etcdserver: authentication failed: {reason}"));
+            caused_by(status, AuthError::Failed.into())
         }
         refusal => status_of(&refusal),
     }
@@ -156,7 +178,10 @@ mod tests {
 
     fn check(refusal: Refusal, code: Code, text: &str) {
         let status = status_of(&refusal);
-        assert_eq!((status.code(), status.message()), (code, text));
+        assert_eq!(status.code(), code);
+        assert_eq!(status.message(), text);
+        assert_eq!(refusal_of(&status), Some(&refusal));
+        assert!(is_status_of(&Status::new(code, text), refusal));
     }
 
     #[test]

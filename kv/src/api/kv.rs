@@ -15,7 +15,7 @@ use triune_member::users::{Access, Resource};
 
 use super::extension::{is_reserved, spans_stores};
 use super::large::{Encoded, LARGE_BYTES};
-use super::{CallOptions, EtcdApi, convert, header, mismatch, status};
+use super::{CallOptions, EtcdApi, convert, mismatch, status};
 use crate::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 use crate::pb::etcdserverpb as pb;
 use crate::store as kv;
@@ -103,11 +103,8 @@ impl pb::kv_server::Kv for EtcdApi {
                 _ => Err(mismatch()),
             };
         }
-        match self.ask_store(&options, Call::write(kv::Op::Put(request.into_inner()))).await? {
-            // The reply has at most one pair, and is encoded in place.
-            (h, kv::KvReply::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
-            _ => Err(mismatch()),
-        }
+        // The response has at most one pair, and is encoded in place.
+        self.execute(&options, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_range(
@@ -121,13 +118,9 @@ impl pb::kv_server::Kv for EtcdApi {
                 _ => Err(mismatch()),
             };
         }
-        match self.ask_store(&options, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
-            (h, kv::KvReply::DeleteRange(result)) => {
-                let bytes = weight(&result.prev_kvs);
-                self.encoder.respond(convert::delete(Some(h), result), bytes).await
-            }
-            _ => Err(mismatch()),
-        }
+        let response = self.execute(&options, request.into_inner()).await?;
+        let bytes = weight(&response.prev_kvs);
+        self.encoder.respond(response, bytes).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
@@ -136,11 +129,7 @@ impl pb::kv_server::Kv for EtcdApi {
         let (h, result) = if let Some(extension) = self.extension.as_ref().filter(|_| spans_stores(&op)) {
             extension.commit(self, &options, op).await?
         } else {
-            let consistency = Consistency::linearizable_if(!convert::all_serializable(&op));
-            match self.ask_store(&options, kv::txn(op, consistency)).await? {
-                (h, kv::KvReply::Txn(result)) => (h, result),
-                _ => return Err(mismatch()),
-            }
+            self.execute(&options, op).await?
         };
         let bytes = txn_weight(&result);
         self.encoder.respond(convert::txn_response(Some(h), result), bytes).await
@@ -150,13 +139,7 @@ impl pb::kv_server::Kv for EtcdApi {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let options = CallOptions::of(&request);
-        let pb::CompactionRequest { revision, physical } = request.into_inner();
-        let op = mvcc::CompactOp { revision, physical };
-        match self.ask_store(&options, Call::write(kv::Op::Compact(op))).await? {
-            (h, kv::KvReply::Compact) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
-            _ => Err(mismatch()),
-        }
+        self.execute(&CallOptions::of(&request), request.into_inner()).await.map(Response::new)
     }
 }
 

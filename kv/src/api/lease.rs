@@ -1,7 +1,6 @@
 //! The Lease service. Grants and revocations are log entries. Renewals and questions about the remaining time are
 //! not: they go to the leader, which alone has the clock.
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
@@ -9,9 +8,9 @@ use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
 use triune_member::users::{Access, Account, Resource};
 
 use super::large::Encoded;
+use super::requests::{KvRequest, LeaseKeys, LeasePage};
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::{CallOptions, EtcdApi, decoding, header, mismatch, status};
-use crate::mvcc::{LeaseGrantOp, LeaseRevokeOp};
 use crate::pb::etcdserverpb as pb;
 use crate::store as kv;
 
@@ -21,27 +20,14 @@ impl pb::lease_server::Lease for EtcdApi {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let options = CallOptions::of(&request);
-        let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        match self.ask_store(&options, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
-            (h, kv::KvReply::LeaseGrant { id, ttl }) => {
-                Ok(Response::new(pb::LeaseGrantResponse { header: header(h), id, ttl, error: String::new() }))
-            }
-            _ => Err(mismatch()),
-        }
+        self.execute(&CallOptions::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let options = CallOptions::of(&request);
-        let id = request.into_inner().id;
-        // `granted: 0` revokes whichever lease has this id now.
-        match self.ask_store(&options, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
-            (h, kv::KvReply::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
-            _ => Err(mismatch()),
-        }
+        self.execute(&CallOptions::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     type LeaseKeepAliveStream = Responses<pb::LeaseKeepAliveResponse>;
@@ -60,8 +46,8 @@ impl pb::lease_server::Lease for EtcdApi {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let options = CallOptions::of(&request);
-        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let (first, mut next) = self.time_to_live(&options, kv::Request::time_to_live(id, keys)).await?;
+        let id = request.get_ref().id;
+        let (first, mut next) = self.time_to_live(&options, request.into_inner()).await?;
         if next.is_none() {
             return Ok(Response::new(first));
         }
@@ -71,7 +57,7 @@ impl pb::lease_server::Lease for EtcdApi {
         while let Some(from) = next {
             // Otherwise this task and the member keep waking each other, and the runtime rarely polls its sockets.
             tokio::task::yield_now().await;
-            let (page, more) = self.time_to_live(&options, kv::Request::keys_from(id, from)).await?;
+            let (page, more) = self.time_to_live(&options, LeaseKeys { id, from }).await?;
             // The lease has ended meanwhile, so the keys so far are deleted.
             if page.ttl < 0 {
                 return Ok(Response::new(page));
@@ -86,35 +72,34 @@ impl pb::lease_server::Lease for EtcdApi {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let call = Call::read::<kv::KvStore>(kv::Query::Leases);
-        match self.ask_store(&CallOptions::of(&request), call).await? {
-            (h, kv::KvReply::Leases(ids)) => {
-                let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
-                Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))
-            }
-            _ => Err(mismatch()),
-        }
+        self.execute(&CallOptions::of(&request), request.into_inner()).await.map(Response::new)
     }
 }
 
 impl EtcdApi {
-    /// Asks the leader about a lease. Returns the answer with one page of keys, and the key at which the next begins.
+    /// Returns the TTL that a lease was granted with, in seconds.
+    ///
+    /// # Errors
+    /// If the lease does not exist, or if the leader does not answer.
+    pub async fn granted_ttl_s(&self, options: &CallOptions, id: i64) -> Result<u64, Status> {
+        let (lease, _) = self.execute(options, pb::LeaseTimeToLiveRequest { id, keys: false }).await?;
+        match lease.granted_ttl {
+            seconds @ 1.. => Ok(seconds.cast_unsigned()),
+            _ => Err(status(kv::KvError::LeaseNotFound)),
+        }
+    }
+
+    /// Asks the leader about a lease. The request travels without its user, so the keys are authorized here.
     async fn time_to_live(
         &self,
         options: &CallOptions,
-        request: kv::Request,
-    ) -> Result<(pb::LeaseTimeToLiveResponse, Option<Bytes>), Status> {
-        match self.ask_store(options, Call::ask::<kv::KvStore>(&request)).await? {
-            (h, kv::KvReply::LeaseTimeToLive { id, ttl, granted, keys, next }) => {
-                // The question has reached the leader without its user, so the right to see the lease's keys is checked
-                // here.
-                let may_read =
-                    |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
-                self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
-                Ok((pb::LeaseTimeToLiveResponse { header: header(h), id, ttl, granted_ttl: granted, keys }, next))
-            }
-            _ => Err(mismatch()),
-        }
+        request: impl KvRequest<Response = LeasePage>,
+    ) -> Result<LeasePage, Status> {
+        let (page, next) = self.execute(options, request).await?;
+        let may_read =
+            |account: &Account| page.keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
+        self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
+        Ok((page, next))
     }
 
     /// Answers renewals in order. Renewals that have already arrived go to the member together and share a round trip.

@@ -10,7 +10,6 @@ use triune_transport::Nanos;
 
 use super::{CallOptions, ETCD_VERSION, EtcdApi, header, mismatch};
 use crate::pb::etcdserverpb as pb;
-use crate::store as kv;
 
 /// How long a defragmentation waits for this member to catch up with the leader.
 const CATCH_UP_TIMEOUT: Nanos = Nanos::from_secs(1);
@@ -93,14 +92,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        let options = CallOptions::of(&request);
-        let call = Call::read_local::<kv::KvStore>(kv::Query::HashKv(request.into_inner().revision));
-        match self.ask_store(&options, call).await? {
-            (h, kv::KvReply::Hash { hash, compact_revision, hash_revision }) => {
-                Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))
-            }
-            _ => Err(mismatch()),
-        }
+        self.execute(&CallOptions::of(&request), request.into_inner()).await.map(Response::new)
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;

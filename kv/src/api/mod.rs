@@ -32,6 +32,7 @@ mod maintenance;
 mod metrics;
 mod port;
 mod recording;
+mod requests;
 mod router;
 mod streams;
 mod watch;
@@ -60,7 +61,7 @@ use self::watches::{WatchStream, Watches};
 use crate::config::Settings;
 use crate::pb::etcdserverpb as pb;
 use crate::store::{KvStore, Limits};
-pub use errors::{status, status_of};
+pub use errors::{is_status_of, status, status_of};
 pub use extension::{Extension, key_of};
 pub use port::listen;
 use router::Router;
@@ -134,7 +135,7 @@ pub async fn serve(
     let peer_scheme = listeners.peer_scheme();
     let config = EtcdConfig { request_bytes_max, peer_scheme, ..EtcdConfig::default() };
     let api = EtcdApi::new(listeners.logins().clone(), config);
-    listen(host, listeners, (addr, &advertise), &api, axum::Router::new()).await?;
+    listen(host, listeners, addr, &advertise, &api, axum::Router::new()).await?;
     Ok(store)
 }
 
@@ -226,7 +227,7 @@ impl EtcdApi {
     ///
     /// # Errors
     /// The member's refusal as etcd would report it, or an internal error if the reply has another type.
-    pub async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
+    async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
         let (header, reply) = self.ask(options, call).await?;
         Ok((header, reply.answer().ok_or_else(mismatch)?))
     }

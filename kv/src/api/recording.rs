@@ -9,9 +9,9 @@ use tonic::body::Body;
 use tonic::codegen::http::{Response, header};
 use tonic::{Code, Request, Status};
 use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject, TraceContext};
-use triune_member::api::AuthError;
+use triune_member::api::{AuthError, Refusal};
 
-use super::errors::LOGIN_FAILED;
+use super::errors::refusal_of;
 use super::framing::Incoming;
 use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::{METHODS, etcdserverpb as pb};
@@ -63,7 +63,7 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
     // Tools delete a role before they add it, in case it exists. That is no change, and would alarm an auditor.
     if let Err(status) = result
         && record.operation == "RoleDelete"
-        && status.message().ends_with(&AuthError::RoleNotFound.to_string())
+        && matches!(refusal_of(status), Some(Refusal::Auth(AuthError::RoleNotFound)))
     {
         record.audit = None;
     }
@@ -73,14 +73,9 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
 }
 
 fn is_denial(status: &Status) -> bool {
-    match status.code() {
-        Code::PermissionDenied | Code::Unauthenticated => true,
-        // etcd has this code for a missing login and for a wrong password, which may be a token.
-        Code::InvalidArgument => {
-            status.message().ends_with(&AuthError::UserEmpty.to_string()) || status.message().starts_with(LOGIN_FAILED)
-        }
-        _ => false,
-    }
+    // etcd reports a missing login and a wrong password as `InvalidArgument`, so the code does not show them.
+    let is_failed_login = matches!(refusal_of(status), Some(Refusal::Auth(AuthError::UserEmpty | AuthError::Failed)));
+    is_failed_login || matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
 
 /// A request of the KV service.

@@ -16,10 +16,12 @@ use tonic::codegen::{BoxFuture, InterceptedService, Service};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::transport::{Endpoint, Uri};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
+use triune_kv::api::is_status_of;
 use triune_kv::pb::etcdserverpb::AuthenticateRequest;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_listener::{Dialer, handshake_failed};
+use triune_member::api::AuthError;
 use triune_transport::tcp::Stream;
 
 use super::credentials::Credentials;
@@ -126,7 +128,7 @@ impl Target {
         match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => Ok(Token(Some(response.get_ref().token.parse()?))),
             // As with etcdctl, a script works both before and after authentication is enabled.
-            Err(status) if status.message().ends_with("authentication is not enabled") => Ok(Token(None)),
+            Err(status) if is_status_of(&status, AuthError::NotEnabled) => Ok(Token(None)),
             // What follows a colon is probably a password.
             Err(_) if user.contains(':') => bail!("cannot log in; with --user NAME:PASSWORD, unset TRIUNE_PASSWORD"),
             Err(status) => bail!("cannot log in as {user}: {}", status.message()),
@@ -197,16 +199,14 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
 
 /// Turns the status of a failed call into an error with advice.
 pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
-    let advice = match status.message() {
-        text if text.ends_with("user name is empty") => "; log in with --user",
-        text if text.ends_with("permission denied") => "; this command needs the role root",
-        text if status.code() == tonic::Code::InvalidArgument => {
-            return anyhow::anyhow!("{}", text.trim_start_matches("etcdserver: "));
+    let advice = match status.code() {
+        _ if is_status_of(status, AuthError::UserEmpty) => "; log in with --user",
+        Code::PermissionDenied => "; this command needs the role root",
+        Code::InvalidArgument => {
+            return anyhow::anyhow!("{}", status.message().trim_start_matches("etcdserver: "));
         }
         // The client's own timeout expired.
-        _ if status.code() == tonic::Code::Cancelled => {
-            "; the cluster may have no leader. Check `triune status`, or increase --timeout"
-        }
+        Code::Cancelled => "; the cluster may have no leader. Check `triune status`, or increase --timeout",
         _ => "",
     };
     anyhow::anyhow!("{endpoint} returned {:?}: {}{advice}", status.code(), status.message())

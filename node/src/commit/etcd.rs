@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tonic::Status;
 use triune_cache::txn as cache_txn;
-use triune_kv::api::{CallOptions, EtcdApi, key_of, status};
+use triune_kv::api::{CallOptions, EtcdApi, key_of};
 use triune_kv::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
 };
-use triune_kv::store::{self as kv, KvError, KvStore};
-use triune_member::api::{Call, Refusal};
+use triune_kv::store::{self as kv};
+use triune_member::api::Refusal;
 use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Transaction};
 
@@ -28,14 +28,8 @@ pub(super) async fn granted_ttls(etcd: &EtcdApi, options: &CallOptions, txn: &Tx
         if put.lease == 0 || !put.key.starts_with(kv::CACHE_PREFIX.as_bytes()) || ttls.contains_key(&put.lease) {
             continue;
         }
-        let with_keys = false;
-        let question = Call::ask::<KvStore>(&kv::Request::time_to_live(put.lease, with_keys));
-        match etcd.ask_store(options, question).await?.1 {
-            kv::KvReply::LeaseTimeToLive { granted: seconds @ 1.., .. } => {
-                ttls.insert(put.lease, seconds.cast_unsigned().saturating_mul(1_000));
-            }
-            _ => return Err(status(KvError::LeaseNotFound)),
-        }
+        let ttl_s = etcd.granted_ttl_s(options, put.lease).await?;
+        ttls.insert(put.lease, ttl_s.saturating_mul(1_000));
     }
     Ok(ttls)
 }

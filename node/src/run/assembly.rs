@@ -96,7 +96,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     if let Some(port) = config.port(Listener::Etcd) {
         let pages = exporter.routes().merge(admin.etcd_port_routes());
         let etcd = etcd.with_extension(etcd_extension);
-        triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, pages).await?;
+        triune_kv::api::listen(host, listeners, port.addr, &port.advertise, &etcd, pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;

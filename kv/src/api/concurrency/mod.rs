@@ -18,8 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};
-use triune_member::api::{Call, Consistency, Header, Refusal};
+use triune_member::api::{Header, Refusal};
 
+use super::errors::refusal_of;
 use super::streams::retry_busy;
 use super::watches::WatchItem;
 use super::{CallOptions, EtcdApi, convert, mismatch, status_of};
@@ -32,8 +33,9 @@ use crate::store as kv;
 /// In etcd, an error of the store keeps its text but loses its code when it passes through these services.
 pub(super) fn error(path: &str, status: Status) -> Status {
     let loses_code = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
-    // `Unavailable` is kept, because it tells a client to try another member.
-    let is_final = status.code() != Code::Unavailable && status.message().starts_with("etcdserver: ");
+    // These two codes are kept, because they tell a client to retry.
+    let is_final =
+        refusal_of(&status).is_some() && !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     if loses_code && is_final { Status::unknown(status.message()) } else { status }
 }
 
@@ -156,22 +158,15 @@ impl Caller {
         if lease != 0 {
             return Ok(lease);
         }
-        let grant = mvcc::LeaseGrantOp { ttl_s: DEFAULT_TTL_S, id: 0 };
-        match self.etcd.ask_store(&self.options, Call::write(kv::Op::LeaseGrant(grant))).await? {
-            (_, kv::KvReply::LeaseGrant { id, .. }) => Ok(id),
-            _ => Err(mismatch()),
-        }
+        let grant = pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 };
+        Ok(self.etcd.execute(&self.options, grant).await?.id)
     }
 
     /// Runs `steps` if `condition` holds.
     async fn txn(&self, condition: Option<pb::Compare>, steps: Vec<Step>) -> Result<(Header, TxnResult), Status> {
         let success = steps.into_iter().map(|step| pb::RequestOp { request: Some(step) }).collect();
         let op = convert::txn(pb::TxnRequest { compare: Vec::from_iter(condition), success, failure: Vec::new() });
-        let consistency = Consistency::linearizable_if(!convert::all_serializable(&op));
-        match self.etcd.ask_store(&self.options, kv::txn(op, consistency)).await? {
-            (header, kv::KvReply::Txn(result)) => Ok((header, result)),
-            _ => Err(mismatch()),
-        }
+        self.etcd.execute(&self.options, op).await
     }
 }
 

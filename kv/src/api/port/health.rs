@@ -25,15 +25,20 @@ use crate::store as kv;
 pub(super) fn routes(member_client: Arc<MemberClient>) -> Router {
     let mut router = Router::new().route("/health", get(health));
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
-        let excludable = true;
-        router = router.route(path, endpoint(checks, excludable));
+        router = router.route(path, endpoint(checks, Exclusions::Allowed));
         for check in checks {
-            let excludable = false;
-            let single = endpoint(std::slice::from_ref(check), excludable);
+            let single = endpoint(std::slice::from_ref(check), Exclusions::Ignored);
             router = router.route(&format!("{path}/{}", check.name()), single);
         }
     }
     router.with_state(member_client)
+}
+
+/// Whether the query parameter `exclude` can skip checks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Exclusions {
+    Allowed,
+    Ignored,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,14 +71,12 @@ impl Check {
             Self::Running => member_client.watchdog().not_live().map_or(Ok(()), Err),
             Self::SerializableRead => {
                 check_ports(member_client)?;
-                let serializable = true;
-                read(member_client, serializable).await
+                read(member_client, Consistency::Local).await
             }
             Self::LinearizableRead => {
                 // A read needs no disk, so it can succeed although no write does.
                 fail_if(status(member_client).await?.health.is_disk_stuck(), "the disk hangs")?;
-                let serializable = false;
-                read(member_client, serializable).await?;
+                read(member_client, Consistency::Linearizable).await?;
                 // The read covers only the main log. The member must also have caught up in its other *groups*, that is
                 // replicated logs.
                 if let Some(group) = member_client.lagging_group() {
@@ -96,13 +99,13 @@ fn is_full_member(Topology { node, members, .. }: &Topology) -> bool {
 }
 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.
-fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<MemberClient>> {
+fn endpoint(checks: &'static [Check], exclusions: Exclusions) -> MethodRouter<Arc<MemberClient>> {
     get(move |State(member_client): State<Arc<MemberClient>>, uri: Uri| async move {
         let mut report = String::new();
         let mut failed = false;
         for check in checks {
             let name = check.name();
-            if excludable && is_excluded(&uri, name) {
+            if exclusions == Exclusions::Allowed && is_excluded(&uri, name) {
                 continue;
             }
             let outcome = check.run(&member_client).await;
@@ -156,7 +159,7 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
         }
         check_ports(member_client)?;
     }
-    read(member_client, serializable).await.map_err(range_error)
+    read(member_client, Consistency::linearizable_if(!serializable)).await.map_err(range_error)
 }
 
 async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
@@ -166,14 +169,9 @@ async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
     }
 }
 
-async fn read(member_client: &MemberClient, serializable: bool) -> Result<(), String> {
+async fn read(member_client: &MemberClient, consistency: Consistency) -> Result<(), String> {
     let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
-    ask(
-        member_client,
-        Call::read_with::<kv::KvStore>(kv::Query::Range(op), Consistency::linearizable_if(!serializable)),
-    )
-    .await
-    .map(drop)
+    ask(member_client, Call::read_with::<kv::KvStore>(kv::Query::Range(op), consistency)).await.map(drop)
 }
 
 fn check_ports(member_client: &MemberClient) -> Result<(), String> {

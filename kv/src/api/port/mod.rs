@@ -28,7 +28,8 @@ use crate::store::limits;
 pub async fn listen(
     host: &mut Host,
     listeners: &Listeners,
-    (addr, advertise): (SocketAddr, &HostPort),
+    addr: SocketAddr,
+    advertise: &HostPort,
     etcd: &EtcdApi,
     pages: axum::Router,
 ) -> anyhow::Result<()> {

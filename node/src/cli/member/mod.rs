@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-use triune_kv::api::{NAME_HEADER, SETTING_HEADER};
+use triune_kv::api::{NAME_HEADER, SETTING_HEADER, is_status_of};
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{
@@ -23,6 +23,7 @@ use triune_kv::pb::etcdserverpb::{
     MemberUpdateRequest, ResponseHeader, StatusRequest,
 };
 use triune_listener::HostPort;
+use triune_member::api::Refusal;
 
 use self::drain::PlacementClient;
 use super::client::{Channel, Target, refused};
@@ -279,7 +280,7 @@ impl Server {
     /// Adds advice to the failure of a change.
     fn refused(&self, status: &tonic::Status) -> anyhow::Error {
         let advice = match status.code() {
-            Code::Unavailable if status.message().contains("unhealthy") => {
+            _ if is_status_of(status, Refusal::Unhealthy) => {
                 "; too few voters would be running after this change. Start or remove the stopped members first"
             }
             Code::Unavailable | Code::DeadlineExceeded => {
@@ -329,7 +330,7 @@ impl Server {
 
         // A member can learn of its own removal from a peer, and stop before it has answered. The others then know.
         let is_own_removal = before.header.member_id == member.id;
-        let is_refusal = status.message().contains("unhealthy")
+        let is_refusal = is_status_of(&status, Refusal::Unhealthy)
             || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::PermissionDenied);
         if is_own_removal && !is_refusal {
             let others = before.members.iter().filter(|other| other.id != member.id);

@@ -7,7 +7,9 @@
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
+use triune_kv::api::is_status_of;
 use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
+use triune_member::api::Refusal;
 
 use super::{
     CommonOptions, MemberList, PlacementClient, Server, add_request, addresses, all_progress, label, peer_url,
@@ -173,7 +175,7 @@ async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Re
         match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {
             Ok(_) => refusals = 0,
             // Once every remaining member has been refused in a row, no order works.
-            Err(status) if status.message().contains("unhealthy") && refusals < members.len() => {
+            Err(status) if is_status_of(&status, Refusal::Unhealthy) && refusals < members.len() => {
                 refusals += 1;
                 members.insert(0, member);
             }

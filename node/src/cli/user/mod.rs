@@ -16,12 +16,14 @@ use clap::{Args, Subcommand};
 use ring::rand::{SystemRandom, generate};
 use serde_json::Value;
 use tonic::{Response, Status};
+use triune_kv::api::is_status_of;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::{
     AuthNameRequest, AuthRequest, AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
     AuthenticateRequest, Permission, UserAddOptions,
 };
+use triune_member::api::AuthError;
 use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
 use self::rights::Rights;
@@ -265,7 +267,7 @@ impl<'a> Auth<'a> {
             return Ok(());
         }
         let added = self.client().role_add(AuthNameRequest { name: role.into() }).await;
-        self.check_unless(added, "role name already exists")
+        self.check_unless(added, AuthError::RoleExists)
     }
 
     /// An empty `password` leaves the user without one. Returns false if the user is known to have it already.
@@ -287,7 +289,7 @@ impl<'a> Auth<'a> {
 
     async fn delete_own_role(&self, user: &str) -> anyhow::Result<()> {
         let deleted = self.client().role_delete(AuthRoleRequest { role: own_role(user) }).await;
-        self.check_unless(deleted, "role name not found")
+        self.check_unless(deleted, AuthError::RoleNotFound)
     }
 
     /// Lists one row for each right. A user without roles, and a role without permissions, have one row too.
@@ -325,10 +327,10 @@ impl<'a> Auth<'a> {
         result.map(Response::into_inner).map_err(|status| refused(self.endpoint, &status))
     }
 
-    /// Like [`Self::check`], but an error that ends with the text `harmless` counts as success.
-    fn check_unless<T>(&self, result: Result<Response<T>, Status>, harmless: &str) -> anyhow::Result<()> {
+    /// Like [`Self::check`], but the error `harmless` counts as success.
+    fn check_unless<T>(&self, result: Result<Response<T>, Status>, harmless: AuthError) -> anyhow::Result<()> {
         match result {
-            Err(status) if status.message().ends_with(harmless) => Ok(()),
+            Err(status) if is_status_of(&status, harmless) => Ok(()),
             result => self.check(result).map(drop),
         }
     }

@@ -195,7 +195,7 @@ where
     let (started, has_started) = oneshot::channel();
     let coordinator = boot.map(|boot| (config.machine.node, boot));
     let name = format!("txn-{}", config.machine.node);
-    let mut site = site::Site::<P>::new(config, hosts, log, resource, transport, (answered, Arc::clone(&stats)));
+    let mut site = site::Site::<P>::new(config, hosts, log, resource, transport, answered, Arc::clone(&stats));
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name(name).spawn(move || {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use triune_member::{Handle, MemberClient};
 use triune_mq::store::end_offset;
 use triune_mq::{CommitOffset, Step};
-use triune_txn::global::{Branch, CursorTxn, Cursors, Transaction};
+use triune_txn::global::{Branch, CursorQuery, CursorTxn, Cursors, Transaction};
 
 /// A cursor that holds a consumer's position in one partition.
 #[derive(Debug)]
@@ -39,7 +39,8 @@ impl Position {
         // This cursor does not expire, so the time of the read does not matter.
         let now_ms = 0;
         // Both reads are linearizable, and the end is read last. A valid cursor is therefore never beyond it.
-        let values = Handle::<Cursors>::new(Arc::clone(member_client)).read((cursor.clone(), now_ms)).await.ok()?;
+        let query = CursorQuery { name: cursor.clone(), now_ms };
+        let values = Handle::<Cursors>::new(Arc::clone(member_client)).read(query).await.ok()?;
         let value = values.first()?.cast_signed();
         // Another guard has failed, or the last transaction was repeated.
         if value <= *offset {

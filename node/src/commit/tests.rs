@@ -16,7 +16,7 @@ use super::etcd::{TtlsMs, split};
 use super::*;
 
 fn ops(txn: TxnOp, ttls: &TtlsMs) -> Vec<Op> {
-    let Next::Calls(calls, _) = coordinator(split(txn, ttls).unwrap().0).step(NOW, Vec::new()) else { panic!() };
+    let Next::Calls { calls, .. } = coordinator(split(txn, ttls).unwrap().0).step(NOW, Vec::new()) else { panic!() };
     let [Call::Write { ops, .. }] = &calls[..] else { panic!("not one write") };
     ops.as_slice().to_vec()
 }

@@ -77,7 +77,7 @@ fn vote() -> Result<CacheReply, Refusal> {
 }
 
 fn calls(next: Next) -> Vec<Call> {
-    let Next::Calls(calls, _) = next else { panic!("{next:?}") };
+    let Next::Calls { calls, .. } = next else { panic!("{next:?}") };
     calls
 }
 

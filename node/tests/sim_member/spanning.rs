@@ -199,7 +199,7 @@ impl SpanningClients {
                 checked.map(|()| None).map_err(|what| format!("across groups: transaction {token}: {what}"))
             }
             next => {
-                if let Next::Calls(calls, _) = &next {
+                if let Next::Calls { calls, .. } = &next {
                     driver.answers = vec![None; calls.len()];
                     driver.log_rounds += u32::from(matches!(calls[0], Call::Write { .. }));
                     driver.has_copied |= matches!(calls[..], [Call::Read { .. }, _, ..]);

@@ -46,8 +46,9 @@ impl Journal {
 
     /// Writes several records atomically and returns the write's number.
     pub(crate) fn append<M>(&mut self, records: Vec<Bytes>, urgency: Urgency, out: &mut Effects<M>) -> IoSeq {
-        let replaces = false;
-        self.write(records, urgency, replaces, out)
+        let write = self.next_write(records, urgency);
+        out.push(Effect::Persist(write));
+        self.last
     }
 
     /// Writes a record without forcing it.
@@ -59,8 +60,9 @@ impl Journal {
     pub(crate) fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         self.records = 0;
         self.is_full = false;
-        let replaces = true;
-        self.write(records, Urgency::Lazy, replaces, out)
+        let write = self.next_write(records, Urgency::Lazy);
+        out.push(Effect::Persist(LogWrite { replaces: true, ..write }));
+        self.last
     }
 
     /// Whether a checkpoint of `live` records is worthwhile. It must free at least half of the log, unless the log is
@@ -92,13 +94,12 @@ impl Journal {
         self.last
     }
 
-    fn write<M>(&mut self, records: Vec<Bytes>, urgency: Urgency, replaces: bool, out: &mut Effects<M>) -> IoSeq {
+    fn next_write(&mut self, records: Vec<Bytes>, urgency: Urgency) -> LogWrite {
         self.last = self.last.next();
         self.records += records.len();
         let force = urgency != Urgency::Lazy;
         let may_wait = urgency == Urgency::Soon;
-        out.push(Effect::Persist(LogWrite { seq: self.last, force, may_wait, replaces, records }));
-        self.last
+        LogWrite { seq: self.last, force, may_wait, replaces: false, records }
     }
 }
 

@@ -103,7 +103,8 @@ where
         log: Box<dyn DecisionLog>,
         resource: Option<Arc<dyn Resource>>,
         transport: Arc<dyn Transport>,
-        (completed, stats): (UnboundedSender<ResourceAnswer>, Arc<DriverStats>),
+        completed: UnboundedSender<ResourceAnswer>,
+        stats: Arc<DriverStats>,
     ) -> Self {
         Self {
             config,

@@ -40,7 +40,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
 use super::recovery::{self, Machine};
-use super::site::{FIRST, SiteState};
+use super::site::{FIRST, Report, SiteState};
 use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
@@ -176,7 +176,7 @@ impl Coordinator {
             }
             Msg::Moved { attempt, .. } => recovery::on_moved(self, now, from, txn, attempt, out),
             Msg::Report { attempt, state, last_attempt, .. } => {
-                recovery::on_report(self, now, from, txn, (attempt, state, last_attempt), out);
+                recovery::on_report(self, now, from, txn, Report { attempt, state, last_attempt }, out);
             }
             Msg::Outdated { attempt, last_elected, .. } => recovery::on_outdated(self, txn, attempt, last_elected),
             Msg::Elect { .. } | Msg::Move { .. } | Msg::Base(Base::Inquire { .. }) => {
@@ -195,7 +195,7 @@ impl Coordinator {
         }
         match msg {
             Msg::Elect { attempt, .. } => recovery::on_elect(self, now, from, txn, attempt, out),
-            Msg::Move { attempt, state, .. } => recovery::on_move(self, now, from, txn, (attempt, state), out),
+            Msg::Move { attempt, state, .. } => recovery::on_move(self, now, from, txn, attempt, state, out),
             _ => return,
         }
         // Invariant 2: once another site is elected, the coordinator must not start attempt 1.

@@ -38,9 +38,9 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
 use super::recovery::{self, Machine};
-use super::site::SiteState;
+use super::site::{Report, SiteState};
 use crate::commit::codec::Fields;
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, NoVote, Prepare, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, LowWaterMark, Outcome, Phase, RecoverError,
     Recovered, Role, TxnId, Urgency, View, WireError,
@@ -156,8 +156,8 @@ impl Participant {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let branch = E3pcBranch::new(txn, participants.clone());
-                let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
+                let prepare = Prepare { txn, mark, participants: &participants, body };
+                if self.cohort.on_prepare(now, from, prepare, branch, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
@@ -167,7 +167,7 @@ impl Participant {
                 if self.site(txn).is_some_and(|site| site.lead.is_some()) {
                     self.decided(now, txn, outcome, out);
                 } else {
-                    self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
+                    self.cohort.learn(now, from, txn, outcome, Urgency::Lazy, out);
                 }
             }
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
@@ -184,11 +184,11 @@ impl Participant {
             }
             Msg::Move { txn, attempt, state } if has_site_role(from, txn) => {
                 if self.check_in_doubt(now, from, txn, out) {
-                    recovery::on_move(self, now, from, txn, (attempt, state), out);
+                    recovery::on_move(self, now, from, txn, attempt, state, out);
                 }
             }
             Msg::Report { txn, attempt, state, last_attempt } if self.is_other_site(from, txn) => {
-                recovery::on_report(self, now, from, txn, (attempt, state, last_attempt), out);
+                recovery::on_report(self, now, from, txn, Report { attempt, state, last_attempt }, out);
             }
             Msg::Moved { txn, attempt } if self.is_other_site(from, txn) => {
                 recovery::on_moved(self, now, from, txn, attempt, out);
@@ -295,7 +295,7 @@ impl Machine for Participant {
         for to in others.filter(|to| *to != me) {
             out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), IoSeq::NONE);
         }
-        self.cohort.learn(now, me, txn, (outcome, Urgency::Lazy), out);
+        self.cohort.learn(now, me, txn, outcome, Urgency::Lazy, out);
     }
 
     fn arm(&mut self, txn: TxnId, deadline: Nanos) {
@@ -318,8 +318,8 @@ impl E3pcBranch {
 impl BranchState for E3pcBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
-        (Base::Refused { txn }.into(), Urgency::Forced)
+    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {

@@ -24,7 +24,7 @@
 use triune_transport::Nanos;
 
 use super::message::{Attempt, Msg, State};
-use super::site::{Lead, Next, SiteState, Stage, quorum_of};
+use super::site::{Lead, Next, Report, SiteState, Stage, quorum_of};
 use crate::commit::{Address, Config, Effects, IoSeq, LowWaterMark, Outcome, TxnId};
 
 /// The interface between the recovery procedure and its machine.
@@ -75,7 +75,8 @@ pub(super) fn on_move<S: Machine>(
     now: Nanos,
     from: Address,
     txn: TxnId,
-    (attempt, state): (Attempt, State),
+    attempt: Attempt,
+    state: State,
     out: &mut Effects<Msg>,
 ) {
     let Some(site) = machine.site(txn) else { return };
@@ -102,12 +103,12 @@ pub(super) fn on_report<S: Machine>(
     now: Nanos,
     from: Address,
     txn: TxnId,
-    (attempt, state, last_attempt): (Attempt, State, Attempt),
+    report: Report,
     out: &mut Effects<Msg>,
 ) {
     let quorum = quorum_of(machine.participants(txn).len());
     let Some(site) = machine.site(txn) else { return };
-    let next = site.on_report(from, attempt, (state, last_attempt), quorum);
+    let next = site.on_report(from, report, quorum);
     advance_termination(machine, now, txn, next, out);
 }
 

@@ -81,6 +81,16 @@ pub(super) enum Next {
     Decided(Outcome),
 }
 
+/// A site's answer to `Elect`.
+#[derive(Clone, Copy)]
+pub(super) struct Report {
+    /// The attempt that the election is for.
+    pub(super) attempt: Attempt,
+    pub(super) state: State,
+    /// The attempt in which the site has moved to `state`.
+    pub(super) last_attempt: Attempt,
+}
+
 impl SiteState {
     /// Every site starts as if it had elected the coordinator for attempt 1.
     pub(super) const fn new(coordinator: Address) -> Self {
@@ -139,20 +149,14 @@ impl SiteState {
     }
 
     /// Counts a site that has elected this one. A quorum of them decides the target state.
-    pub(super) fn on_report(
-        &mut self,
-        from: Address,
-        attempt: Attempt,
-        reported: (State, Attempt),
-        quorum: usize,
-    ) -> Next {
+    pub(super) fn on_report(&mut self, from: Address, report: Report, quorum: usize) -> Next {
         let Some(Lead { attempt: mine, stage: Stage::Collecting(reports), .. }) = &mut self.lead else {
             return Next::Nothing;
         };
-        if *mine != attempt {
+        if *mine != report.attempt {
             return Next::Nothing;
         }
-        reports.insert(from, reported);
+        reports.insert(from, (report.state, report.last_attempt));
         if reports.len() < quorum { Next::Nothing } else { Next::Move(decide(reports.values())) }
     }
 
@@ -182,12 +186,11 @@ impl SiteState {
 
     /// Counts this site's own answer, which is now durable.
     pub(super) fn on_own_durable(&mut self, me: Address, quorum: usize) -> Next {
-        let reported = (self.state, self.last_attempt);
         match &self.lead {
             None => Next::Nothing,
             Some(Lead { attempt, stage: Stage::Collecting(_), .. }) => {
-                let attempt = *attempt;
-                self.on_report(me, attempt, reported, quorum)
+                let report = Report { attempt: *attempt, state: self.state, last_attempt: self.last_attempt };
+                self.on_report(me, report, quorum)
             }
             Some(Lead { attempt, stage: Stage::Moving(..), .. }) => {
                 let attempt = *attempt;

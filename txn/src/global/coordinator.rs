@@ -74,8 +74,13 @@ pub struct Now {
 /// What to do before the next [`Coordinator::step`].
 #[derive(Debug)]
 pub enum Next {
-    /// Make these calls at once, each with this time limit, and pass on their answers in the same order.
-    Calls(Vec<Call>, Option<Nanos>),
+    /// Make these calls at once, and pass on their answers in the same order.
+    Calls {
+        /// The calls, which may go to different groups.
+        calls: Vec<Call>,
+        /// The timeout of each call. With `None`, only the member's own applies.
+        timeout: Option<Nanos>,
+    },
     /// Wait this long, and pass on no answers.
     Pause(Nanos),
     /// The transaction has ended. Take no further step.
@@ -175,7 +180,7 @@ impl Coordinator {
         // Without a split part, or without locating, everything goes into one entry of group 0.
         let Some((_, splitter)) = self.split_part.filter(|_| self.locates) else { return self.decide(now, None) };
         self.phase = Phase::Locating;
-        Next::Calls(vec![splitter.locate()], self.time_left(now))
+        Next::Calls { calls: vec![splitter.locate()], timeout: self.time_left(now) }
     }
 
     fn on_located(&mut self, now: Now, answer: Answer) -> Next {
@@ -191,7 +196,7 @@ impl Coordinator {
             return self.begin_attempt(now, shares);
         }
         self.phase = Phase::Copying(shares);
-        Next::Calls(reads, self.time_left(now))
+        Next::Calls { calls: reads, timeout: self.time_left(now) }
     }
 
     fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, answers: Vec<Answer>) -> Next {
@@ -239,7 +244,7 @@ impl Coordinator {
         let call = |&group: &GroupId| self.call(group, Ops::One(attempt.shares.op(group, Some(attempt.prepare))));
         let calls = asked.iter().map(call).collect();
         self.phase = Phase::Preparing(attempt, asked);
-        Next::Calls(calls, Some(Nanos::from_millis(left_ms.min(self.lock_ms))))
+        Next::Calls { calls, timeout: Some(Nanos::from_millis(left_ms.min(self.lock_ms))) }
     }
 
     fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
@@ -288,7 +293,7 @@ impl Coordinator {
         // An empty transaction has nothing to log. A health check supplies the header that its caller needs.
         let call = if ops.is_empty() { Call::Health } else { self.call(home, Ops::All(ops)) };
         self.phase = Phase::Deciding(attempt);
-        Next::Calls(vec![call], self.time_left(now))
+        Next::Calls { calls: vec![call], timeout: self.time_left(now) }
     }
 
     fn on_decision(&mut self, now: Now, attempt: Option<Attempt>, answer: Answer) -> Next {
@@ -324,8 +329,7 @@ impl Coordinator {
         if !calls.is_empty() {
             self.phase = Phase::Committing(attempt, decided);
             // The client's time limit no longer applies, because the locks must be released in any case.
-            let time_limit = None;
-            return Next::Calls(calls, time_limit);
+            return Next::Calls { calls, timeout: None };
         }
 
         // A member that received a group's commit entry inside a snapshot has not run it, and so lacks its results. The
@@ -369,7 +373,7 @@ impl Coordinator {
             return self.retry(now, reason);
         }
         self.phase = Phase::Aborting(reason);
-        Next::Calls(calls, Some(ABORT_WAIT))
+        Next::Calls { calls, timeout: Some(ABORT_WAIT) }
     }
 
     /// Starts another attempt after one that changed nothing, or ends the transaction if `refusal` is final.

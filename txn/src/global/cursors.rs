@@ -34,6 +34,15 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use super::{Branch, Participant, limits};
 
+/// Reads the value of one cursor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CursorQuery {
+    /// The name that transactions use for the cursor.
+    pub name: String,
+    /// The log time against which its expiry is checked.
+    pub now_ms: u64,
+}
+
 /// The cursors' part of a transaction. Its result is the value of each step's cursor just before the step.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CursorTxn {
@@ -99,7 +108,7 @@ struct Cursor {
 
 impl Engine for Cursors {
     type Op = CursorTxn;
-    type Query = (String, u64);
+    type Query = CursorQuery;
     type Answer = Vec<u64>;
     type Input = Infallible;
     type Event = Infallible;
@@ -144,7 +153,7 @@ impl Engine for Cursors {
         txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
     }
 
-    fn may_read(&self, account: &Account, (name, _): &(String, u64)) -> bool {
+    fn may_read(&self, account: &Account, CursorQuery { name, .. }: &CursorQuery) -> bool {
         account.allows(Access::Read, Resource::Named(NAMESPACE, name))
     }
 
@@ -174,7 +183,12 @@ impl Engine for Cursors {
         Ok(Step::Done(steps.iter().map(|step| self.run(step, now_ms)).collect()))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, (name, now_ms): (String, u64)) -> Deferrable<Vec<u64>> {
+    fn read(
+        &mut self,
+        _: &mut Context<Self>,
+        _: Ticket,
+        CursorQuery { name, now_ms }: CursorQuery,
+    ) -> Deferrable<Vec<u64>> {
         Ok(Some(vec![self.value(&name, now_ms)]))
     }
 
@@ -396,6 +410,6 @@ mod tests {
             let failure = vec![step()];
             CursorTxn { guards: vec![CursorGuard { name: below(3).to_string(), at_most: below(3) }], success, failure }
         };
-        conformance::run::<Cursors>(draw, &[0, 1, 2].map(|name| (name.to_string(), 0)));
+        conformance::run::<Cursors>(draw, &[0, 1, 2].map(|name| CursorQuery { name: name.to_string(), now_ms: 0 }));
     }
 }

@@ -77,7 +77,7 @@ use triune_member::users::Principal;
 
 #[cfg(feature = "testing")]
 pub use self::coordinator::{Coordinator, Next, Now};
-pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
+pub use self::cursors::{CursorGuard, CursorQuery, CursorStep, CursorTxn, Cursors, NoResponse};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
 pub use self::voter::{Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
 

@@ -73,7 +73,7 @@ async fn run(
     loop {
         let now = Now { elapsed: began.elapsed().into(), log_ms: member_client.clock.now().log_ms };
         let (calls, timeout, pause) = match coordinator.step(now, mem::take(&mut answers)) {
-            Next::Calls(calls, timeout) => (calls, timeout, None),
+            Next::Calls { calls, timeout } => (calls, timeout, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
             Next::Done(result) => {
                 // The client may have gone.

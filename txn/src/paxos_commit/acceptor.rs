@@ -69,6 +69,13 @@ struct Entry {
     since: Nanos,
 }
 
+/// What a leader asks the acceptors to accept in phase 2a.
+struct Proposal {
+    ballot: Ballot,
+    participants: Vec<NodeId>,
+    outcome: Outcome,
+}
+
 impl Acceptor {
     /// Rebuilds the machine from its log.
     ///
@@ -174,7 +181,7 @@ impl Acceptor {
                 self.on_phase_1a(now, from, txn, ballot, participants, out);
             }
             Msg::Phase2a { txn, ballot, participants, outcome } if is_leader_ballot_of(ballot, from) => {
-                self.on_phase_2a(now, from, txn, ballot, (participants, outcome), out);
+                self.on_phase_2a(now, from, txn, Proposal { ballot, participants, outcome }, out);
             }
             msg => super::misbehaved(from, &msg, out),
         }
@@ -258,8 +265,7 @@ impl Acceptor {
         now: Nanos,
         from: Address,
         txn: TxnId,
-        ballot: Ballot,
-        (participants, outcome): (Vec<NodeId>, Outcome),
+        Proposal { ballot, participants, outcome }: Proposal,
         out: &mut Effects<Msg>,
     ) {
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };

@@ -202,8 +202,9 @@ impl Leader {
                 self.on_resolve(now, from, txn, participants, out);
             }
             Msg::Phase1b { txn, ballot, participants, prepared, accepted } if is_acceptor => {
-                let promise = Promise { prepared, accepted };
-                self.on_phase_1b(now, from.node, (txn, ballot), participants, promise, out);
+                if self.ballot(txn) == Some(ballot) {
+                    self.on_phase_1b(now, from.node, txn, participants, Promise { prepared, accepted }, out);
+                }
             }
             Msg::Phase2b { txn, ballot } if is_acceptor => self.on_phase_2b(now, from.node, txn, ballot, out),
             Msg::Preempted { txn, ballot, promised } if is_acceptor => {
@@ -258,18 +259,16 @@ impl Leader {
         self.ask(now, txn, out);
     }
 
+    /// Counts a promise for the current ballot.
     fn on_phase_1b(
         &mut self,
         now: Nanos,
         from: NodeId,
-        (txn, ballot): (TxnId, Ballot),
+        txn: TxnId,
         participants: Vec<NodeId>,
         promise: Promise,
         out: &mut Effects<Msg>,
     ) {
-        if self.ballot(txn) != Some(ballot) {
-            return;
-        }
         let majority = self.majority();
         let Some(run) = self.runs.get_mut(&txn) else { return };
         let Stage::Promising(promises) = &mut run.stage else { return };

@@ -41,7 +41,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::Msg;
 use crate::commit::codec::Fields;
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult, digest_write};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, NoVote, Prepare, PrepareResult, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, Urgency, View, WireError,
@@ -137,14 +137,14 @@ impl Participant {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let branch = PaxosBranch::new(participants.clone());
-                let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
+                let prepare = Prepare { txn, mark, participants: &participants, body };
+                if self.cohort.on_prepare(now, from, prepare, branch, out) == PrepareResult::Again {
                     self.propose(txn, ALL_ACCEPTORS, out);
                 }
             }
             Msg::Base(Base::Decide { txn, mark, outcome }) if is_decider(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
-                self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
+                self.cohort.learn(now, from, txn, outcome, Urgency::Lazy, out);
             }
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
@@ -152,7 +152,7 @@ impl Participant {
             // The mark has passed a branch that is still in doubt here, which means abort (invariant 4).
             Msg::Base(Base::Forgotten { txn }) if from.role != Role::Participant => {
                 if self.cohort.prepared_state(txn).is_some() {
-                    self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Lazy), out);
+                    self.cohort.learn(now, from, txn, Outcome::Abort, Urgency::Lazy, out);
                 }
             }
             Msg::Accepted { txn } if self.is_acceptor(from) => self.on_accepted(now, from, txn, out),
@@ -188,7 +188,7 @@ impl Participant {
             BranchStatus::Prepared(branch) => {
                 branch.accepted.insert(from.node);
                 if branch.accepted.len() >= majority {
-                    self.cohort.learn(now, from, txn, (Outcome::Commit, Urgency::Lazy), out);
+                    self.cohort.learn(now, from, txn, Outcome::Commit, Urgency::Lazy, out);
                 }
             }
             BranchStatus::Finished(Outcome::Commit, _) | BranchStatus::Forgotten => {}
@@ -232,8 +232,8 @@ impl PaxosBranch {
 impl BranchState for PaxosBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
-        (Base::Refused { txn }.into(), Urgency::Forced)
+    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {

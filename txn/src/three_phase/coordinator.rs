@@ -163,7 +163,7 @@ impl Coordinator {
             Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out),
             Msg::PreCommitted { rank: Rank(0), .. } => self.on_pre_committed(now, from, txn, out),
-            Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, (state, asks), out),
+            Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, state, asks, out),
             Msg::Base(Base::Inquire { .. }) => self.on_inquire(now, from, txn, out),
             msg => super::misbehaved(from, &msg, out),
         }
@@ -236,7 +236,8 @@ impl Coordinator {
         now: Nanos,
         from: Address,
         txn: TxnId,
-        (state, asks): (State, bool),
+        state: State,
+        asks: bool,
         out: &mut Effects<Msg>,
     ) {
         match self.ledger.txn_state(txn) {

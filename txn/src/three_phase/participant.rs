@@ -38,7 +38,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use super::termination::{Lead, Rule, Silent, Stage, Termination, leader_of};
 use crate::commit::codec::Fields;
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, NoVote, Prepare, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, Urgency, View, WireError,
@@ -141,8 +141,8 @@ impl Participant {
         match msg {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let branch = ThreePhaseBranch::new(txn.coordinator, self.cohort.config.node, participants.clone());
-                let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, branch, out) == PrepareResult::Again {
+                let prepare = Prepare { txn, mark, participants: &participants, body };
+                if self.cohort.on_prepare(now, from, prepare, branch, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
@@ -338,7 +338,7 @@ impl Participant {
         if is_leading && from.role == Role::Participant {
             self.decide(now, txn, outcome, out);
         } else {
-            self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
+            self.cohort.learn(now, from, txn, outcome, Urgency::Lazy, out);
         }
     }
 
@@ -465,7 +465,7 @@ impl Participant {
         let Some(branch) = self.cohort.prepared_state(txn) else { return };
         let me = branch.address();
         let others = branch.others();
-        self.cohort.learn(now, me, txn, (outcome, Urgency::Forced), out);
+        self.cohort.learn(now, me, txn, outcome, Urgency::Forced, out);
         if let BranchStatus::Finished(outcome, after) = self.cohort.branch_status(txn) {
             for to in others {
                 out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), after);
@@ -495,8 +495,7 @@ impl Participant {
 
 impl ThreePhaseBranch {
     const fn new(coordinator: NodeId, me: NodeId, participants: Vec<NodeId>) -> Self {
-        let has_crashed = false;
-        Self { coordinator, me, participants, termination: Termination::new(State::Wait, has_crashed) }
+        Self { coordinator, me, participants, termination: Termination::new(State::Wait) }
     }
 
     const fn address(&self) -> Address {
@@ -530,8 +529,8 @@ impl ThreePhaseBranch {
 impl BranchState for ThreePhaseBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
-        (Base::Refused { txn }.into(), Urgency::Forced)
+    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {
@@ -546,8 +545,7 @@ impl BranchState for ThreePhaseBranch {
         if !participants.contains(&me) {
             return Err(WireError::Malformed { field: "participants" });
         }
-        let has_crashed = true;
-        Ok(Self { coordinator, me, participants, termination: Termination::new(State::decode(record)?, has_crashed) })
+        Ok(Self { coordinator, me, participants, termination: Termination::after_crash(State::decode(record)?) })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

@@ -90,16 +90,21 @@ pub(super) enum Rule {
 }
 
 impl Termination {
-    pub(super) const fn new(state: State, has_crashed: bool) -> Self {
+    pub(super) const fn new(state: State) -> Self {
         Self {
             state,
             rank: Rank(0),
             has_asked: false,
-            has_crashed,
+            has_crashed: false,
             recovered_states: BTreeMap::new(),
             lead: None,
             after: IoSeq::NONE,
         }
+    }
+
+    /// Starts from the state that the log shows after a restart.
+    pub(super) fn after_crash(state: State) -> Self {
+        Self { has_crashed: true, ..Self::new(state) }
     }
 
     /// Follows `rank`, if it is not below the one followed. Returns whether it does.
@@ -191,7 +196,7 @@ mod tests {
     use super::*;
 
     fn rule(own: State, reported: &[(u64, Option<State>)]) -> Option<Rule> {
-        let mut termination = Termination::new(own, false);
+        let mut termination = Termination::new(own);
         termination.begin();
         let reported = reported.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
         termination.lead = Some(Lead { attempts: 1, stage: Stage::Asking(reported) });
@@ -224,7 +229,7 @@ mod tests {
     /// Only when every other site has said that it crashed as well.
     #[test]
     fn a_total_failure_is_known_when_all_are_back() {
-        let mut termination = Termination::new(State::Wait, true);
+        let mut termination = Termination::after_crash(State::Wait);
         termination.recovered_states.insert(Address::participant(NodeId(2)), State::PreCommit);
         assert_eq!(termination.total_failure(3), None);
         termination.recovered_states.insert(Address::coordinator(NodeId(9)), State::Wait);

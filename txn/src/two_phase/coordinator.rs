@@ -262,16 +262,17 @@ impl Coordinator {
     fn decide(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         assert!(outcome == Outcome::Abort || undecided.missing.is_empty(), "{txn:?}: committed without all votes");
-        let force = match outcome {
+        let urgency = match outcome {
             // If all votes were read-only, no participant needs the outcome.
-            Outcome::Commit => !undecided.voters.is_empty(),
-            Outcome::Abort => undecided.presumption == Presumption::Nothing,
+            Outcome::Commit if undecided.voters.is_empty() => Urgency::Lazy,
+            Outcome::Abort if undecided.presumption != Presumption::Nothing => Urgency::Lazy,
+            Outcome::Commit | Outcome::Abort => Urgency::Forced,
         };
-        self.announce(now, txn, outcome, force, out);
+        self.announce(now, txn, outcome, urgency, out);
     }
 
     /// Records an outcome, answers the client and tells the participants that may be in doubt.
-    fn announce(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, force: bool, out: &mut Effects<Msg>) {
+    fn announce(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, urgency: Urgency, out: &mut Effects<Msg>) {
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let voters = std::mem::take(&mut undecided.voters);
         // The presumed outcome needs no acknowledgement, because it is still the answer after it is forgotten.
@@ -281,6 +282,7 @@ impl Coordinator {
             Presumption::Commit => outcome == Outcome::Abort,
         };
         let missing = if ack { voters.clone() } else { BTreeSet::new() };
+        let force = urgency != Urgency::Lazy;
         let Some(after) = self.ledger.conclude(now, txn, Decision { outcome, force, missing }, out) else { return };
         let mark = self.ledger.mark();
         for node in voters {
@@ -348,11 +350,10 @@ impl Coordinator {
         // A lone participant of an earlier boot is only assumed to be the agent. It may have been a plain voter.
         let is_assumed_agent = txn.incarnation < self.ledger.boot && self.ledger.participants(txn) == [from];
         // After a crash the agent can be asked again, so the outcome needs no sync here.
-        let force = false;
         match answer {
-            TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, force, out),
+            TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, Urgency::Lazy, out),
             // The lone participant was not asked to decide. It waits for a decision that was never written.
-            TxnStatus::Undecided if is_assumed_agent => self.announce(now, txn, Outcome::Abort, force, out),
+            TxnStatus::Undecided if is_assumed_agent => self.announce(now, txn, Outcome::Abort, Urgency::Lazy, out),
             // A later boot has announced a mark above this id, so the agent has forgotten the outcome. No other
             // participant waits for it, and the client gets `CommitError::Forgotten`.
             TxnStatus::Unknown if is_assumed_agent => self.ledger.abandon(txn, out),
@@ -382,8 +383,7 @@ impl Coordinator {
             None if self.deciding_agent(txn).is_some() => {
                 self.ledger.record_heuristic(txn, outcome, by, out);
                 // The operator decides in the agent's place, so no other site could repeat this outcome.
-                let force = true;
-                self.announce(now, txn, outcome, force, out);
+                self.announce(now, txn, outcome, Urgency::Forced, out);
                 Ok(())
             }
             // While votes are missing, the coordinator may abort but not commit.

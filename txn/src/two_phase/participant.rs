@@ -47,7 +47,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::wire::{Mode, Msg, TxnStatus};
 use crate::commit::codec::Fields;
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, NoVote, Prepare, PrepareResult};
 use crate::commit::{
     Address, Config, Digest, Effects, Event, Input, IoSeq, Journal, LowWaterMark, LowWaterMarks, Outcome, Phase,
     Presumption, RecoverError, Recovered, ResourceAnswer, Role, TxnId, TxnView, Urgency, View, Vote, WireError,
@@ -74,6 +74,14 @@ struct TwoPhaseBranch {
     after: IoSeq,
     /// Unanswered inquiries. Saturates at the highest relevant count.
     inquiries: u32,
+}
+
+/// When a participant acknowledges an outcome.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ack {
+    Always,
+    /// Only if it contradicts a heuristic decision.
+    OnDamage,
 }
 
 impl Participant {
@@ -165,10 +173,11 @@ impl Participant {
         match msg {
             Msg::Prepare { mark, mode, peers, body, .. } if is_coordinator => {
                 self.raise_mark(txn.coordinator, mark);
-                self.on_prepare(now, txn, (mark, body), TwoPhaseBranch::new(mode, peers), out);
+                self.on_prepare(now, txn, mark, body, TwoPhaseBranch::new(mode, peers), out);
             }
             Msg::Decision { mark, outcome, ack, .. } if is_coordinator => {
                 self.raise_mark(txn.coordinator, mark);
+                let ack = if ack { Ack::Always } else { Ack::OnDamage };
                 self.on_decision(now, txn, outcome, ack, out);
             }
             Msg::Inquire { .. } if is_coordinator || from.role == Role::Participant => {
@@ -180,8 +189,7 @@ impl Participant {
                 if !is_coordinator && !branch.peers.contains(&from.node) {
                     out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 } else if let TxnStatus::Decided(outcome) = answer {
-                    let wants_ack = false;
-                    self.on_decision(now, txn, outcome, wants_ack, out);
+                    self.on_decision(now, txn, outcome, Ack::OnDamage, out);
                 }
             }
             _ => out.event(Event::Misbehaved { from, txn, what: "sent a message that it is not allowed to send" }),
@@ -198,7 +206,8 @@ impl Participant {
         &mut self,
         now: Nanos,
         txn: TxnId,
-        (mark, body): (LowWaterMark, Bytes),
+        mark: LowWaterMark,
+        body: Bytes,
         branch: TwoPhaseBranch,
         out: &mut Effects<Msg>,
     ) {
@@ -217,7 +226,8 @@ impl Participant {
             BranchStatus::Finished(Outcome::Commit, _) if decides => self.on_inquire(now, coordinator, txn, out),
             _ => {
                 let peers = branch.peers.clone();
-                let result = self.cohort.on_prepare(now, coordinator, (txn, mark, &peers, body), branch, out);
+                let prepare = Prepare { txn, mark, participants: &peers, body };
+                let result = self.cohort.on_prepare(now, coordinator, prepare, branch, out);
                 // A settled branch may already be rolled back, so it must not repeat its yes vote. Without an answer,
                 // the coordinator aborts.
                 if result == PrepareResult::Again
@@ -252,12 +262,12 @@ impl Participant {
     }
 
     /// Handles an outcome from the coordinator or a peer.
-    fn on_decision(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, ack: bool, out: &mut Effects<Msg>) {
+    fn on_decision(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, ack: Ack, out: &mut Effects<Msg>) {
         let from = Address::coordinator(txn.coordinator);
         // Only a heuristic outcome that conflicts with the decision is reported.
         let heuristic = self.cohort.heuristic(txn).filter(|taken| *taken != outcome);
         let is_read_only = self.may_have_dropped_out(txn);
-        let mut acknowledges = ack;
+        let mut acknowledges = ack == Ack::Always;
         match self.cohort.branch_status(txn) {
             // The branch has no locks and will never prepare, so there is nothing to write.
             BranchStatus::Unheard if is_read_only => {}
@@ -271,7 +281,7 @@ impl Participant {
                     acknowledges = true;
                 }
                 let urgency = if acknowledges { Urgency::Soon } else { Urgency::Lazy };
-                self.cohort.learn(now, from, txn, (outcome, urgency), out);
+                self.cohort.learn(now, from, txn, outcome, urgency, out);
             }
         }
         let after = match self.cohort.branch_status(txn) {
@@ -301,7 +311,7 @@ impl Participant {
         // A participant that has not voted may still abort, which frees the asker. A read-only voter may not, because
         // the transaction may have committed with its vote.
         if can_refuse {
-            self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Soon), out);
+            self.cohort.learn(now, from, txn, Outcome::Abort, Urgency::Soon, out);
         }
         // Below the mark, a checkpoint keeps only the outcome that the resource applied. That may be a heuristic one
         // and not the decision, so it must not be passed on.
@@ -365,14 +375,15 @@ impl TwoPhaseBranch {
 impl BranchState for TwoPhaseBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
+    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
         if self.mode.decides {
-            return (Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Abort) }, Urgency::Forced);
+            let msg = Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Abort) };
+            return NoVote { msg, urgency: Urgency::Forced };
         }
         // If a crash loses the refusal, a late `Prepare` can leave the branch in doubt after the coordinator has
         // forgotten the abort. That is harmless only where abort is presumed.
         let urgency = if self.mode.presumption == Presumption::Commit { Urgency::Forced } else { Urgency::Lazy };
-        (Msg::Vote { txn, vote: Vote::No }, urgency)
+        NoVote { msg: Msg::Vote { txn, vote: Vote::No }, urgency }
     }
 
     fn decides(&self) -> bool {

@@ -34,7 +34,7 @@ impl World {
         let guess_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
         let log_ms = self.nodes[n].time(self.now).map_or(guess_ms, |time| time.log_ms);
         match clients.step(token, (self.now, log_ms), &mut self.counters)? {
-            Some(Next::Calls(calls, timeout)) => {
+            Some(Next::Calls { calls, timeout }) => {
                 for (place, call) in calls.into_iter().enumerate() {
                     self.next_request += 1;
                     let id = RequestId(self.next_request);

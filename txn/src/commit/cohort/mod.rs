@@ -47,9 +47,8 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     /// The protocol's messages.
     type Msg;
 
-    /// The message that refuses this branch to the coordinator, and how the refusal is logged. The message waits for
-    /// the write unless that is lazy.
-    fn refusal(&self, txn: TxnId) -> (Self::Msg, Urgency);
+    /// Returns the vote that refuses this branch.
+    fn refusal(&self, txn: TxnId) -> NoVote<Self::Msg>;
     /// Whether a yes vote here commits the whole transaction, because the coordinator has delegated the decision.
     fn decides(&self) -> bool {
         false
@@ -199,6 +198,22 @@ pub(crate) enum BranchStatus<'a, S> {
     Finished(Outcome, IoSeq),
 }
 
+/// The fields that the `Prepare` messages of all protocols share.
+pub(crate) struct Prepare<'a> {
+    pub(crate) txn: TxnId,
+    pub(crate) mark: LowWaterMark,
+    pub(crate) participants: &'a [NodeId],
+    pub(crate) body: Bytes,
+}
+
+/// A vote to abort.
+pub(crate) struct NoVote<M> {
+    /// The message to the coordinator.
+    pub(crate) msg: M,
+    /// How the vote is logged. The message waits for the write unless that is lazy.
+    pub(crate) urgency: Urgency,
+}
+
 /// The result of handling a `Prepare`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PrepareResult {
@@ -243,7 +258,7 @@ impl<S: BranchState> Cohort<S> {
         &mut self,
         now: Nanos,
         from: Address,
-        (txn, mark, participants, body): (TxnId, LowWaterMark, &[NodeId], Bytes),
+        Prepare { txn, mark, participants, body }: Prepare<'_>,
         branch_state: S,
         out: &mut Effects<S::Msg>,
     ) -> PrepareResult {
@@ -268,7 +283,7 @@ impl<S: BranchState> Cohort<S> {
             }
             BranchStatus::Prepared(_) => PrepareResult::Again,
             BranchStatus::Finished(Outcome::Abort, after) => {
-                out.send(txn, from, branch_state.refusal(txn).0, after);
+                out.send(txn, from, branch_state.refusal(txn).msg, after);
                 PrepareResult::Nothing
             }
             BranchStatus::Unheard => {
@@ -306,7 +321,13 @@ impl<S: BranchState> Cohort<S> {
 
     /// Permanently refuses an unprepared branch, because another site asks about it.
     pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
-        self.refuse_with(now, txn, (Base::Refused { txn }.into(), Urgency::Forced), AtResource::MayHaveLocks, out);
+        self.refuse_with(
+            now,
+            txn,
+            NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced },
+            AtResource::MayHaveLocks,
+            out,
+        );
     }
 
     /// Ends an unprepared branch and tells the coordinator.
@@ -314,13 +335,13 @@ impl<S: BranchState> Cohort<S> {
         &mut self,
         now: Nanos,
         txn: TxnId,
-        (refusal, urgency): (M, Urgency),
+        NoVote { msg, urgency }: NoVote<M>,
         at_resource: AtResource,
         out: &mut Effects<M>,
     ) {
-        let write = self.finish_branch(now, txn, (Outcome::Abort, urgency), at_resource, out);
+        let write = self.finish_branch(now, txn, Outcome::Abort, urgency, at_resource, out);
         let after = if urgency == Urgency::Lazy { IoSeq::NONE } else { write };
-        out.send(txn, Address::coordinator(txn.coordinator), refusal, after);
+        out.send(txn, Address::coordinator(txn.coordinator), msg, after);
     }
 
     /// Drops a working branch that votes read-only. The vote is not logged, so a logged range of ids must cover it:
@@ -344,7 +365,8 @@ impl<S: BranchState> Cohort<S> {
         now: Nanos,
         from: Address,
         txn: TxnId,
-        (outcome, urgency): (Outcome, Urgency),
+        outcome: Outcome,
+        urgency: Urgency,
         out: &mut Effects<M>,
     ) {
         let node = self.config.node;
@@ -357,7 +379,7 @@ impl<S: BranchState> Cohort<S> {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
             BranchStatus::Unheard | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
-                self.finish_branch(now, txn, (outcome, urgency), AtResource::MayHaveLocks, out);
+                self.finish_branch(now, txn, outcome, urgency, AtResource::MayHaveLocks, out);
             }
         }
     }
@@ -384,7 +406,7 @@ impl<S: BranchState> Cohort<S> {
                 });
                 continue;
             }
-            self.learn(now, from, *txn, (*outcome, Urgency::Lazy), out);
+            self.learn(now, from, *txn, *outcome, Urgency::Lazy, out);
             match self.branch_status(*txn) {
                 BranchStatus::Finished(_, write) => after = after.max(write),
                 BranchStatus::Forgotten => {}
@@ -504,7 +526,8 @@ impl<S: BranchState> Cohort<S> {
         &mut self,
         now: Nanos,
         txn: TxnId,
-        (outcome, urgency): (Outcome, Urgency),
+        outcome: Outcome,
+        urgency: Urgency,
         at_resource: AtResource,
         out: &mut Effects<M>,
     ) -> IoSeq {

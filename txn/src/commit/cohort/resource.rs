@@ -82,7 +82,7 @@ impl<S: BranchState> Cohort<S> {
         branch.since = now;
         // The coordinator has delegated the decision to this participant, so its yes is the commit.
         if branch_state.decides() {
-            let after = self.finish_branch(now, txn, (Outcome::Commit, Urgency::Forced), AtResource::MayHaveLocks, out);
+            let after = self.finish_branch(now, txn, Outcome::Commit, Urgency::Forced, AtResource::MayHaveLocks, out);
             return Some((txn, after));
         }
         let after = self.journal.force(Record::Prepared { txn, redo, has_locks, branch_state }.to_bytes(), out);
@@ -98,7 +98,7 @@ impl<S: BranchState> Cohort<S> {
             match self.branches.get(&txn).map(|branch| &branch.stage) {
                 #[cfg(feature = "mutants")]
                 Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
-                    self.finish_branch(now, txn, (Outcome::Abort, Urgency::Lazy), AtResource::MayHaveLocks, out);
+                    self.finish_branch(now, txn, Outcome::Abort, Urgency::Lazy, AtResource::MayHaveLocks, out);
                 }
                 Some(Stage::Prepared { by_hand, .. }) => {
                     if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
@@ -214,7 +214,7 @@ impl<S: BranchState> Cohort<S> {
             match self.branch_status(txn) {
                 BranchStatus::Working(_) | BranchStatus::Prepared(_) => continue,
                 BranchStatus::Unheard | BranchStatus::Forgotten => {
-                    self.finish_branch(now, txn, (Outcome::Abort, Urgency::Forced), AtResource::Nothing, out);
+                    self.finish_branch(now, txn, Outcome::Abort, Urgency::Forced, AtResource::Nothing, out);
                 }
                 BranchStatus::Finished(..) => {}
             }

@@ -30,7 +30,7 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
         fill(&options, &connections).await.context("cannot write the initial keys")?;
     }
     let load = options.workload == Workload::Load;
-    let warmup = Duration::from_secs(if load { 0 } else { options.warmup_seconds.into() });
+    let warmup = if load { Duration::ZERO } else { options.warmup };
     if !warmup.is_zero() {
         drive(&options, &connections, Limit { ops: u64::MAX, time: warmup }, Instant::now()).await;
     }
@@ -42,7 +42,7 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
         _ => None,
     };
     let ops = if load { Some(u64::from(options.keys.div_ceil(options.txn_ops))) } else { options.ops };
-    let time = if ops.is_some() { Duration::MAX } else { Duration::from_secs(options.seconds.into()) };
+    let time = if ops.is_some() { Duration::MAX } else { options.duration };
     let limit = Limit { ops: ops.unwrap_or(u64::MAX), time };
 
     let server_before = Usage::of(&options.pids)?;

@@ -18,10 +18,12 @@ mod wire;
 mod workload;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
 use rustls::ClientConfig;
+use triune_member::settings;
 
 use workload::Workload;
 
@@ -44,20 +46,22 @@ pub struct Options {
     /// Send this many requests per second [default: as fast as the server answers]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Stop after this many requests [default: see --seconds]
+    /// Stop after this many requests [default: see --duration]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     ops: Option<u64>,
-    /// Stop after this many seconds, if --ops is not given
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    seconds: u32,
-    /// Seconds of load before the measurement
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    warmup_seconds: u32,
+    /// Duration of the measurement, if --ops is not given
+    #[arg(long, value_name = "DURATION", default_value = "10s")]
+    #[arg(value_parser = |text: &str| settings::positive_duration(text).map_err(expected))]
+    duration: Duration,
+    /// Duration of the warm-up before the measurement
+    #[arg(long, value_name = "DURATION", default_value = "1s")]
+    #[arg(value_parser = |text: &str| settings::duration(text).map_err(expected))]
+    warmup: Duration,
     /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
-    /// Size of each value in bytes
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(8..=1_048_576))]
+    /// Size of each value
+    #[arg(long = "value-size", value_name = "SIZE", default_value = "256B", value_parser = value_size)]
     value_bytes: u32,
     /// Percentage of linearizable reads in the mixed workload; the rest are puts
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
@@ -77,6 +81,17 @@ pub struct Options {
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
+}
+
+fn value_size(text: &str) -> Result<u32, String> {
+    match settings::size(text).map_err(expected)? {
+        bytes @ 8..=1_048_576 => Ok(bytes as u32),
+        _ => Err(expected("a size from 8B to 1MiB")),
+    }
+}
+
+fn expected(values: &str) -> String {
+    format!("expected {values}")
 }
 
 /// How to get into the servers.

@@ -64,7 +64,7 @@ pub struct Share {
     pub id: String,
     /// The member's name. Empty if it was added without a name and has not started.
     pub name: String,
-    /// The member's `--mq-rack`.
+    /// The member's `--zone`.
     pub zone: Option<String>,
     /// Whether its process has ever joined and announced itself. Until then it gets no groups.
     pub is_started: bool,

@@ -50,11 +50,11 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             AlarmKind::Quota if !is_near_quota => add(
                 "Alarm NOSPACE: it was raised for a member's quota",
                 "Puts fail, although this member is below its quota. The smallest quota counts, and by default it is an eighth \
-                 of --memory-bytes. When every member has room, run: etcdctl alarm disarm",
+                 of --memory-budget. When every member has room, run: etcdctl alarm disarm",
             ),
             AlarmKind::Quota => add(
                 &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
-                "Puts fail. Delete and compact keys, or raise --etcd-quota-bytes. Then run: etcdctl alarm disarm",
+                "Puts fail. Delete and compact keys, or raise --etcd-quota. Then run: etcdctl alarm disarm",
             ),
             AlarmKind::NoSpace => add(
                 "Alarm NOSPACE: it was raised through etcd's API",
@@ -85,11 +85,11 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         }
     }
     if status.room.own_memory == MemoryLevel::Stuck {
-        add("The memory budget is used up", "The member drops behind. Restart it with more memory (--memory-bytes).");
+        add("The memory budget is used up", "The member drops behind. Restart it with more memory (--memory-budget).");
     } else if status.room.is_short_of_memory() {
         add(
             "The memory budget is nearly used up",
-            "Delete data and compact the history of keys, or give this member more memory (--memory-bytes).",
+            "Delete data and compact the history of keys, or give this member more memory (--memory-budget).",
         );
     }
     if status.room.lacks_memory {
@@ -113,9 +113,9 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         _ => false,
     };
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {
-        // The name of every limit on a size contains `bytes`. The others are counts.
-        let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
-        let advice = format!("{used} of {max} are in use. Reduce the use, or raise the setting.");
+        let is_size = matches!(limit, QUOTA | memory::SETTING | "cache.maxmemory") || limit.contains("bytes");
+        let [used, max] = [level.used, level.max].map(|it| if is_size { size(it) } else { count(it) });
+        let advice = format!("{used} of {max} are in use. Reduce the use, or raise the limit.");
         let state = if level.reaches_percent(100) { "reached" } else { "near" };
         add(&format!("The limit {limit} is {state}"), &advice);
     }
@@ -241,7 +241,7 @@ const LOG_WAIT_MS_MAX: u64 = 2_000;
 /// A source is late if its oldest transaction has waited longer.
 const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.
-pub(crate) const QUOTA: &str = "etcd.quota_bytes";
+pub(crate) const QUOTA: &str = "etcd.quota";
 
 #[cfg(test)]
 mod tests {

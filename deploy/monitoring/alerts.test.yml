@@ -183,25 +183,25 @@ tests:
   - name: the key-value store nears its quota, and reaches it
     interval: 1m
     input_series:
-      - {series: 'triune_limit_used{job="triune", instance="a", limit="etcd.quota_bytes"}', values: 81+2x10}
-      - {series: 'triune_limit_used{job="triune", instance="b", limit="etcd.quota_bytes"}', values: 81+2x10}
-      - {series: 'triune_limit_max{job="triune", instance="a", limit="etcd.quota_bytes"}', values: 100x10}
-      - {series: 'triune_limit_max{job="triune", instance="b", limit="etcd.quota_bytes"}', values: 100x10}
+      - {series: 'triune_limit_used{job="triune", instance="a", limit="etcd.quota"}', values: 81+2x10}
+      - {series: 'triune_limit_used{job="triune", instance="b", limit="etcd.quota"}', values: 81+2x10}
+      - {series: 'triune_limit_max{job="triune", instance="a", limit="etcd.quota"}', values: 100x10}
+      - {series: 'triune_limit_max{job="triune", instance="b", limit="etcd.quota"}', values: 100x10}
       - {series: 'triune_alarms{job="triune", instance="a", kind="nospace"}', values: 0x9 1}
       - {series: 'triune_alarms{job="triune", instance="b", kind="nospace"}', values: 0x9 1}
     alert_rule_test:
       - eval_time: 5m
         alertname: TriuneLimitNear
         exp_alerts:
-          - exp_labels: {job: triune, limit: etcd.quota_bytes, severity: warning}
+          - exp_labels: {job: triune, limit: etcd.quota, severity: warning}
             exp_annotations:
-              summary: triune uses 91% of the limit etcd.quota_bytes.
+              summary: triune uses 91% of the limit etcd.quota.
               runbook: docs/operating/monitoring.md#triunelimitnear
     promql_expr_test:
       - eval_time: 10m
         expr: *firing
         exp_samples:
-          - {value: 1, labels: '{alertname="TriuneLimitNear", job="triune", limit="etcd.quota_bytes"}'}
+          - {value: 1, labels: '{alertname="TriuneLimitNear", job="triune", limit="etcd.quota"}'}
           - {value: 1, labels: '{alertname="TriuneAlarm", job="triune", kind="nospace"}'}
 
   - name: the alerts of sources continue when the leader changes

@@ -2,5 +2,5 @@
 //! number of a limit in the log, are empty.
 
 triune_member::limits! {
-    AUTH_TOKENS [] "auth.tokens_max" "auth-tokens-max" 100_000, "Maximum number of login tokens that a member remembers";
+    AUTH_TOKENS [] "auth.tokens_max" 100_000, "Maximum number of login tokens that a member remembers";
 }

@@ -153,7 +153,7 @@ pub enum Refusal {
     #[error("no space")]
     NoSpace,
     /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and retry.
-    #[error("a member is near its memory budget; delete data, or raise --memory-bytes")]
+    #[error("a member is near its memory budget; delete data, or raise --memory-budget")]
     NoMemory,
     /// The state is damaged; nothing is written until the alarm is cleared.
     #[error("corrupt")]

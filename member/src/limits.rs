@@ -1,7 +1,7 @@
 //! The limits that all clients share, and how much of each is in use.
 //!
-//! Each crate declares its limits with [`limits!`](crate::limits!). A row gives a limit its setting, its metrics and
-//! its warning. `docs/operating/limits.md` says what a client sees at each.
+//! Each crate declares its limits with [`limits!`](crate::limits!). A row gives a limit its metrics, its warning
+//! and optionally a setting. `docs/operating/limits.md` says what a client sees at each.
 //!
 //! 1. A limit with a number decides the result of entries, so it is *replicated*: the leader of each group logs its own
 //!    value, and stores see only the logged one. The number is never reused.
@@ -10,20 +10,21 @@
 
 use std::collections::BTreeMap;
 
-use crate::settings::{Invalid, Key, TextOf, positive, positive_size, shared};
+use crate::settings::{Key, shared};
 
 /// Declares a constant for each row, and the list `ALL` of them.
 ///
-/// A row is `NAME [number] "setting" "flag" default unit, "help";`. The number and the unit may be left out.
+/// A row is `NAME [number] "name" flag "flag" default unit, "help";`. The number, the flag and the unit are optional.
+/// Give a flag only to a count that an operator can choose.
 #[macro_export]
 macro_rules! limits {
-    ($($name:ident [$($number:literal)?] $setting:literal $flag:literal $default:literal $($unit:ident)?, $help:literal;)*) => {
+    ($($name:ident [$($number:literal)?] $path:literal $(flag $flag:literal)? $default:literal $($unit:ident)?, $help:literal;)*) => {
         $(
             #[doc = $help]
             pub const $name: $crate::limits::Limit = $crate::limits::Limit {
-                number: $crate::limits!(@number $($number)?),
-                setting: $setting,
-                flag: $flag,
+                number: $crate::limits!(@option $($number)?),
+                name: $path,
+                flag: $crate::limits!(@option $($flag)?),
                 default: $default $(* $crate::limits!(@bytes $unit))?,
                 default_text: concat!($default $(, stringify!($unit))?),
                 help: $help,
@@ -33,8 +34,8 @@ macro_rules! limits {
         /// Every limit of this module, in the order of `--help`.
         pub const ALL: &[$crate::limits::Limit] = &[$($name,)*];
     };
-    (@number) => { None };
-    (@number $number:literal) => { Some($number) };
+    (@option) => { None };
+    (@option $value:literal) => { Some($value) };
     (@bytes KiB) => { (1 << 10) };
     (@bytes MiB) => { (1 << 20) };
     (@bytes GiB) => { (1 << 30) };
@@ -42,11 +43,11 @@ macro_rules! limits {
 
 // The member's own numbers are 1 to 9.
 limits! {
-    WAITING_REQUESTS [] "node.waiting_requests_max" "waiting-requests-max" 20_000,
+    WAITING_REQUESTS [] "node.waiting_requests_max" 20_000,
         "Maximum number of requests of all stores that wait for a leader or a quorum";
-    WAITING_BYTES [] "node.waiting_bytes_max" "waiting-bytes-max" 128 MiB,
+    WAITING_BYTES [] "node.waiting_bytes_max" 128 MiB,
         "Maximum size of the writes of all stores that wait; it is raised to twice the largest request";
-    AUTH_RECORDS [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
+    AUTH_RECORDS [1] "auth.records_max" 10_000, "Maximum number of users, and of roles";
 }
 
 /// A limit that all clients share.
@@ -54,10 +55,10 @@ limits! {
 pub struct Limit {
     /// Names a replicated limit in the log. No two limits of a member may have the same; those from 1,000 on are free.
     pub number: Option<u32>,
-    /// The limit's name in a configuration file and in metrics. A name that contains `bytes` takes a size.
-    pub setting: &'static str,
-    /// The limit's name on a command line, without dashes in front.
-    pub flag: &'static str,
+    /// The limit's name in metrics, and the path of its setting if it has one. The name of a size contains `bytes`.
+    pub name: &'static str,
+    /// The flag of its setting, without leading dashes. An internal limit has none.
+    pub flag: Option<&'static str>,
     /// A count, or a size in bytes.
     pub default: u64,
     /// The default as a person would write it.
@@ -67,17 +68,9 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// Returns the limit as a setting.
-    pub const fn key(&self) -> Key {
-        Key { help: self.help, ..shared(self.setting, self.flag, self.default_text) }
-    }
-
-    /// Parses its setting.
-    ///
-    /// # Errors
-    /// If that is not a positive count or size.
-    pub fn read(&self, text_of: &TextOf<'_>) -> Result<u64, Invalid> {
-        self.key().read(text_of, if self.setting.contains("bytes") { positive_size } else { positive })
+    /// Returns the limit's setting, or `None` for an internal limit.
+    pub fn key(&self) -> Option<Key> {
+        Some(Key { help: self.help, ..shared(self.name, self.flag?, self.default_text) })
     }
 }
 
@@ -91,7 +84,7 @@ pub struct LimitValues {
 impl LimitValues {
     /// Returns a count, or a size in bytes.
     pub fn get(&self, limit: Limit) -> u64 {
-        let value = limit.number.map_or_else(|| self.local.get(limit.setting), |n| self.replicated.values.get(&n));
+        let value = limit.number.map_or_else(|| self.local.get(limit.name), |n| self.replicated.values.get(&n));
         value.copied().unwrap_or(limit.default)
     }
 
@@ -111,7 +104,7 @@ impl LimitValues {
                 self.replicated.values.insert(number, value);
             }
             None => {
-                self.local.insert(limit.setting, value);
+                self.local.insert(limit.name, value);
             }
         }
     }
@@ -135,7 +128,7 @@ impl LoggedLimits {
     }
 }
 
-/// How much of each limit is in use, by the name of its setting.
+/// How much of each limit is in use, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage(BTreeMap<&'static str, Level>);
 
@@ -157,8 +150,8 @@ impl Level {
 
 impl Usage {
     /// Records the use of a limit. If each group has its own, the fullest group counts.
-    pub fn record(&mut self, setting: &'static str, used: u64, max: u64) {
-        let level = self.0.entry(setting).or_insert(Level { used, max });
+    pub fn record(&mut self, name: &'static str, used: u64, max: u64) {
+        let level = self.0.entry(name).or_insert(Level { used, max });
         // This compares the two fractions without dividing.
         if u128::from(used) * u128::from(level.max) > u128::from(level.used) * u128::from(max) {
             *level = Level { used, max };
@@ -167,7 +160,7 @@ impl Usage {
 
     /// Lists the limits by name.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Level)> + '_ {
-        self.0.iter().map(|(setting, level)| (*setting, *level))
+        self.0.iter().map(|(name, level)| (*name, *level))
     }
 }
 

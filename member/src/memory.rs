@@ -15,7 +15,7 @@
 use crate::limits::Usage;
 
 /// The name of the budget in a configuration file, and among the limits.
-pub const SETTING: &str = "node.memory_bytes";
+pub const SETTING: &str = "node.memory_budget";
 
 /// The bytes that the process may have resident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,11 @@
 //!         /// Maximum number of counters
 //!         counters_max: u32 = positive, local("own.counters_max", "own-counters-max", "1000");
 //!         /// Memory for all counters
-//!         memory_bytes: u64 = size, local("own.memory_bytes", "own-memory-bytes", "64MiB");
+//!         memory_bytes: u64 = size, local("own.memory", "own-memory", "64MiB").named("SIZE");
 //!     }
 //! }
 //!
-//! let settings: Settings = toml::from_str("memory_bytes = '1.5KiB'")?;
+//! let settings: Settings = toml::from_str("memory = '1.5KiB'")?;
 //! assert_eq!(settings, Settings { counters_max: 1_000, memory_bytes: 1_536 });
 //! assert!(toml::from_str::<Settings>("counters_max = 0").is_err());
 //! assert!(toml::from_str::<Settings>("counter_max = 1").is_err());
@@ -24,6 +24,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[doc(hidden)]
 pub use serde;
@@ -114,7 +115,7 @@ pub struct Key {
     pub default: &'static str,
     /// One sentence, without a full stop.
     pub help: &'static str,
-    /// What a help page calls the value. Empty if the name implies it.
+    /// What a help page calls the value. Empty for a count or a boolean.
     pub value_name: &'static str,
     /// All members should have the same value, so a new member copies it from its cluster.
     pub is_shared: bool,
@@ -237,9 +238,53 @@ pub fn positive_size(text: &str) -> Parsed<u64> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
 }
 
+/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`.
+pub fn duration(text: &str) -> Parsed<Duration> {
+    let duration =
+        humantime::parse_duration(text).or(Err("a duration with a unit, such as 500ms, 30s, 30m, 12h or 7d"))?;
+    let is_in_range = duration.is_zero() || (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
+    if is_in_range { Ok(duration) } else { Err("a duration from 1ms to 36500d") }
+}
+
+/// Like [`duration`], but returns `None` for 0.
+pub fn optional_duration(text: &str) -> Parsed<Option<Duration>> {
+    Ok(Some(duration(text)?).filter(|duration| !duration.is_zero()))
+}
+
+/// Like [`duration`], but rejects 0.
+pub fn positive_duration(text: &str) -> Parsed<Duration> {
+    optional_duration(text)?.ok_or("a duration above 0")
+}
+
+/// Like [`duration`], but rejects anything below one second.
+pub fn duration_from_1s(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?).filter(|duration| duration.as_secs() >= 1).ok_or("a duration of at least 1s")
+}
+
+/// About 100 years, so that a deadline in nanoseconds fits into 64 bits.
+const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_needs_a_unit() {
+        for (text, ms) in [("0", 0), ("250ms", 250), ("90s", 90_000), ("1h30m", 5_400_000), ("1d", 86_400_000)] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "1", "d", "-1d", "5x", "18446744073709551615d"] {
+            assert!(duration(text).unwrap_err().starts_with("a duration with a unit"), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_are_bounded() {
+        assert_eq!(duration("999us"), Err("a duration from 1ms to 36500d"));
+        assert_eq!(duration("36501d"), Err("a duration from 1ms to 36500d"));
+        assert_eq!(positive_duration("0s"), Err("a duration above 0"));
+        assert_eq!(duration_from_1s("999ms"), Err("a duration of at least 1s"));
+    }
 
     #[test]
     fn sizes_have_binary_units() {

@@ -3,7 +3,9 @@
 //! Each field has its help text, its parser, its key in the configuration file, its flag and its default. A `shared`
 //! setting should be equal on all members, and a `local` one may differ.
 
-use triune_member::settings::{Parsed, boolean, local, number, positive, shared, size};
+use std::time::Duration;
+
+use triune_member::settings::{Parsed, boolean, duration, local, optional_duration, positive_duration, shared, size};
 use triune_storage::bucket::BucketUrl;
 
 use crate::TopicDefaults;
@@ -12,32 +14,35 @@ use crate::store::Limits;
 triune_member::settings! {
     /// The section `mq` of a configuration file.
     pub struct Settings: Default {
-        /// Number of partitions of an automatically created topic
+        /// Default number of partitions per topic
         partitions_default: i32 = partitions, shared("mq.partitions_default", "mq-partitions-default", "1");
-        /// Create a topic when a Kafka client first asks for it, or a transaction publishes to it
+        /// Create topics automatically on first use by a Kafka client or a transaction
         auto_create_topics: bool = boolean, local("mq.auto_create_topics", "mq-auto-create-topics", "true");
-        /// Time that a new classic consumer group waits for more members
-        initial_rebalance_delay_ms: u16 = |text| text.parse().or(Err("an integer from 0 to 65535")),
-            local("mq.initial_rebalance_delay_ms", "mq-initial-rebalance-delay-ms", "0");
-        /// Rack or zone of this member; voters are spread over the zones, and Kafka consumers with this
-        /// client.rack read from it
-        rack: Option<String> = rack, local("mq.rack", "mq-rack", "").named("NAME").per_member();
-        /// Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit
-        retention_ms: Option<i64> = retention, shared("mq.retention_ms", "mq-retention-ms", "604800000");
-        /// Longest transaction.timeout.ms that a Kafka producer may ask for
-        transaction_timeout_ms_max: u32 = positive,
-            shared("mq.transaction_timeout_ms_max", "mq-transaction-timeout-ms-max", "3600000");
-        /// Size of all topics at which records are rejected; 0 for no limit
-        quota_bytes: u64 = size, shared("mq.quota_bytes", "mq-quota-bytes", "0");
-        /// Disk space that the queue leaves to the other stores, up to a quarter of the disk
-        disk_free_bytes_min: u64 = size, shared("mq.disk_free_bytes_min", "mq-disk-free-bytes-min", "4GiB");
-        /// Pause between rounds of retention and compaction
-        cleanup_interval_ms: u32 = positive, local("mq.cleanup_interval_ms", "mq-cleanup-interval-ms", "30000");
-        /// Storage for topics with remote.storage.enable: s3://BUCKET[/PREFIX], or the absolute path of a shared folder
+        /// How long a new classic consumer group waits for more members before its first rebalance
+        initial_rebalance_delay: Duration = rebalance_delay,
+            local("mq.initial_rebalance_delay", "mq-initial-rebalance-delay", "0").named("DURATION");
+        /// Availability zone or rack of this member. Voters are spread across zones, and Kafka consumers with a
+        /// matching client.rack fetch from this member
+        zone: Option<String> = zone, local("node.zone", "zone", "").named("NAME").per_member();
+        /// Retention of new topics that do not set retention.ms; 0 means no limit
+        retention_ms: Option<i64> = retention, shared("mq.retention", "mq-retention", "7d").named("DURATION");
+        /// Maximum transaction.timeout.ms that a Kafka producer may request
+        transaction_timeout_max: Duration = transaction_timeout,
+            shared("mq.transaction_timeout_max", "mq-transaction-timeout-max", "1h").named("DURATION");
+        /// Storage quota of all topics, at which produce requests are rejected; 0 means no limit
+        quota_bytes: u64 = size, shared("mq.quota", "mq-quota", "0").named("SIZE");
+        /// Free disk space below which produce requests are rejected, capped at a quarter of the disk
+        disk_free_bytes_min: u64 = size, shared("mq.disk_free_min", "mq-disk-free-min", "4GiB").named("SIZE");
+        /// Interval between retention and log compaction passes
+        cleanup_interval: Duration = positive_duration,
+            local("mq.cleanup_interval", "mq-cleanup-interval", "30s").named("DURATION");
+        /// Tiered storage for topics with remote.storage.enable: s3://BUCKET[/PREFIX] or the absolute path of a shared
+        /// directory
         bucket: Option<BucketUrl> = bucket, shared("mq.bucket", "mq-bucket", "").named("URL");
-        /// Time that an unused object stays in the bucket; backups of tiered topics are complete for this long
-        bucket_delete_delay_ms: u64 = number,
-            shared("mq.bucket_delete_delay_ms", "mq-bucket-delete-delay-ms", "86400000");
+        /// Delay before unreferenced objects are deleted from tiered storage; backups of tiered topics stay restorable
+        /// for this long
+        bucket_delete_delay: Duration = duration,
+            shared("mq.bucket_delete_delay", "mq-bucket-delete-delay", "1d").named("DURATION");
     }
 }
 
@@ -64,7 +69,17 @@ fn partitions(text: &str) -> Parsed<i32> {
     text.parse().ok().filter(|count| (1..=10_000).contains(count)).ok_or("an integer from 1 to 10000")
 }
 
-fn rack(text: &str) -> Parsed<Option<String>> {
+fn rebalance_delay(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?).filter(|delay| *delay <= Duration::from_secs(60)).ok_or("a duration of at most 1m")
+}
+
+/// Kafka's protocol carries the timeout as a signed 32-bit number of milliseconds.
+fn transaction_timeout(text: &str) -> Parsed<Duration> {
+    let timeout = positive_duration(text)?;
+    if timeout <= Duration::from_secs(24 * 86_400) { Ok(timeout) } else { Err("a duration of at most 24d") }
+}
+
+fn zone(text: &str) -> Parsed<Option<String>> {
     match text.len() {
         0 => Ok(None),
         1..=255 => Ok(Some(text.to_owned())),
@@ -77,10 +92,9 @@ fn bucket(text: &str) -> Parsed<Option<BucketUrl>> {
 }
 
 fn retention(text: &str) -> Parsed<Option<i64>> {
-    match text.parse() {
-        // Kafka writes -1.
-        Ok(-1 | 0) => Ok(None),
-        Ok(ms @ 1..) => Ok(Some(ms)),
-        _ => Err("a time in ms, or 0 for no limit"),
+    // Kafka writes -1 for no limit.
+    if text == "-1" {
+        return Ok(None);
     }
+    Ok(optional_duration(text)?.map(|time| time.as_millis() as i64))
 }

@@ -45,7 +45,7 @@ pub enum QueueError {
     #[error("triune.group cannot be changed after the topic is created")]
     PlacementFixed,
     /// Retry after deleting topics.
-    #[error("there are too many topics; delete unused ones or raise --mq-topic-copies-max")]
+    #[error("there are too many topics; delete unused ones or raise the limit mq.topic_copies_max")]
     TooManyTopics,
     /// Continue at the partition's earliest or latest offset.
     #[error("the offset is outside the partition")]
@@ -63,10 +63,12 @@ pub enum QueueError {
     #[error("there are too many partitions; delete unused topics or raise --mq-partitions-max")]
     TooManyPartitions,
     /// Retry. The state of a producer ends a day after its last batch.
-    #[error("too many idempotent producers have written to this topic within a day; raise --mq-producer-states-max")]
+    #[error(
+        "too many idempotent producers have written to this topic within a day; raise the limit mq.producer_states_max"
+    )]
     TooManyProducers,
     /// Retry when other transactions have ended.
-    #[error("the open transactions have too many partitions; raise --mq-transaction-partitions-max")]
+    #[error("the open transactions have too many partitions; raise the limit mq.transaction_partitions_max")]
     TooManyParticipants,
     /// Do not retry.
     #[error("the record batch exceeds the topic's max.message.bytes, which can be raised to {BATCH_BYTES_MAX}")]
@@ -108,7 +110,7 @@ pub enum QueueError {
     #[error("a delay topic keeps each record until it is due, so it cannot have retention limits or compaction")]
     DelayWithCleanup,
     /// Use fewer partitions.
-    #[error("the delay topics have too many partitions; delete unused ones or raise --mq-delay-partitions-max")]
+    #[error("the delay topics have too many partitions; delete unused ones or raise the limit mq.delay_partitions_max")]
     TooManyDelayPartitions,
     /// Retry, if possible at another replica. The cause is logged.
     #[error("the records cannot be read from disk")]
@@ -151,7 +153,7 @@ pub enum TxnError {
     InvalidConsumerGroup,
     /// Retry when there is room.
     #[error(
-        "there is no room for another offset of consumer group \"{consumer_group:.249}\"; raise --mq-offsets-bytes-max"
+        "there is no room for another offset of consumer group \"{consumer_group:.249}\"; raise the limit mq.offsets_bytes_max"
     )]
     TooManyOffsets { consumer_group: String },
     /// Retry when the other groups have caught up.

@@ -44,10 +44,11 @@ mod tests {
     #[test]
     fn the_book_lists_every_limit_with_its_default() {
         let page = include_str!("../../docs/operating/limits.md");
-        for Limit { flag, default_text, .. } in limits() {
-            let line = page.lines().find(|line| line.starts_with('|') && line.contains(&format!("`--{flag}`")));
+        for Limit { name, flag, default_text, .. } in limits() {
+            let name = flag.map_or_else(|| format!("`{name}`"), |flag| format!("`--{flag}`"));
+            let line = page.lines().find(|line| line.starts_with('|') && line.contains(&name));
             let cell = format!("|{default_text}|");
-            assert!(line.is_some_and(|line| line.replace([',', ' '], "").contains(&cell)), "--{flag}");
+            assert!(line.is_some_and(|line| line.replace([',', ' '], "").contains(&cell)), "{name}");
         }
     }
 }

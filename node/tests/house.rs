@@ -45,7 +45,7 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
             (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
         }
         "console" => (&["transport", "member", "listener", "txn", "kv", "cache", "mq"], &[]),
-        "bench" => (&["listener", "kv"], &[]),
+        "bench" => (&["member", "listener", "kv"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),
     }

@@ -43,7 +43,7 @@ class Growing(Cluster):
         super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied=False)
 
     def start(self, member):
-        super().start(member, f"--mq-rack=z{member % ZONES}")
+        super().start(member, f"--zone=z{member % ZONES}")
 
     def triune(self, *words):
         """Returns the output, or None after a failure."""
@@ -310,7 +310,7 @@ def faults(count=50, mib=512):
             cluster.await_balance()
             cluster.fill(mib)
             # Slow moves meet more faults.
-            assert not count or cluster.triune("group", "pace", "4MiB") is not None
+            assert not count or cluster.triune("group", "throttle", "4MiB") is not None
             resizing = Resizing(cluster, postgres, count)
             resizing.run(resizing.grow)
             resizing.run(resizing.shrink)
@@ -319,8 +319,8 @@ def faults(count=50, mib=512):
 
 def tiered(mib=2048):
     with tempfile.TemporaryDirectory() as bucket:
-        flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={bucket}", "--mq-cleanup-interval-ms=500"]
-        with Growing([*flags, f"--consensus-log-bytes-max={mib // 4}MiB"]) as cluster:
+        flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={bucket}", "--mq-cleanup-interval=500ms"]
+        with Growing([*flags, f"--consensus-log-retention-size={mib // 4}MiB"]) as cluster:
             cluster.start_all()
             cluster.add_data_groups()
             local_bytes = (mib << 20) // PARTITIONS // 16

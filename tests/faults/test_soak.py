@@ -336,7 +336,7 @@ class Soak:
 def main(minutes):
     flags = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]
     # By default, these take a day.
-    flags += ["--storage-purge-interval-s=300", "--mq-bucket-delete-delay-ms=60000"]
+    flags += ["--storage-purge-interval=5m", "--mq-bucket-delete-delay=1m"]
     with Growing(flags) as cluster:
         with Postgres([next(cluster.free_ports)]) as postgres:
             bucket = cluster.directory / "bucket"

@@ -48,7 +48,7 @@ def orders(cluster, leader):
     output(cluster.binary, "topic", "create", "bench", "--set=retention.bytes=10000000", f"--brokers={brokers}")
     command = [cluster.binary, "bench", "etcd", f"--endpoints={endpoints}", "--workload=commit", "--json"]
     while True:
-        report = json.loads(output(*command, f"--seconds={RUN_SECONDS}", "--warmup-seconds=0", timeout=RUN_SECONDS_MAX))
+        report = json.loads(output(*command, f"--duration={RUN_SECONDS}s", "--warmup=0", timeout=RUN_SECONDS_MAX))
         if report["errors"]:
             log(f"orders have failed: {report['errors']}")
         yield report["ops"]

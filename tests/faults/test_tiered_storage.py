@@ -313,10 +313,10 @@ class Check:
 
 
 def main(kind, mib, kills):
-    flags = ["--listeners=etcd,kafka,admin", "--groups=3", "--mq-cleanup-interval-ms=500", "--mq-disk-free-bytes-min=0"]
-    flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay-ms={DELAY_SECONDS * 1000}"]
+    flags = ["--listeners=etcd,kafka,admin", "--groups=3", "--mq-cleanup-interval=500ms", "--mq-disk-free-min=0"]
+    flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay={DELAY_SECONDS}s"]
     # A new member replays the log as long as it is whole. With 2 GiB, this is the default.
-    flags += [f"--consensus-log-bytes-max={int(mib) // 4}MiB"]
+    flags += [f"--consensus-log-retention-size={int(mib) // 4}MiB"]
     # The libraries must not log credentials either.
     flags += ["--log-level=info,object_store=trace,reqwest=trace,hyper_util::client=trace"]
     with Cluster(flags, proxied=False) as cluster:

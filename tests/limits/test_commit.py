@@ -29,7 +29,7 @@ def with_three_groups(cluster):
 
 def check_size(cluster):
     """The limit of a Redis request is raised, so that the refusal is that of the log entry."""
-    redis = redis_client(cluster, start(cluster, "--cache-request-bytes-max=128MiB"))
+    redis = redis_client(cluster, start(cluster, "--cache-request-size-max=128MiB"))
 
     def write(size):
         transact(

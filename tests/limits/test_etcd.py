@@ -47,7 +47,7 @@ async def check_request_size(cluster):
 
 
 async def check_largest_request_size(cluster):
-    await try_request_size(cluster, start(cluster, "--etcd-request-bytes-max=64MiB"), 64 * MIB)
+    await try_request_size(cluster, start(cluster, "--etcd-request-size-max=64MiB"), 64 * MIB)
 
 
 def check_json(cluster):

@@ -134,7 +134,7 @@ def check_members_size(cluster):
 
 def check_share_members_size(cluster):
     """The limit is lowered to 16 MiB, because these members send no heartbeats and will expire."""
-    broker = Broker.start(cluster, "--mq-members-bytes-max=16MiB")
+    broker = Broker.start(cluster, "--limit-override=mq.members_bytes_max=16MiB")
     topics = [f"t{number:0248}" for number in range(1_000)]
     fill(lambda group: broker.call(share_join(group, 0, topics)), "COORDINATOR_LOAD_IN_PROGRESS", 70)
     await_usage(cluster, broker.member, "mq.members_bytes_max", 15 * MIB)

@@ -95,7 +95,7 @@ def check_fetch_size(cluster):
 
 def check_waiting_fetches(cluster):
     """The limit is lowered to 1 MiB, which each of these fetches fills. They take turns, although each asks to wait for an hour."""
-    broker = Broker.start(cluster, "--kafka-fetch-requests-bytes-max=1MiB")
+    broker = Broker.start(cluster, "--limit-override=kafka.fetch_requests_bytes_max=1MiB")
     broker.create(["t"], 10_000)
     clients = [broker.another() for _ in range(8)]
     for client in clients:
@@ -126,7 +126,7 @@ def check_delay_partitions(cluster):
 def check_topic_copies(cluster):
     """It also has the most data groups."""
     cluster.start_all()
-    triune(cluster, "group", "add", "256", f"--timeout={PATIENCE_SECONDS}")
+    triune(cluster, "group", "add", "256", f"--timeout={PATIENCE_SECONDS}s")
     broker = Broker(cluster, cluster.leader())
     # Together they are 1,945.
     for family, count in zip(FAMILIES, [1_700, 220, 22, 2, 1]):

@@ -272,7 +272,7 @@ def faults(cluster, visit, leader):
 
 
 def check(browser):
-    with Cluster(["--groups=3", "--cache-memory-databases=9", "--etcd-quota-bytes=4MiB"], proxied=False) as cluster:
+    with Cluster(["--groups=3", "--cache-memory-databases=9", "--etcd-quota=4MiB"], proxied=False) as cluster:
         with Postgres([next(cluster.free_ports)]) as postgres:
             postgres.sql(run(cluster.binary, "source", "sql", "postgres"))
             cluster.flags.append(f"--source=shop={postgres.url}")
@@ -301,7 +301,7 @@ def placement(browser):
         cluster.start_all()
         endpoint, visitor = f"--endpoints={cluster.addresses('etcd')[0]}", Visitor(browser, cluster, 0)
         visitor.open("placement", "There are no data groups")
-        for words in "group add 3", "group pace 1MiB", "topic create large --partitions=1":
+        for words in "group add 3", "group throttle 1MiB", "topic create large --partitions=1":
             run(cluster.binary, *words.split(), endpoint)
         run(cluster.binary, "produce", "large", endpoint, input=("x" * 99_999 + "\n") * 300)
         visitor.sees("2002", "Nothing is to move", "28 MiB")
@@ -318,7 +318,7 @@ def placement(browser):
         cluster.stop("m2")
         visitor.open("", "A group has lost a disk", "waits for m2 to answer")
         assert cluster.metric(0, "triune_moves_blocked")
-        run(cluster.binary, "group", "pace", "64MiB", endpoint)
+        run(cluster.binary, "group", "throttle", "64MiB", endpoint)
         cluster.start(2)
         visitor.sees("No problems")
         cluster.until("m2 is ready", lambda: cluster.page(2, "/readyz"))

@@ -267,7 +267,7 @@ class Upgrade:
 
     def command(self, *words, member=0, check=True):
         endpoint = f"--endpoints={self.cluster.addresses('etcd')[member]}"
-        result = subprocess.run([LATER, *words, endpoint, "--timeout=60"], capture_output=True, text=True)
+        result = subprocess.run([LATER, *words, endpoint, "--timeout=60s"], capture_output=True, text=True)
         assert result.returncode == 0 or not check, result
         return result
 

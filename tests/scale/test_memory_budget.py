@@ -49,7 +49,7 @@ class Members:
 
     def start(self, member):
         priority = 0 if member == FOLLOWER else 255
-        self.cluster.start(member, f"--memory-bytes={self.budgets[member]}", f"--consensus-priority={priority}")
+        self.cluster.start(member, f"--memory-budget={self.budgets[member]}", f"--consensus-priority={priority}")
 
     def check_peaks(self, after):
         """Reads the kernel's high-water marks, so that no short peak is missed."""
@@ -188,7 +188,7 @@ def delete_all(members):
 
 def check(loads):
     flags = [f"--cache-memory-databases={MEMORY}", f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
-    flags += ["--maxmemory=0", "--etcd-quota-bytes=1024GiB"] if IS_UNLIMITED else []
+    flags += ["--maxmemory=0", "--etcd-quota=1024GiB"] if IS_UNLIMITED else []
     with Cluster(flags, proxied=False) as cluster:
         members = Members(cluster)
         members.check_peaks("start")

@@ -294,7 +294,7 @@ def space_returns(world):
     member.serve(None)
     database.steps(world.size)
     began = time.monotonic()
-    member.serve(database.url, "--source-keep-bytes=1MiB").catch_up()
+    member.serve(database.url, "--source-retention-size=1MiB").catch_up()
     peak, seconds = database.schema_bytes(), time.monotonic() - began
 
     def has_shrunk():
@@ -438,7 +438,7 @@ def restore_with_kills(world):
 @scenario
 def restore_without_history(world):
     """If the history has expired, a notice says what is missing, and the source goes on."""
-    database, backup, lost = back_up(world, 200, "--source-keep=1s")
+    database, backup, lost = back_up(world, 200, "--source-retention=1s")
     lost.until("the history expires", lambda: database.value("SELECT NOT EXISTS (SELECT FROM triune.applied)"))
     lost.stop("m0")
     database.steps(10)
@@ -455,7 +455,7 @@ def restore_without_history(world):
 @scenario
 def full_queue(world):
     """While the queue is full, invalidations go ahead, and nothing else does."""
-    database, member = world.running("--mq-quota-bytes=256KiB")
+    database, member = world.running("--mq-quota=256KiB")
 
     def is_stuck():
         database.steps(200)

@@ -11,31 +11,31 @@ use crate::model::keyspace::{EventClasses, Policy};
 triune_member::settings! {
     /// The section `cache` of a configuration file. By default every database is durable.
     pub struct Settings: Default {
-        /// The database that Redis Cluster clients use
+        /// Database served to Redis Cluster clients
         cluster_database: u8 = database,
             shared("redis.cluster_database", "redis-cluster-database", "0").named("DATABASE");
-        /// Cache databases that are kept only in the leader's memory and lost when it fails, such as 8-15, or none; all
-        /// others are durable. In an existing cluster it changes only empty databases [default: none in a new cluster,
-        /// otherwise unchanged; dev: 8-15]
+        /// Unreplicated in-memory databases, such as 8-15, or none. Their keys are lost when the leader fails; all
+        /// other databases are durable. In an existing cluster, only empty databases change [default: none in a new
+        /// cluster, otherwise unchanged; dev: 8-15]
         memory_databases: Option<Classes> = |text| (!text.is_empty()).then(|| text.parse()).transpose(),
             shared("cache.memory_databases", "cache-memory-databases", "").named("DATABASES");
-        /// Memory limit for the durable databases, and separately for the others: a size, or a share of
-        /// --memory-bytes; 0 means no limit
+        /// Memory limit, applied separately to durable and memory databases: a size or a percentage of --memory-budget;
+        /// 0 means no limit
         maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
-        /// What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys
-        /// from the memory databases
+        /// Eviction policy of memory databases: noeviction, allkeys-lru or another Redis policy
         maxmemory_policy: Policy = policy,
             shared("cache.maxmemory_policy", "maxmemory-policy", "noeviction").named("POLICY");
-        /// Like --maxmemory-policy, for the durable databases. Any policy but noeviction can delete jobs and locks
+        /// Eviction policy of durable databases. Any policy except noeviction can evict jobs and locks
         durable_policy: Policy = policy,
             shared("cache.durable_policy", "cache-durable-policy", "noeviction").named("POLICY");
-        /// Maximum size of a command, a MULTI or the writes of a script in a durable database, 2MiB to 128MiB
-        request_bytes_max: usize = request_size, shared("cache.request_bytes_max", "cache-request-bytes-max", "64MiB");
-        /// Keyspace notifications to publish, in Redis's letters, such as Ex or KEA; equal on all members
+        /// Maximum size of a command, a transaction or a script's writes in a durable database, 2MiB to 128MiB
+        request_bytes_max: usize = request_size,
+            shared("cache.request_size_max", "cache-request-size-max", "64MiB").named("SIZE");
+        /// Keyspace notification classes, as in Redis, such as Ex or KEA. Must match on all members
         notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
-        /// Read-through: with 8/user:=/users/, the key user:7 in memory database 8 shows the key /users/7 of the
-        /// key-value store; must be equal on all members
+        /// Read-through prefix mappings. With 8/user:=/users/, the key user:7 in memory database 8 caches /users/7 from
+        /// the key-value store. Must match on all members
         bind: Bindings = str::parse, shared("cache.bind", "cache-bind", "").named("DB/CACHE=KEY,...");
     }
     check = check;

@@ -166,7 +166,7 @@ pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         NoMemory => format!("OOM command not allowed when {refusal}"),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
-        Refusal::TooLarge { .. } => format!("LIMIT {refusal}; raise --cache-request-bytes-max"),
+        Refusal::TooLarge { .. } => format!("LIMIT {refusal}; raise --cache-request-size-max"),
         other => format!("REJECTED {other}"),
     })
 }

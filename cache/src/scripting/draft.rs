@@ -314,7 +314,7 @@ impl Draft {
 
         let speculation_bytes_max = SPECULATION_BYTES_PER_BYTE * limit.0 as u64;
         if self.speculation_bytes - earlier_speculation_bytes > speculation_bytes_max {
-            let advice = "nothing was changed; raise --cache-request-bytes-max";
+            let advice = "nothing was changed; raise --cache-request-size-max";
             return Err(format!(
                 "LIMIT the script's changes need over {speculation_bytes_max} bytes of memory, and {advice}"
             )

@@ -42,7 +42,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     Ok(html! {
         (missing_members(&unreachable))
         @if shown.is_empty() {
-            p.dim { "No such request has been slow since the members started. The limit is " code { "--slow-request-ms" } "." }
+            p.dim { "No such request has been slow since the members started. The limit is " code { "--slow-request-threshold" } "." }
         } @else {
             dl.legend { @for stage in &STAGES { div { dt { span class={ "dot " (stage.name) } {} (stage.name) } dd { (stage.advice) } } } }
         }

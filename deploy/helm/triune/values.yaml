@@ -63,7 +63,7 @@ bucket:
 # The archive, from which any second can be restored.
 archive:
   url: ""
-  keep: 7d
+  retention: 7d
   recipient: ""           # public age keys for which it is encrypted
   identitySecret: ""      # with the secret age key as `identity`, for a restore or a standby
 

@@ -42,6 +42,7 @@ async fn compact(member_client: &MemberClient, revision: i64) -> bool {
             true
         }
         Err(error) => {
+            // A client that compacts more often, such as kube-apiserver, is always ahead.
             let done = matches!(error.refusal.as_own(), Some(KvError::Compacted { .. }));
             if !done {
                 tracing::warn!(revision, reason = %error.refusal, "auto-compaction failed; it will be retried");

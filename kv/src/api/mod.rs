@@ -102,10 +102,12 @@ pub fn add_store(
     let read_ahead_bytes = host.settings().memory.buffer_bytes(Limits::default().read_ahead_bytes);
     // The pairs are held twice while they are encoded. This much fits above the level of a shortage of memory.
     let deleted_pairs_bytes_max = host.settings().memory.0 / 8;
+    // As in etcd, a lease lasts at least 1.5 election timeouts, so that it survives a failover.
+    let failover_s = (host.settings().consensus.election_timeout.as_secs_f64() * 1.5).ceil() as i64;
     Ok(host.add_store(Limits {
         txn_ops_max: settings.txn_ops_max,
-        lease_ttl_s_min: settings.lease_ttl_s_min.into(),
-        progress_every: Nanos::from_secs(settings.watch_progress_s.into()),
+        lease_ttl_s_min: failover_s.max(Limits::default().lease_ttl_s_min),
+        progress_every: settings.watch_progress_interval.into(),
         followed,
         cache_bytes_max,
         read_ahead_bytes,

@@ -328,7 +328,7 @@ impl Engine for KvStore {
 
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.store.approx_bytes();
-        status.usage.record(limits::WORK.setting, self.peak_work.get() as u64, self.work_max as u64);
+        status.usage.record(limits::WORK.name, self.peak_work.get() as u64, self.work_max as u64);
         *status.reports.entry() = Report {
             keys: self.store.keys_len() as u64,
             watchers: self.watches.hub.watch_counts().0 as u64,

@@ -33,7 +33,7 @@ impl Gauges {
 
     /// Registers `used`, which is called every few seconds. It must be quick, and must not own the `MemberClient`.
     pub fn measure(&self, limit: Limit, used: impl Fn() -> u64 + Send + 'static) {
-        self.measure_other(limit.setting, self.values.get(limit), used);
+        self.measure_other(limit.name, self.values.get(limit), used);
     }
 
     /// Like [`Self::measure`], for a limit that is not declared with `limits!`.

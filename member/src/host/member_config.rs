@@ -40,9 +40,9 @@ pub(super) fn member_config(
     let consensus = &settings.consensus;
     let defaults = Config::new(FIRST_GROUP, node, boot);
     let replica = Config {
-        heartbeat: Nanos::from_millis(consensus.heartbeat_ms.into()),
-        election_min: Nanos::from_millis(consensus.election_ms_min.into()),
-        election_max: Nanos::from_millis(consensus.election_ms_max.into()),
+        heartbeat: Nanos::from(consensus.heartbeat_interval),
+        election_min: Nanos::from(consensus.election_timeout),
+        election_max: Nanos::from(2 * consensus.election_timeout),
         priority: consensus.priority,
         keep_entries: consensus.snapshot_entries,
         keep_bytes: data_dir::log_share(&*host.disk, settings).keep_bytes,
@@ -60,7 +60,7 @@ pub(super) fn member_config(
     // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let usual = MemberLimits::default();
-    let log_keep = Nanos::from_secs(consensus.log_keep_s.into());
+    let log_keep = Nanos::from(consensus.log_retention);
     let flush_bytes = settings.memory.buffer_bytes(usual.flush_bytes);
     let deferred_flush_bytes = settings.memory.buffer_bytes(usual.deferred_flush_bytes);
     // 0 means that the log has no limit on its size.
@@ -78,8 +78,8 @@ pub(super) fn member_config(
         // The log cannot drop an entry before its flush. So a deferred one keeps within the log's limits on time and size.
         deferred_flush_every: usual.deferred_flush_every.min(log_keep).max(usual.flush_every),
         deferred_flush_bytes: deferred_flush_bytes.min((log_bytes_max / 8) as usize).max(flush_bytes),
-        member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
-        replace_after: Nanos::from_secs(consensus.replace_after_s.into()),
+        member_stable_for: Nanos::from(consensus.stabilization_time),
+        replace_after: Nanos::from(consensus.replace_after),
         archive: host.archive.as_ref().map(ArchiveSettings::mode).unwrap_or_default(),
         shared: settings.limits.clone(),
         ..usual

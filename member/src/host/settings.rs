@@ -14,7 +14,10 @@ use crate::cut::ArchiveMode;
 use crate::limits::LimitValues;
 use crate::memory::MemoryBudget;
 use crate::protocols::Protocols;
-use crate::settings::{Invalid, Parsed, boolean, local, number, positive, shared, size};
+use crate::settings::{
+    Invalid, Parsed, boolean, duration, duration_from_1s, local, optional_duration, positive, positive_duration,
+    shared, size,
+};
 
 /// The settings of one member. Start with [`Settings::new`], and change fields as needed.
 #[derive(Clone, Debug)]
@@ -86,7 +89,7 @@ pub struct ArchiveSettings {
     /// The bucket. The cluster writes into a folder of its own.
     pub store: Arc<dyn ObjectStore>,
     /// How far back a restore can go. Older objects are deleted.
-    pub keep: Duration,
+    pub retention: Duration,
     /// Writes are refused while the archive is further behind. Zero means never.
     pub lag_max: Duration,
     /// Encrypts the entries and the bases.
@@ -101,81 +104,85 @@ impl ArchiveSettings {
 
 impl std::fmt::Debug for ArchiveSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ArchiveSettings").field("keep", &self.keep).finish_non_exhaustive()
+        f.debug_struct("ArchiveSettings").field("retention", &self.retention).finish_non_exhaustive()
     }
 }
 
 crate::settings! {
     /// The settings of the data directory.
     pub struct StorageSettings: Default {
-        /// real, or a fault for testing: lossy loses unsynced data on kill -9, fail-sync=N fails the Nth sync,
-        /// slow delays each sync by the number in the file sync-delay-ms of the data directory
+        /// Disk fault injection for testing: real injects none, lossy drops unsynced data on kill -9, fail-sync=N fails
+        /// the Nth fsync, and slow delays each fsync by the number in the data directory's file sync-delay-ms
         disk: DiskMode = disk_mode, local("storage.disk", "disk", "real").named("DISK");
-        /// Size of a log segment; one extra segment is reserved for when the disk is full
-        segment_bytes: u64 = segment_size, local("storage.segment_bytes", "storage-segment-bytes", "8MiB");
-        /// Bypass the page cache for small writes of the log, and for large writes and reads of records
+        /// WAL segment size; one extra segment is reserved for when the disk is full
+        segment_bytes: u64 = segment_size, local("storage.segment_size", "storage-segment-size", "8MiB").named("SIZE");
+        /// Use direct I/O for small WAL writes, and for large reads and writes of records
         direct_io: bool = boolean, local("storage.direct_io", "storage-direct-io", "true");
-        /// Time within which deleted data leaves the state files and the queue's files, which are rewritten for that
-        purge_interval_s: u32 = positive, local("storage.purge_interval_s", "storage-purge-interval-s", "86400");
-        /// Time between background checks of the state files and the queue's files for corruption; 0 for none
-        scrub_interval_ms: u64 = number, local("storage.scrub_interval_ms", "storage-scrub-interval-ms", "86400000");
-    }
-}
-
-impl StorageSettings {
-    /// The time from the start of one pass of the scrub to the next, or `None` if it is turned off.
-    pub fn scrub_interval(&self) -> Option<Duration> {
-        (self.scrub_interval_ms > 0).then(|| Duration::from_millis(self.scrub_interval_ms))
+        /// Maximum interval between purges, which rewrite state files and queue segments to erase deleted data
+        purge_interval: Duration = duration_from_1s,
+            local("storage.purge_interval", "storage-purge-interval", "1d").named("DURATION");
+        /// Interval between scrubs, which check state files and queue segments for corruption; 0 disables them
+        scrub_interval: Option<Duration> = optional_duration,
+            local("storage.scrub_interval", "storage-scrub-interval", "1d").named("DURATION");
     }
 }
 
 crate::settings! {
     /// The settings of each group's replica. [`triune_consensus::Config`] explains them.
     pub struct ConsensusSettings: Default {
-        /// Replication protocol: raft, paxos or zab; fixed when the cluster is created. Single groups can differ, as in
-        /// raft,3=zab
+        /// Consensus protocol: raft, paxos or zab; fixed at bootstrap. Accepts per-group overrides, as in raft,3=zab
         protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
-        /// How the leader confirms linearizable reads: read-index (a round of heartbeats) or lease (its clock; see
-        /// --consensus-drift-ppm)
+        /// Linearizable read mode: read-index (a heartbeat round) or lease (a leader lease; see
+        /// --consensus-clock-drift-max)
         read: ReadMode = read_mode, local("consensus.read", "consensus-read", "read-index").named("MODE");
-        /// Maximum clock drift that lease reads tolerate, in parts per million (10000 is 1%)
-        drift_ppm: u32 = drift, local("consensus.drift_ppm", "consensus-drift-ppm", "10000").named("PPM");
+        /// Maximum clock drift rate that leader leases tolerate
+        drift_ppm: u32 = drift, local("consensus.clock_drift_max", "consensus-clock-drift-max", "1%").named("PERCENT");
         /// Interval between heartbeats
-        heartbeat_ms: u32 = positive, shared("consensus.heartbeat_ms", "consensus-heartbeat-ms", "100");
-        /// Lower bound of the random election timeout
-        election_ms_min: u32 = positive, shared("consensus.election_ms_min", "consensus-election-ms-min", "1000");
-        /// Upper bound of the random election timeout
-        election_ms_max: u32 = positive, shared("consensus.election_ms_max", "consensus-election-ms-max", "2000");
+        heartbeat_interval: Duration = positive_duration,
+            shared("consensus.heartbeat_interval", "consensus-heartbeat-interval", "100ms").named("DURATION");
+        /// Election timeout; each timeout is randomized between this value and twice this value
+        election_timeout: Duration = positive_duration,
+            shared("consensus.election_timeout", "consensus-election-timeout", "1s").named("DURATION");
         /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Leaders of
-        /// groups other than 0 are still spread evenly
+        /// groups other than 0 are still balanced
         priority: u8 = |text| text.parse().or(Err("an integer from 0 to 255")),
             local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
-        /// Reject adding or removing a member until a quorum has been connected for this long; etcd uses 5
-        member_stable_s: u32 = number, shared("consensus.member_stable_s", "consensus-member-stable-s", "0");
-        /// Replace a voter that has not answered for this long; in global groups, which need no copy, after at most 30
-        /// seconds; 0 means never
-        replace_after_s: u32 = number, shared("consensus.replace_after_s", "consensus-replace-after-s", "300");
-        /// Number of log entries kept for lagging members; a member further behind receives a snapshot
+        /// Reject membership changes until a quorum has been connected for this long; etcd uses 5s
+        stabilization_time: Duration = duration,
+            shared("consensus.stabilization_time", "consensus-stabilization-time", "0").named("DURATION");
+        /// Replace a voter that has been unreachable for this long, or for at most 30s in global groups; 0 disables
+        /// replacement
+        replace_after: Duration = replace_after,
+            shared("consensus.replace_after", "consensus-replace-after", "5m").named("DURATION");
+        /// Number of log entries retained for lagging followers; a follower further behind receives a snapshot
         snapshot_entries: u64 = positive, local("consensus.snapshot_entries", "consensus-snapshot-entries", "10000");
-        /// Maximum size of the log kept for lagging members, capped at an eighth of the disk; 0 means no limit
-        log_bytes_max: u64 = size, local("consensus.log_bytes_max", "consensus-log-bytes-max", "512MiB");
-        /// Time for which the log is kept for lagging members; an entry leaves the disk within three times as long
-        log_keep_s: u32 = positive, local("consensus.log_keep_s", "consensus-log-keep-s", "300");
-        /// Snapshot data sent per second, to all members together; doubles for each repeated snapshot; 0 means no limit
+        /// Maximum size of the log retained for lagging followers, capped at an eighth of the disk; 0 means no limit
+        log_bytes_max: u64 = size,
+            local("consensus.log_retention_size", "consensus-log-retention-size", "512MiB").named("SIZE");
+        /// How long the log is retained for lagging followers; an entry is deleted within three times this period
+        log_retention: Duration = duration_from_1s,
+            local("consensus.log_retention", "consensus-log-retention", "5m").named("DURATION");
+        /// Total snapshot transfer rate per second; doubles each time a follower needs another snapshot; 0 means no
+        /// limit
         snapshot_bytes_per_s: u64 = size,
-            local("consensus.snapshot_bytes_per_s", "consensus-snapshot-bytes-per-s", "64MiB");
+            local("consensus.snapshot_rate", "consensus-snapshot-rate", "64MiB").named("SIZE");
     }
     check = check_timeouts;
 }
 
 fn check_timeouts(settings: &ConsensusSettings) -> Result<(), Invalid> {
-    if u64::from(settings.election_ms_min) <= 2 * u64::from(settings.heartbeat_ms) {
-        return Err(Invalid { path: "consensus.election_ms_min", expected: "more than twice consensus.heartbeat_ms" });
+    let path = "consensus.election_timeout";
+    if settings.election_timeout <= 2 * settings.heartbeat_interval {
+        return Err(Invalid { path, expected: "more than twice consensus.heartbeat_interval" });
     }
-    if settings.election_ms_max <= settings.election_ms_min {
-        return Err(Invalid { path: "consensus.election_ms_max", expected: "more than consensus.election_ms_min" });
+    if settings.election_timeout > Duration::from_secs(3_600) {
+        return Err(Invalid { path, expected: "at most 1h" });
     }
     Ok(())
+}
+
+fn replace_after(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?).filter(|time| time.is_zero() || time.as_secs() >= 1).ok_or("0, or a duration of at least 1s")
 }
 
 fn read_mode(text: &str) -> Parsed<ReadMode> {
@@ -186,9 +193,12 @@ fn read_mode(text: &str) -> Parsed<ReadMode> {
     }
 }
 
-/// Parses a drift of at most 40%. Two clocks can drift in opposite directions, so at 50% no lease would be left.
+/// Parses a percentage into parts per million. Two clocks can drift in opposite directions, so at 50% no
+/// lease would be left.
 fn drift(text: &str) -> Parsed<u32> {
-    text.parse().ok().filter(|ppm| *ppm <= 400_000).ok_or("an integer from 0 to 400000")
+    let percent = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+    let percent = percent.filter(|percent| (0.0..=40.0).contains(percent)).ok_or("a percentage from 0% to 40%")?;
+    Ok((percent * 10_000.0).round() as u32)
 }
 
 fn segment_size(text: &str) -> Parsed<u64> {
@@ -217,6 +227,15 @@ fn disk_mode(text: &str) -> Parsed<DiskMode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clock_drift_is_a_percentage() {
+        assert_eq!(drift("1%"), Ok(10_000));
+        assert_eq!(drift("0.05%"), Ok(500));
+        for text in ["1", "41%", "-1%", "NaN%"] {
+            assert_eq!(drift(text), Err("a percentage from 0% to 40%"), "{text}");
+        }
+    }
 
     #[test]
     fn disk_faults_can_be_combined() {

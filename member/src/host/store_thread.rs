@@ -128,7 +128,7 @@ impl StoreThread {
         corrupt: watch::Sender<Option<GroupId>>,
     ) -> anyhow::Result<Self> {
         let name = &settings.name;
-        let purge_interval = Duration::from_secs(settings.storage.purge_interval_s.into());
+        let purge_interval = settings.storage.purge_interval;
         metrics.store_bytes.store(files.first_rows.inner().bytes()?, Ordering::Relaxed);
         files.remove_successor_file()?;
         let (jobs, inbox) = channel();
@@ -139,7 +139,7 @@ impl StoreThread {
         let answers = Arc::clone(&port);
         let send = move || snapshots.run(&snapshot_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
-            scrub: Scrub::new(settings.storage.scrub_interval(), corrupt),
+            scrub: Scrub::new(settings.storage.scrub_interval, corrupt),
             purger: Purger::new(&*files.disk, purge_interval, wall_ms()),
             files,
             snapshot_jobs: snapshot_jobs.clone(),

@@ -144,7 +144,7 @@ impl Engine for UserStore {
 
     fn report(&self, status: &mut Status) {
         let [users, roles] = self.accounts.counts();
-        status.usage.record(limits::AUTH_RECORDS.setting, users.max(roles) as u64, self.records_max as u64);
+        status.usage.record(limits::AUTH_RECORDS.name, users.max(roles) as u64, self.records_max as u64);
     }
 }
 

@@ -167,19 +167,24 @@ impl KafkaApi {
         let factor = self.capacity().default_factor();
         let fixed = "it is fixed";
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
-        let delay_ms = own.initial_rebalance_delay_ms;
-        let timeout_ms = own.transaction_timeout_ms_max;
+        let delay_ms = own.initial_rebalance_delay.as_millis();
+        let timeout_ms = own.transaction_timeout_max.as_millis();
         // `max` looks up this member's setting of a limit.
         let connections = self.member_client.gauges().max(limits::CONNECTIONS);
         [
             ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),
-            ("broker.rack", Type::String, own.rack.clone(), "use --mq-rack"),
+            ("broker.rack", Type::String, own.zone.clone(), "use --zone"),
             ("default.replication.factor", Int, text(factor), "the cluster places the records itself"),
             ("delete.topic.enable", Boolean, text(true), fixed),
-            ("group.initial.rebalance.delay.ms", Int, text(delay_ms), "use --mq-initial-rebalance-delay-ms"),
+            ("group.initial.rebalance.delay.ms", Int, text(delay_ms), "use --mq-initial-rebalance-delay"),
             ("log.dirs", List, text(layout::MQ), "use --data-dir"),
-            ("log.retention.check.interval.ms", Long, text(own.cleanup_interval_ms), "use --mq-cleanup-interval-ms"),
+            (
+                "log.retention.check.interval.ms",
+                Long,
+                text(own.cleanup_interval.as_millis()),
+                "use --mq-cleanup-interval",
+            ),
             ("log.retention.hours", Int, text(retention_hours), "set log.retention.ms for all brokers"),
             ("max.connections", Int, text(connections), "use --kafka-connections-max"),
             ("node.id", Int, text(broker), fixed),
@@ -187,7 +192,7 @@ impl KafkaApi {
             ("offsets.retention.minutes", Int, text(7 * 24 * 60), fixed),
             ("producer.id.expiration.ms", Int, text(24 * 3_600_000), fixed),
             ("remote.log.storage.system.enable", Boolean, text(own.bucket.is_some()), "use --mq-bucket"),
-            ("transaction.max.timeout.ms", Int, text(timeout_ms), "use --mq-transaction-timeout-ms-max"),
+            ("transaction.max.timeout.ms", Int, text(timeout_ms), "use --mq-transaction-timeout-max"),
         ]
         .map(|(name, kind, value, advice)| Flag { name, kind, value, advice })
     }

@@ -309,7 +309,7 @@ impl KafkaApi {
             if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()? };
         let host = addr.host().trim_matches(['[', ']']).into();
         let port = addr.port().into();
-        let rack = if is_own { self.settings.rack.clone() } else { member.zone().map(str::to_owned) };
+        let rack = if is_own { self.settings.zone.clone() } else { member.zone().map(str::to_owned) };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }
 }

@@ -51,7 +51,7 @@ impl KafkaApi {
             client_host: format!("/{address}"),
             // From version 4 on, a new consumer first gets its id, and then joins again with it (KIP-394).
             two_steps: header.version >= 4,
-            initial_delay_ms: self.settings.initial_rebalance_delay_ms.into(),
+            initial_delay_ms: self.settings.initial_rebalance_delay.as_millis() as i32,
             can_skip_assignment: header.version >= 9,
         };
         match self.change_consumer_group(rights, Op::Join(join)).await {

@@ -211,7 +211,7 @@ impl KafkaApi {
     /// Returns a replica in the consumer's rack for each partition, or nothing if this member is in it (KIP-392).
     async fn nearer_brokers(&self, request: &FetchRequest) -> Vec<Option<i32>> {
         let rack = request.rack_id.as_str();
-        if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
+        if rack.is_empty() || self.settings.zone.as_deref() == Some(rack) {
             return Vec::new();
         }
         let names = request.topics.iter().map(|topic| lookup_name(&topic.topic).to_owned()).collect();

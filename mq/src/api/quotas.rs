@@ -173,7 +173,7 @@ fn invalid(message: &str) -> Rejection {
 fn too_many() -> Rejection {
     Rejection::new(
         ErrorCode::POLICY_VIOLATION,
-        "there are too many quotas; remove some or raise --mq-client-quotas-max",
+        "there are too many quotas; remove some or raise the limit mq.client_quotas_max",
     )
 }
 

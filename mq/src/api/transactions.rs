@@ -41,7 +41,7 @@ impl KafkaApi {
             request;
         // A timeout above the limit is not refused here. It becomes 0, which the coordinator refuses, so that a missing
         // right is reported first.
-        let is_allowed = timeout_ms.unsigned_abs() <= self.settings.transaction_timeout_ms_max;
+        let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.settings.transaction_timeout_max.as_millis();
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
         let answer = self.change_transaction(rights, op).await;

@@ -540,7 +540,7 @@ impl Engine for MqStore {
         let mut used =
             SharedLimits::used(&self.queue, &self.consumer_groups.coordinator, &self.transactions.coordinator);
         for ((limit, used), (_, max)) in with_limit_rows(&mut used).into_iter().zip(with_limit_rows(&mut limits)) {
-            status.usage.record(limit.setting, *used as u64, *max as u64);
+            status.usage.record(limit.name, *used as u64, *max as u64);
         }
     }
 

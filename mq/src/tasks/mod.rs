@@ -20,7 +20,6 @@ pub(crate) mod task;
 pub(crate) mod tier;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use triune_member::Handle;
 use triune_member::host::Host;
@@ -57,7 +56,7 @@ impl Tasks {
 pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Tasks) {
     host.free_bytes_min = settings.disk_free_bytes_min;
     let memory = host.settings().memory;
-    let interval = Duration::from_millis(settings.cleanup_interval_ms.into());
+    let interval = settings.cleanup_interval;
     let bucket = Client::new(settings.bucket.as_ref());
 
     let shell = Shell {
@@ -69,14 +68,14 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
     // The member would refuse their entries, but tiering and the probe change the bucket without asking it.
     if !host.is_read_only {
         host.spawn(shell.clone().run_cleaner(interval));
-        host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay_ms));
+        host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay.as_millis() as u64));
         if settings.bucket.is_some() {
             host.spawn(shell.clone().run_bucket_probe(interval));
         }
         host.spawn(shell.run_schedulers());
     }
 
-    if let Some(rack) = &settings.rack {
+    if let Some(rack) = &settings.zone {
         host.client_addrs.set(ClientAddrs::ZONE, rack.clone());
     }
     let limits = settings.limits();
@@ -86,6 +85,6 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         bucket: Some(Arc::new(bucket.clone())),
         ..limits
     });
-    let scrub_interval = host.settings().storage.scrub_interval();
+    let scrub_interval = host.settings().storage.scrub_interval;
     (queue, Tasks { repair: Repair::start(host, scrub_interval), bucket })
 }

@@ -67,7 +67,7 @@ codes! {
     47 INVALID_PRODUCER_EPOCH "the producer has used a newer epoch";
     48 INVALID_TXN_STATE "the request does not fit the state of the producer's transaction";
     49 INVALID_PRODUCER_ID_MAPPING "the producer id does not belong to this transactional id";
-    50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and --mq-transaction-timeout-ms-max";
+    50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and --mq-transaction-timeout-max";
     53 TRANSACTIONAL_ID_AUTHORIZATION_FAILED "the user lacks the right to this transactional id";
     54 SECURITY_DISABLED "authentication is off, so no ACL would apply";
     55 OPERATION_NOT_ATTEMPTED "another part of the request has failed";

@@ -110,7 +110,7 @@ struct HttpPort {
 impl HttpPort {
     fn of(target: &Target, endpoint: &str) -> anyhow::Result<Self> {
         let dialer = Dialer::new(endpoint, target.credentials().tls()?)?.for_http1();
-        Ok(Self { addr: dialer.addr.clone(), dialer, timeout: Duration::from_secs(target.timeout().max(1)) })
+        Ok(Self { addr: dialer.addr.clone(), dialer, timeout: target.timeout() })
     }
 
     /// Returns this port if it is an admin port, and otherwise the admin port of the same member.

@@ -22,6 +22,7 @@ use triune_kv::pb::etcdserverpb::AuthenticateRequest;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_listener::{Dialer, handshake_failed};
 use triune_member::api::AuthError;
+use triune_member::settings::positive_duration;
 use triune_transport::tcp::Stream;
 
 use super::credentials::Credentials;
@@ -50,15 +51,20 @@ pub(super) struct Target {
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
-    /// Seconds to wait for each response
-    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
-    timeout: u64,
+    /// Timeout of each request
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
+    timeout: Duration,
     #[command(flatten)]
     credentials: Credentials,
 }
 
+/// Parses the value of a `--timeout` flag.
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    positive_duration(text).map_err(|expected| format!("expected {expected}"))
+}
+
 impl Target {
-    pub(super) const fn new(endpoints: Vec<String>, timeout: u64, credentials: Credentials) -> Self {
+    pub(super) const fn new(endpoints: Vec<String>, timeout: Duration, credentials: Credentials) -> Self {
         Self { endpoints, timeout, credentials }
     }
 
@@ -70,19 +76,19 @@ impl Target {
         &self.credentials
     }
 
-    /// Returns how long to wait for each response, in seconds.
-    pub(super) const fn timeout(&self) -> u64 {
+    /// Returns how long to wait for each response.
+    pub(super) const fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    pub(super) fn with_timeout(&self, timeout: u64) -> Self {
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
     /// Connects to one endpoint, and logs in.
     pub(super) async fn connect(&self, endpoint: &str) -> anyhow::Result<Channel> {
         let dialer = Dialer::new(endpoint, self.credentials.tls()?)?;
-        let timeout = Duration::from_secs(self.timeout.max(1));
+        let timeout = self.timeout;
         let invalid = || format!("{endpoint} is not a valid host:port");
         // The dialer does the TLS. With `https` here, tonic would want to do it too, so only the requests get that scheme.
         let built = Endpoint::from_shared(format!("http://{}", dialer.addr)).with_context(invalid)?;

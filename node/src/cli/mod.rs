@@ -320,7 +320,7 @@ mod tests {
             panic!("start parses")
         };
         let error = settings.layers().expect_err("refused").to_string();
-        assert_eq!(error, "--mq-scrub-interval-ms (flag) no longer exists; use --storage-scrub-interval-ms");
+        assert_eq!(error, "--mq-scrub-interval-ms (flag) no longer exists; use --storage-scrub-interval");
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Finds a member's Kafka or Redis port through its etcd port, so that one address serves all commands.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use triune_kv::api::PORT_HEADER;
@@ -26,7 +28,7 @@ impl Endpoints {
         if self.endpoints.is_empty() {
             return Ok(None);
         }
-        let target = Target::new(self.endpoints.clone(), TIMEOUT_S, credentials.clone());
+        let target = Target::new(self.endpoints.clone(), TIMEOUT, credentials.clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut failures = Vec::new();
         for endpoint in &self.endpoints {
@@ -58,4 +60,4 @@ async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<
 }
 
 /// A login waits for an election to end.
-const TIMEOUT_S: u64 = 15;
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -160,7 +160,7 @@ fn with_database(name: &str, database: Option<u8>) -> String {
 }
 
 const STAGES: &str = "\
-A request is slow from --slow-request-ms of its member on. Its time in ms is divided into:
+A request is slow from --slow-request-threshold of its member on. Its time in ms is divided into:
   WAIT       for a leader, a login, a locked key, the owner of a memory database, or a processor
   REPLICATE  for the network, and for the disks of the other members
   SYNC       for the disk of this member

@@ -71,7 +71,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
             // A switch takes a value only after `=`, so that it cannot swallow the next argument.
             command = command.arg(if key.default == "false" {
                 arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(value_name(key))
-            } else if key.flag == "source" {
+            } else if matches!(key.flag, "source" | "limit-override") {
                 arg.action(ArgAction::Append).value_name(value_name(key))
             } else {
                 arg.action(ArgAction::Set).value_name(value_name(key))

@@ -37,9 +37,9 @@ pub(super) struct NewMember {
     /// Its address for the admin API, the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
-    /// Its rack or zone. The voters of a data group are in different ones
+    /// Its availability zone or rack. Voters are spread across zones
     #[arg(long, value_name = "NAME")]
-    pub(super) mq_rack: Option<String>,
+    pub(super) zone: Option<String>,
 }
 
 /// Displays as one line for a POSIX shell.
@@ -60,8 +60,8 @@ impl StartCommand {
             vec![("name".to_owned(), new.name.clone()), ("data-dir".to_owned(), format!("./triune-data/{}", new.name))];
         flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
         flags.push(("join".to_owned(), join.join(",")));
-        if let Some(zone) = &new.mq_rack {
-            flags.push(("mq-rack".to_owned(), zone.clone()));
+        if let Some(zone) = &new.zone {
+            flags.push(("zone".to_owned(), zone.clone()));
         }
         for (path, value) in settings.iter().filter_map(|setting| setting.split_once('=')) {
             if let Some(key) = keys::find(path).filter(|key| key.is_shared) {
@@ -185,7 +185,7 @@ mod tests {
             redis_cluster_addr: None,
             kafka_addr: None,
             admin_addr: None,
-            mq_rack: None,
+            zone: None,
         };
         let existing = Member {
             name: "m1".into(),
@@ -247,9 +247,9 @@ mod tests {
 
     #[test]
     fn values_are_quoted_and_only_shared_settings_are_copied() {
-        let line = command("[2001:db8::2]:2380", "h:1", &["etcd.quota_bytes=8 GiB", "storage.disk=lossy"]);
+        let line = command("[2001:db8::2]:2380", "h:1", &["etcd.quota=8 GiB", "storage.disk=lossy"]);
         assert!(line.contains("--peer-addr '[2001:db8::2]:2380'"), "{line}");
-        assert!(line.ends_with("--etcd-quota-bytes '8 GiB' --insecure"), "{line}");
+        assert!(line.ends_with("--etcd-quota '8 GiB' --insecure"), "{line}");
         assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 }

@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use triune_member::archive::Archive;
 use triune_member::settings;
-use triune_member::settings::{Invalid, Parsed, local, shared};
+use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, local, shared};
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 use triune_transport::ClusterId;
 
 use super::sections::file;
-use super::sources::duration;
 use crate::encryption::Recipients;
 
 settings! {
     /// The section `archive`.
     pub struct ArchiveSection {
-        /// Put the log into this bucket each second, so that any second can be restored: s3://BUCKET[/PREFIX], or the
-        /// absolute path of a shared folder [dev: the folder archive under --data-dir]
+        /// Archive the log continuously for point-in-time recovery. Takes s3://BUCKET[/PREFIX] or the absolute path of
+        /// a shared directory [default: none; dev: <data-dir>/archive]
         url: Option<BucketUrl> = optional, shared("archive.url", "archive", "").named("URL");
-        /// How far back the archive can be restored; in s, m, h or d [default: 7d; dev: 1h]
-        keep: Duration = positive_duration, shared("archive.keep", "archive-keep", "").named("DURATION");
-        /// Reject writes while the archive is further behind, which bounds what a promotion loses; 0 means never
+        /// Point-in-time recovery window [default: 7d; dev: 1h]
+        retention: Duration = duration_from_1s, shared("archive.retention", "archive-retention", "").named("DURATION");
+        /// Reject writes while the archive lag exceeds this, which bounds the data loss of a failover; 0 disables the
+        /// check
         lag_max: Duration = lag, shared("archive.lag_max", "archive-lag-max", "0").named("DURATION");
-        /// Comma-separated public age keys for which the archive is encrypted
+        /// Comma-separated age public keys to encrypt the archive to
         recipients: Recipients = Recipients::parse, shared("archive.recipients", "archive-recipient", "").named("KEYS");
     }
     check = ArchiveSection::check;
@@ -35,9 +35,9 @@ settings! {
 settings! {
     /// The section `standby`.
     pub struct StandbySection {
-        /// Follow the archive of another cluster, and start only after `triune promote`. Used only until then
+        /// Run as a standby that replays another cluster's archive until `triune promote`. Ignored after promotion
         url: Option<ArchiveUrl> = optional, local("standby.url", "standby", "").named("URL").per_member();
-        /// File with the secret age key of the archive that --standby follows
+        /// File with the age private key that decrypts the archive of --standby
         identity: Option<PathBuf> = file, local("standby.identity", "standby-identity", "").named("FILE").per_member();
     }
 }
@@ -90,10 +90,6 @@ impl fmt::Display for ArchiveUrl {
 
 fn optional<T: FromStr<Err = &'static str>>(text: &str) -> Parsed<Option<T>> {
     if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
-}
-
-fn positive_duration(text: &str) -> Parsed<Duration> {
-    Some(duration(text)?).filter(|keep| !keep.is_zero()).ok_or("a duration above 0, such as 12h or 7d")
 }
 
 /// A cut is taken each second, and an election takes up to two. A lower limit would reject writes in a healthy cluster.

@@ -22,6 +22,12 @@ pub(crate) enum ConfigError {
     /// Use the new setting.
     #[error("{key} ({origin}) no longer exists; use {replacement}")]
     Replaced { key: String, origin: Origin, replacement: String },
+    /// Remove the setting, or override the limit.
+    #[error(
+        "{key} ({origin}) no longer exists, and the limit is set automatically; remove it, or use \
+         --limit-override {limit}=VALUE"
+    )]
+    InternalLimit { key: String, origin: Origin, limit: &'static str },
     /// Remove the setting.
     #[error("{key} ({origin}) no longer exists and has no replacement; remove it")]
     Removed { key: String, origin: Origin },

@@ -36,7 +36,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         Tls::KEYS,
         Auth::KEYS,
         Oidc::KEYS,
-        &Vec::from_iter(stores::limits().map(|limit| limit.key())),
+        &Vec::from_iter(stores::limits().filter_map(|limit| limit.key())),
     ];
     lists.concat()
 });
@@ -57,13 +57,10 @@ pub(super) fn variable_of_flag(flag: &str) -> String {
 
 /// What `--help` calls the value of a key.
 pub(crate) fn value_name(key: &Key) -> &'static str {
-    match key.name() {
-        _ if !key.value_name.is_empty() => key.value_name,
-        _ if matches!(key.default, "true" | "false") => "BOOL",
-        name if name.contains("bytes") => "SIZE",
-        name if name.contains("_ms") => "MS",
-        name if name.split('_').any(|word| word == "s") => "SECONDS",
-        _ => "COUNT",
+    match (key.value_name, key.default) {
+        ("", "true" | "false") => "BOOL",
+        ("", _) => "COUNT",
+        (name, _) => name,
     }
 }
 
@@ -73,7 +70,7 @@ pub(crate) fn heading(key: &Key) -> &'static str {
         Some("etcd") => "Key-value store",
         Some("redis" | "cache") => "Cache",
         Some("kafka" | "mq") => "Queue",
-        Some("txn" | "source") => "One commit",
+        Some("source") => "SQL sources",
         Some("archive" | "standby") => "Archive and standby",
         Some("storage" | "consensus") => "Storage and replication",
         Some("tls" | "auth" | "oidc") => "Security",
@@ -108,16 +105,23 @@ mod tests {
         for (path, name) in [
             ("node.data_dir", "DIR"),
             ("etcd.addr", "HOST:PORT"),
-            ("etcd.request_bytes_max", "SIZE"),
-            ("etcd.lease_ttl_s_min", "SECONDS"),
-            ("etcd.watch_progress_s", "SECONDS"),
+            ("etcd.request_size_max", "SIZE"),
+            ("node.insecure", "BOOL"),
+            ("etcd.watch_progress_interval", "DURATION"),
             ("etcd.txn_ops_max", "COUNT"),
-            ("etcd.watch_streams_max", "COUNT"),
             ("etcd.connections_max", "COUNT"),
-            ("consensus.election_ms_min", "MS"),
+            ("consensus.election_timeout", "DURATION"),
             ("consensus.snapshot_entries", "COUNT"),
         ] {
             assert_eq!(find(path).map(value_name), Some(name), "{path}");
+        }
+    }
+
+    #[test]
+    fn no_name_contains_a_unit() {
+        for name in KEYS.iter().flat_map(|key| [key.path, key.flag]) {
+            let unit = name.split(['.', '_', '-']).find(|word| ["ms", "s", "seconds", "bytes", "ppm"].contains(word));
+            assert_eq!(unit, None, "{name}");
         }
     }
 

@@ -190,11 +190,11 @@ mod tests {
     #[test]
     fn an_obsolete_key_or_variable_names_its_replacement() {
         let error = refused("obsolete", "[mq]\nscrub_interval_ms = 0\n");
-        assert!(error.ends_with("use storage.scrub_interval_ms"), "{error}");
+        assert!(error.ends_with("use storage.scrub_interval"), "{error}");
 
         let variables = environment(&[("TRIUNE_MQ_SCRUB_INTERVAL_MS", "0")]);
         let error = Layers::read(None, variables, []).expect_err("refused").to_string();
-        assert!(error.ends_with("use TRIUNE_STORAGE_SCRUB_INTERVAL_MS"), "{error}");
+        assert!(error.ends_with("use TRIUNE_STORAGE_SCRUB_INTERVAL"), "{error}");
     }
 
     #[test]

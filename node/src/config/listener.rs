@@ -102,7 +102,7 @@ impl Listener {
     /// Returns the setting of the address to listen on.
     pub(super) fn addr_key(self) -> Key {
         let (path, flag, default, help) = match self {
-            Self::Peer => ("peer.addr", "peer-addr", "127.0.0.1:2380", "Address to listen on for other members"),
+            Self::Peer => ("peer.addr", "peer-addr", "127.0.0.1:2380", "Address to listen on for peer traffic"),
             Self::Etcd => ("etcd.addr", "etcd-addr", "127.0.0.1:2379", "Address to listen on for etcd clients"),
             Self::Redis => ("redis.addr", "redis-addr", "127.0.0.1:6379", "Address to listen on for Redis clients"),
             Self::RedisCluster => (
@@ -127,22 +127,20 @@ impl Listener {
     /// The admin port has no such setting: commands combine the host of their endpoint with its port number.
     pub(super) fn advertise_key(self) -> Option<Key> {
         let (path, flag, help) = match self {
-            Self::Peer => {
-                ("peer.advertise", "peer-advertise", "Address that other members connect to [default: --peer-addr]")
-            }
+            Self::Peer => ("peer.advertise", "peer-advertise", "Address to advertise to peers [default: --peer-addr]"),
             Self::Etcd => {
-                ("etcd.advertise", "etcd-advertise", "Address that etcd clients connect to [default: --etcd-addr]")
+                ("etcd.advertise", "etcd-advertise", "Address to advertise to etcd clients [default: --etcd-addr]")
             }
             Self::Redis => {
-                ("redis.advertise", "redis-advertise", "Address that Redis clients connect to [default: --redis-addr]")
+                ("redis.advertise", "redis-advertise", "Address to advertise to Redis clients [default: --redis-addr]")
             }
             Self::RedisCluster => (
                 "redis.cluster_advertise",
                 "redis-cluster-advertise",
-                "Address that Redis Cluster clients are redirected to [default: --redis-cluster-addr]",
+                "Address to advertise to Redis Cluster clients [default: --redis-cluster-addr]",
             ),
             Self::Kafka => {
-                ("kafka.advertise", "kafka-advertise", "Address that Kafka clients connect to [default: --kafka-addr]")
+                ("kafka.advertise", "kafka-advertise", "Address to advertise to Kafka clients [default: --kafka-addr]")
             }
             Self::Admin => return None,
         };

@@ -1,9 +1,10 @@
-//! The defaults that follow from the budget for memory, `node.memory_bytes`.
+//! The defaults and internal limits that are derived from the memory budget, `node.memory_budget`.
 //!
-//! Each of these settings has its full default from some budget on, and proportionally less below. They keep one store
+//! Each has its full value from some budget on, and proportionally less below. They keep one store
 //! or one kind of client from taking the whole budget. Together they exceed it, so the member also measures its memory.
 
 use triune_member::host::available_memory;
+use triune_member::limits::Limit;
 use triune_member::memory::{MemoryBudget, SETTING};
 use triune_member::settings::size;
 
@@ -15,24 +16,30 @@ pub(super) fn defaults(budget: Option<MemoryBudget>) -> Vec<(&'static str, Strin
     // In a smaller container the member still starts, and may be killed.
     let budget = budget.unwrap_or_else(|| MemoryBudget(available_memory().0.max(BUDGET_MIN.0)));
     let lowered = SCALED.iter().filter(|(_, full_at)| budget.0 < full_at.0).filter_map(|&(path, full_at)| {
-        let full = size(keys::find(path)?.default).ok()?;
-        Some((path, to_text(path, budget.scale(full, full_at))))
+        let key = keys::find(path)?;
+        let value = budget.scale(size(key.default).ok()?, full_at);
+        Some((path, if key.value_name == "SIZE" { whole_mib(value) } else { value.to_string() }))
     });
-    lowered.chain([(SETTING, to_text(SETTING, budget.0))]).collect()
+    lowered.chain([(SETTING, whole_mib(budget.0))]).collect()
 }
 
-/// Writes a count as it is, and a size in whole MiB if it has any.
-fn to_text(path: &str, value: u64) -> String {
-    if path.contains("bytes") && value >= 1 << 20 { format!("{}MiB", value >> 20) } else { value.to_string() }
+/// Returns the value of a limit that has no setting.
+pub(super) fn internal_limit(limit: &Limit, budget: MemoryBudget) -> u64 {
+    let scaled = SCALED.iter().find(|(name, _)| *name == limit.name);
+    scaled.map_or(limit.default, |&(_, full_at)| budget.scale(limit.default, full_at))
 }
 
-/// Each setting, with the budget from which it has its full default.
+fn whole_mib(bytes: u64) -> String {
+    format!("{}MiB", bytes >> 20)
+}
+
+/// Each setting or internal limit, with the budget from which it has its full value.
 const SCALED: &[(&str, MemoryBudget)] = &[
     // Small keys take almost three times as much memory as they count for the quota.
-    ("etcd.quota_bytes", MemoryBudget(16 << 30)),
+    ("etcd.quota", MemoryBudget(16 << 30)),
     // These two bound the size of a single write, so they shrink last.
     ("node.waiting_bytes_max", MemoryBudget(2 << 30)),
-    ("cache.request_bytes_max", MemoryBudget(2 << 30)),
+    ("cache.request_size_max", MemoryBudget(2 << 30)),
     ("etcd.buffer_bytes_max", MemoryBudget::AMPLE),
     ("cache.script_bytes_max", MemoryBudget::AMPLE),
     ("cache.tracking_bytes_max", MemoryBudget::AMPLE),
@@ -54,10 +61,17 @@ const SCALED: &[(&str, MemoryBudget)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stores;
 
     #[test]
-    fn every_listed_setting_is_lowered_by_a_small_budget_and_none_by_a_large_one() {
-        assert_eq!(defaults(Some(BUDGET_MIN)).len(), SCALED.len() + 1);
-        assert_eq!(defaults(Some(MemoryBudget(16 << 30))), [("node.memory_bytes", "16384MiB".to_owned())]);
+    fn every_listed_value_is_lowered_by_a_small_budget_and_none_by_a_large_one() {
+        let lowered_limits = |budget| {
+            stores::limits()
+                .filter(|limit| limit.flag.is_none() && internal_limit(limit, budget) < limit.default)
+                .count()
+        };
+        assert_eq!(defaults(Some(BUDGET_MIN)).len() + lowered_limits(BUDGET_MIN), SCALED.len() + 1);
+        assert_eq!(lowered_limits(MemoryBudget::AMPLE), 0);
+        assert_eq!(defaults(Some(MemoryBudget(16 << 30))), [("node.memory_budget", "16384MiB".to_owned())]);
     }
 }

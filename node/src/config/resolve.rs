@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use triune_listener::HostPort;
 use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::limits::LimitValues;
-use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, number};
+use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, duration, number, positive};
 
 use super::archive::{ArchiveSection, StandbySection};
 use super::error::{ConfigError, InitialClusterProblem};
@@ -133,13 +133,13 @@ impl Resolved {
     fn of_member(mut texts: Texts<'_>, index: u16) -> Result<Self, ConfigError> {
         texts.compute_defaults(index)?;
         texts.check_pairs()?;
-        let mut limits = LimitValues::default();
-        for limit in stores::limits() {
-            limits.set(*limit, texts.read(|text_of| limit.read(text_of))?);
-        }
+        let ports =
+            Listener::ALL.into_iter().map(|it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?;
+        let node = texts.section()?;
+        let limits = texts.limits(&node)?;
         let resolved = Self {
-            ports: Listener::ALL.into_iter().map(|it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?,
-            node: texts.section()?,
+            ports,
+            node,
             peer: texts.section()?,
             kv: texts.section()?,
             cache: texts.section()?,
@@ -176,9 +176,9 @@ impl Resolved {
     /// Checks the archive and the standby against the other sections.
     fn check_archive(&self) -> Result<(), Invalid> {
         let has_both_buckets = self.is_set("archive.url") && self.archive.url.is_some() && self.mq.bucket.is_some();
-        if has_both_buckets && u128::from(self.mq.bucket_delete_delay_ms) < self.archive.keep.as_millis() {
-            let expected = "at least archive.keep, because a restore needs the tiered objects of its time";
-            return Err(Invalid { path: "mq.bucket_delete_delay_ms", expected });
+        if has_both_buckets && self.mq.bucket_delete_delay < self.archive.retention {
+            let expected = "at least archive.retention, because a restore needs the tiered objects of its time";
+            return Err(Invalid { path: "mq.bucket_delete_delay", expected });
         }
         if self.standby.url.is_some() && !self.node.initial_cluster.iter().any(|it| it.name == self.node.name) {
             return Err(Invalid {
@@ -258,7 +258,7 @@ impl Dev {
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
                 ("cache.memory_databases", "8-15".to_owned()),
-                ("archive.keep", "1h".to_owned()),
+                ("archive.retention", "1h".to_owned()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
@@ -313,20 +313,20 @@ impl Texts<'_> {
             ("node.initial_cluster", format!("{name}={}", self.text("peer.advertise"))),
             ("node.log_level", "info".to_owned()),
             ("tls.peer_ca", self.text("tls.ca")),
-            ("archive.keep", "7d".to_owned()),
+            ("archive.retention", "7d".to_owned()),
         ]);
         // A restore needs the tiered objects of its time.
         if !self.text("archive.url").is_empty()
-            && let Ok(keep) = sources::duration(&self.text("archive.keep"))
+            && let Ok(retention) = duration(&self.text("archive.retention"))
+            && retention > triune_mq::config::Settings::default().bucket_delete_delay
         {
-            let usual_ms = triune_mq::config::Settings::default().bucket_delete_delay_ms;
-            self.defaults.push(("mq.bucket_delete_delay_ms", keep.as_millis().max(usual_ms.into()).to_string()));
+            self.defaults.push(("mq.bucket_delete_delay", self.text("archive.retention")));
         }
         if !self.text("tls.peer_ca").is_empty() {
             self.defaults.extend([("tls.peer_cert", self.text("tls.cert")), ("tls.peer_key", self.text("tls.key"))]);
         }
 
-        let budget = known("node.memory_bytes");
+        let budget = known("node.memory_budget");
         let budget = self.layers.find(budget.path).map(|_| self.value(budget, memory_budget)).transpose()?;
         self.defaults.extend(memory::defaults(budget));
         Ok(())
@@ -376,6 +376,19 @@ impl Texts<'_> {
     fn sources(&self) -> Result<SourceUrls, ConfigError> {
         let refuse = |reason| ConfigError::BadSource { origin: self.setting(sources::KEY.path).origin, reason };
         sources::parse(&self.text(sources::KEY.path)).map_err(refuse)
+    }
+
+    fn limits(&self, node: &Node) -> Result<LimitValues, ConfigError> {
+        let mut limits = LimitValues::default();
+        for limit in stores::limits() {
+            let value = match (limit.key(), node.limit_overrides.get(limit.name)) {
+                (Some(key), _) => self.value(&key, positive::<u64>)?,
+                (None, Some(value)) => *value,
+                (None, None) => memory::internal_limit(limit, node.memory),
+            };
+            limits.set(*limit, value);
+        }
+        Ok(limits)
     }
 
     fn section<S: Section>(&self) -> Result<S, ConfigError> {

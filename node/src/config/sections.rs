@@ -4,63 +4,74 @@
 //! and the default. `triune member add` copies a `shared` setting to the new member, but not a `local` one. A
 //! `per_member` setting is rejected by `triune dev`, which chooses it for each of its members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use triune_listener::HostPort;
 use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
 use triune_member::memory::MemoryBudget;
 use triune_member::settings;
-use triune_member::settings::{Invalid, Parsed, boolean, local, number, positive, shared, size};
+use triune_member::settings::{
+    Invalid, Parsed, boolean, duration, duration_from_1s, local, number, positive_size, shared, size,
+};
 
 use super::listener::{Api, connectable};
+use crate::stores;
 
 settings! {
     /// The section `node`.
     pub struct Node {
-        /// Name of this member, unique in the cluster [default: the host name]
+        /// Member name, unique in the cluster [default: the host name]
         name: String = parse_name, local("node.name", "name", "").named("NAME").per_member();
-        /// Directory for persistent data [default: ./triune-data/<name>; dev: ./triune-dev]
+        /// Data directory [default: ./triune-data/<name>; dev: ./triune-dev]
         data_dir: PathBuf = |text| file(text)?.ok_or("a path"), local("node.data_dir", "data-dir", "").named("DIR");
-        /// Comma-separated client interfaces to enable: etcd, redis, kafka, admin [default: all]
+        /// Comma-separated client listeners to enable: etcd, redis, kafka, admin [default: all]
         listeners: Vec<Api> = Api::parse_list, shared("node.listeners", "listeners", "").named("LISTENERS");
-        /// Host name or IP address that all ports listen on, unless a port has its own address; 0.0.0.0 or :: for all
+        /// Host name or IP address to listen on. Applies to each listener without an address of its own; 0.0.0.0 or ::
+        /// binds all interfaces
         listen_host: String = host, local("node.listen_host", "listen-host", "127.0.0.1").named("HOST").per_member();
-        /// Host name or IP address at which clients and members reach all ports [default: where each port listens]
+        /// Host name or IP address to advertise to clients and peers [default: the listen address]
         advertise_host: Option<String> = advertised_host,
             local("node.advertise_host", "advertise-host", "").named("HOST").per_member();
-        /// Add K to every default port number
-        port_offset: u16 = number, local("node.port_offset", "port-offset", "0").named("K");
-        /// Names and peer addresses of all members of a new cluster. If one of them already has a cluster, this member
-        /// joins that one. Used only until this member has joined [default: this member only]
+        /// Offset added to every default port number
+        port_offset: u16 = number, local("node.port_offset", "port-offset", "0").named("N");
+        /// Members of a new cluster, with their peer addresses. If one of them already belongs to a cluster, this
+        /// member joins it. Ignored after bootstrap [default: this member only]
         initial_cluster: Vec<InitialMember> = parse_members,
             local("node.initial_cluster", "initial-cluster", "").named("NAME=HOST:PORT,...").per_member();
-        /// Peer addresses of the cluster to join after `triune member add`. With --initial-cluster, a new cluster forms
-        /// only after all of them have answered that they have none. Used only until this member has joined
+        /// Peer addresses of the cluster to join after `triune member add`. With --initial-cluster, a new cluster is
+        /// bootstrapped only after all of them report that they have none. Ignored after bootstrap
         join: Vec<HostPort> = peers, local("node.join", "join", "").named("HOST:PORT,...").per_member();
-        /// Number of replicated logs, 1 to 1024; equal on all members and fixed when the cluster is created
+        /// Number of consensus groups, 1 to 1024. Must match on all members, and is fixed at bootstrap
         groups: u32 = |text| text.parse().ok().filter(|n| (1..=1024).contains(n)).ok_or("an integer from 1 to 1024"),
             shared("node.groups", "groups", "1");
-        /// Memory that the process may use. Near it, writes that add data are rejected. The defaults of the limits on
-        /// memory follow from it [default: the limit of the control group, or the machine's memory]
-        memory: MemoryBudget = memory_budget, shared("node.memory_bytes", "memory-bytes", "");
+        /// Memory budget of the process. Writes that add data are rejected near it, and internal limits are derived
+        /// from it [default: the cgroup limit or physical memory]
+        memory: MemoryBudget = memory_budget, shared("node.memory_budget", "memory-budget", "").named("SIZE");
         /// Allow listening on non-loopback addresses without TLS or authentication
         insecure: bool = boolean, local("node.insecure", "insecure", "false");
-        /// Format of the log on stderr: text or json
-        log: LogFormat = log_format, local("node.log", "log", "text").named("FORMAT");
-        /// error, warn, info, debug or trace, or comma-separated target=level pairs [default: info; dev: warn]
+        /// Log format: text or json
+        log: LogFormat = log_format, local("node.log_format", "log-format", "text").named("FORMAT");
+        /// Log level: error, warn, info, debug or trace. Also accepts comma-separated target=level pairs [default:
+        /// info; dev: warn]
         log_level: String = log_level, local("node.log_level", "log-level", "").named("LEVEL");
-        /// Requests that take at least this long are kept for `triune slow`; 0 keeps any request
-        slow_request_ms: u32 = number, shared("node.slow_request_ms", "slow-request-ms", "100");
+        /// Latency at which a request is recorded in the slow log (`triune slow`); 0 records every request
+        slow_request_threshold: Duration = duration,
+            shared("node.slow_request_threshold", "slow-request-threshold", "100ms").named("DURATION");
+        /// Override an internal limit, for testing or as a last resort. NAME is its label in the metric
+        /// triune_limit_max. Can be repeated
+        limit_overrides: BTreeMap<&'static str, u64> = limit_overrides,
+            shared("node.limit_overrides", "limit-override", "").named("NAME=VALUE");
     }
 }
 
 settings! {
     /// The section `peer`, without its addresses.
     pub struct Peer {
-        /// Protocol between members: tcp, or grpc for networks that carry only HTTP/2
+        /// Peer transport: tcp, or grpc for networks that carry only HTTP/2
         transport: PeerTransport = transport, shared("peer.transport", "peer-transport", "tcp").named("PROTOCOL");
     }
 }
@@ -72,18 +83,19 @@ settings! {
         cert: Option<PathBuf> = file, shared("tls.cert", "tls-cert", "").named("FILE").per_member();
         /// Private key of --tls-cert
         key: Option<PathBuf> = file, shared("tls.key", "tls-key", "").named("FILE").per_member();
-        /// CA certificates that sign the certificates of clients and members
+        /// CA bundle for verifying client and peer certificates
         ca: Option<PathBuf> = file, shared("tls.ca", "tls-ca", "").named("FILE").per_member();
-        /// Require client certificates signed by --tls-ca: true, false or optional. The common name is the user
+        /// Require client certificates signed by --tls-ca: true, false or optional. The common name is the user name
         client_auth: Option<bool> = true_false_or_optional,
             shared("tls.client_auth", "tls-client-auth", "false").named("MODE");
-        /// CA certificates for mutual TLS between members; empty disables it [default: --tls-ca]
+        /// CA bundle for mutual TLS between peers; empty disables it [default: --tls-ca]
         peer_ca: Option<PathBuf> = file, shared("tls.peer_ca", "tls-peer-ca", "").named("FILE").per_member();
-        /// Certificate chain shown to other members [default: --tls-cert]
+        /// Certificate chain presented to peers [default: --tls-cert]
         peer_cert: Option<PathBuf> = file, shared("tls.peer_cert", "tls-peer-cert", "").named("FILE").per_member();
         /// Private key of --tls-peer-cert [default: --tls-key]
         peer_key: Option<PathBuf> = file, shared("tls.peer_key", "tls-peer-key", "").named("FILE").per_member();
-        /// DNS name that only the certificates of members contain; may be empty if --tls-peer-ca signs no others
+        /// DNS subject alternative name required in peer certificates; may be empty if --tls-peer-ca signs only peer
+        /// certificates
         peer_name: Option<ServerName<'static>> = dns_name,
             shared("tls.peer_name", "tls-peer-name", PEER_NAME).named("NAME").per_member();
     }
@@ -93,15 +105,15 @@ settings! {
 settings! {
     /// The section `auth`.
     pub struct Auth {
-        /// File with the first password of the user root; requires authentication on all client ports
+        /// File with the initial root password; enables authentication on all client ports
         root_password_file: Option<PathBuf> = file,
             shared("auth.root_password_file", "root-password-file", "").named("FILE");
-        /// Lifetime of an etcd token; each use renews a simple token
-        token_ttl_s: u32 = positive, shared("auth.token_ttl_s", "auth-token-ttl-s", "300");
-        /// Private key or secret with which etcd logins get JWTs instead of simple tokens; a public key only verifies
-        /// them
+        /// TTL of etcd auth tokens; each use renews a simple token
+        token_ttl: Duration = duration_from_1s, shared("auth.token_ttl", "auth-token-ttl", "5m").named("DURATION");
+        /// Private key or HMAC secret for issuing JWTs instead of simple tokens to etcd clients. A public key only
+        /// verifies them
         jwt_key: Option<PathBuf> = file, shared("auth.jwt_key", "auth-jwt-key", "").named("FILE");
-        /// Signature of JWTs: RS256, RS384, RS512, PS256, PS384, PS512, HS256, HS384, HS512, ES256, ES384 or EdDSA
+        /// JWT signing algorithm: RS256, RS384, RS512, PS256, PS384, PS512, HS256, HS384, HS512, ES256, ES384 or EdDSA
         jwt_method: String = |text| Ok(text.to_owned()),
             shared("auth.jwt_method", "auth-jwt-method", "RS256").named("METHOD");
     }
@@ -110,28 +122,28 @@ settings! {
 settings! {
     /// The section `oidc`.
     pub struct Oidc {
-        /// OpenID Connect issuer whose tokens all client ports accept, exactly as in their claim iss; enables single
-        /// sign-on
+        /// OpenID Connect issuer URL, which must match the iss claim; enables single sign-on on all client ports
         issuer: Option<String> = optional_text, shared("oidc.issuer", "oidc-issuer", "").named("URL");
-        /// Value that the claim aud of a token must have; required with --oidc-issuer
+        /// Expected aud claim; required with --oidc-issuer
         audience: Option<String> = optional_text, shared("oidc.audience", "oidc-audience", "").named("TEXT");
-        /// URL of the issuer's keys [default: from its discovery document]
+        /// URL of the issuer's JSON Web Key Set [default: from its discovery document]
         jwks_url: Option<String> = optional_text, shared("oidc.jwks_url", "oidc-jwks-url", "").named("URL");
-        /// CA certificates of the issuer's server [default: those of the operating system]
+        /// CA bundle for verifying the issuer's certificate [default: the system trust store]
         ca: Option<PathBuf> = file, shared("oidc.ca", "oidc-ca", "").named("FILE");
-        /// File with a bearer token for the requests to the issuer, as Kubernetes needs
+        /// File with a bearer token for discovery and JWKS requests, as Kubernetes requires
         bearer_file: Option<PathBuf> = file, shared("oidc.bearer_file", "oidc-bearer-file", "").named("FILE");
-        /// Claim that names the user, who is then known as oidc:VALUE. A nested claim is written as /outer/inner
+        /// Claim to use as the user name, which gets the prefix oidc:. Write a nested claim as /outer/inner
         subject_claim: String = |text| optional_text(text)?.ok_or("the name of a claim"),
             shared("oidc.subject_claim", "oidc-subject-claim", "sub").named("CLAIM");
-        /// Claim whose values are the user's roles, such as groups or /realm_access/roles [default: none]
+        /// Claim that lists the user's roles, such as groups or /realm_access/roles [default: none]
         roles_claim: Option<String> = optional_text, shared("oidc.roles_claim", "oidc-roles-claim", "").named("CLAIM");
-        /// Take only the values of --oidc-roles-claim that begin with this text, and remove it from them
-        role_prefix: String = |text| Ok(text.to_owned()), shared("oidc.role_prefix", "oidc-role-prefix", "").named("TEXT");
-        /// Let users with a token have the role root
+        /// Use only the values of --oidc-roles-claim with this prefix, and strip it
+        role_prefix: String = |text| Ok(text.to_owned()),
+            shared("oidc.role_prefix", "oidc-role-prefix", "").named("TEXT");
+        /// Allow OIDC users to have the root role
         allow_root: bool = boolean, shared("oidc.allow_root", "oidc-allow-root", "false");
-        /// How long subscriptions and watches go on after their token has expired
-        grace_s: u32 = number, shared("oidc.grace_s", "oidc-grace-s", "300");
+        /// How long subscriptions and watches continue after their token expires
+        grace_period: Duration = duration, shared("oidc.grace_period", "oidc-grace-period", "5m").named("DURATION");
     }
 }
 
@@ -218,6 +230,17 @@ pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(256 << 20);
 pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {
     let bytes = Some(size(text)?).filter(|bytes| *bytes >= BUDGET_MIN.0);
     bytes.map(MemoryBudget).ok_or("a size of at least 256MiB, such as 2GiB")
+}
+
+fn limit_overrides(text: &str) -> Parsed<BTreeMap<&'static str, u64>> {
+    let mut overrides = BTreeMap::new();
+    for pair in text.split(',').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').ok_or("NAME=VALUE")?;
+        let limit = stores::limits().find(|limit| limit.name == name && limit.flag.is_none());
+        let limit = limit.ok_or("the name of a limit that has no setting of its own, such as etcd.calls_max")?;
+        overrides.insert(limit.name, positive_size(value).or(Err("a positive count or size, such as 500 or 64MiB"))?);
+    }
+    Ok(overrides)
 }
 
 fn log_format(text: &str) -> Parsed<LogFormat> {

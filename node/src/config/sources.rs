@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use triune_member::settings;
-use triune_member::settings::{Key, Parsed, local, shared, size};
+use triune_member::settings::{Key, duration, local, shared, size};
 #[cfg(feature = "mariadb")]
 use triune_txn::mariadb;
 use triune_txn::postgres;
@@ -37,18 +37,18 @@ impl fmt::Display for SourceUrl {
 
 /// The setting `--source`. It is not shared, because `triune member add` prints the shared settings.
 pub(super) const KEY: Key = Key {
-    help: "PostgreSQL database whose transactions take effect in Triune, such as shop=postgres://triune@db/shop; \
-           repeat it for more, and give all members the same. With authentication, the Triune user NAME needs the rights",
+    help: "SQL database for change data capture, such as shop=postgres://triune@db/shop. Can be repeated, and must \
+           match on all members. With authentication, its writes have the permissions of the Triune user NAME",
     ..local("source.urls", "source", "").named("NAME=URL")
 };
 
 settings! {
     /// The section `source`, without its URLs.
     pub struct SourceHistory {
-        /// How long a source's database keeps applied calls, for a cluster that is restored; in s, m, h or d
-        keep: Duration = duration, shared("source.keep", "source-keep", "1d").named("DURATION");
-        /// Size of the applied calls in a source's database above which the oldest are removed early
-        keep_bytes: u64 = size, shared("source.keep_bytes", "source-keep-bytes", "1GiB");
+        /// How long a source database retains applied outbox rows, for replay after a restore
+        retention: Duration = duration, shared("source.retention", "source-retention", "1d").named("DURATION");
+        /// Maximum size of the applied outbox rows in a source database; the oldest are deleted first
+        retention_bytes: u64 = size, shared("source.retention_size", "source-retention-size", "1GiB").named("SIZE");
     }
 }
 
@@ -91,35 +91,4 @@ fn parse_url(url: &str) -> Result<SourceUrl, Box<dyn std::error::Error>> {
 
 fn is_url(text: &str) -> bool {
     ["postgres://", "postgresql://", "mariadb://", "mysql://"].iter().any(|scheme| text.starts_with(scheme))
-}
-
-pub(super) fn duration(text: &str) -> Parsed<Duration> {
-    const EXPECTED: &str = "a duration such as 0, 90s, 30m, 12h or 7d, up to 3650d";
-    const DAY_S: u64 = 86_400;
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit_s = match unit {
-        "" if number == "0" => 0,
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => DAY_S,
-        _ => return Err(EXPECTED),
-    };
-    let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_s));
-    seconds.filter(|seconds| *seconds <= 3_650 * DAY_S).map(Duration::from_secs).ok_or(EXPECTED)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_duration_needs_a_unit() {
-        for (text, seconds) in [("0", 0), ("90s", 90), ("30m", 1_800), ("12h", 43_200), ("1d", 86_400)] {
-            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
-        }
-        for text in ["", "1", "d", "-1d", "1.5h", "1w", "3651d", "18446744073709551615d"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
 }

@@ -56,11 +56,23 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
             limits.get(triune_mq::store::limits::PARTITIONS),
         ]
     };
-    assert_eq!(figures(&[("node.memory_bytes", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
-    assert_eq!(figures(&[("node.memory_bytes", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
-    assert_eq!(figures(&[("node.memory_bytes", "2GiB"), ("etcd.quota_bytes", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
-    refused(&[("node.memory_bytes", "2MiB")], "node.memory_bytes", "at least 256MiB");
-    refused(&[("node.memory_bytes", "4G")], "node.memory_bytes", "no unit but KiB, MiB or GiB");
+    assert_eq!(figures(&[("node.memory_budget", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
+    assert_eq!(figures(&[("node.memory_budget", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
+    assert_eq!(figures(&[("node.memory_budget", "2GiB"), ("etcd.quota", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
+    refused(&[("node.memory_budget", "2MiB")], "node.memory_budget", "at least 256MiB");
+    refused(&[("node.memory_budget", "4G")], "node.memory_budget", "no unit but KiB, MiB or GiB");
+}
+
+#[test]
+fn only_an_internal_limit_can_be_overridden() {
+    let key = "node.limit_overrides";
+    let limits = start(&[(key, "etcd.calls_max=7,etcd.buffer_bytes_max=1GiB")]).unwrap().limits;
+    assert_eq!(limits.get(triune_kv::store::limits::CALLS), 7);
+    assert_eq!(limits.get(triune_kv::store::limits::BUFFER_BYTES), 1 << 30);
+    refused(&[(key, "etcd.calls_max")], key, "NAME=VALUE");
+    refused(&[(key, "etcd.calls_max=0")], key, "positive");
+    refused(&[(key, "etcd.calls=7")], key, "the name of a limit");
+    refused(&[(key, "etcd.connections_max=7")], key, "no setting of its own");
 }
 
 #[test]
@@ -70,14 +82,14 @@ fn a_budget_that_cannot_hold_is_warned_of() {
         assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
         assert!(warnings.iter().zip(expected).all(|(warning, words)| warning.contains(words)), "{warnings:?}");
     };
-    let budget = ("node.memory_bytes", "1GiB");
+    let budget = ("node.memory_budget", "1GiB");
     let both_classes = ("cache.memory_databases", "8");
     check(&[budget, both_classes], 1_024, &[]);
-    check(&[budget], 512, &["lower --memory-bytes"]);
-    check(&[("node.memory_bytes", "256MiB")], 64, &["give it more memory"]);
+    check(&[budget], 512, &["lower --memory-budget"]);
+    check(&[("node.memory_budget", "256MiB")], 64, &["give it more memory"]);
     check(&[budget, ("cache.maxmemory", "50%")], 1_024, &[]);
     check(&[budget, ("cache.maxmemory", "50%"), both_classes], 1_024, &["allow 1152 MiB"]);
-    check(&[budget, ("etcd.quota_bytes", "1GiB")], 1_024, &["allow 1280 MiB"]);
+    check(&[budget, ("etcd.quota", "1GiB")], 1_024, &["allow 1280 MiB"]);
 }
 
 #[test]
@@ -105,8 +117,9 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.initial_cluster", "here=127.0.0.1:9")], "127.0.0.1:2380", "--peer-advertise");
     refused(&[("node.initial_cluster", "here=127.0.0.1:2380,here=127.0.0.1:1")], "twice", "here");
     refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
-    refused(&[("consensus.election_ms_min", "200")], "election_ms_min = \"200\"", "more than twice");
-    refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = \"1000\"", "more than");
+    refused(&[("consensus.election_timeout", "200ms")], "election_timeout = \"200ms\"", "more than twice");
+    refused(&[("consensus.election_timeout", "1000")], "election_timeout = \"1000\"", "with a unit");
+    refused(&[("consensus.election_timeout", "2h")], "election_timeout", "at most 1h");
     refused(&[("node.listeners", "etcd,http")], "http", "etcd, redis, kafka, admin");
     for key in ["redis.addr", "redis.cluster_addr", "kafka.addr"] {
         refused(&[(key, "10.1.2.3:1")], key, "--insecure");
@@ -134,7 +147,7 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.listen_host", "0.0.0.0"), ("node.advertise_host", "db1")], "peer.addr", "--insecure");
     refused(&[("node.join", "127.0.0.1")], "node.join", "host:port");
     refused(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
-    refused(&[("consensus.drift_ppm", "500000")], "drift_ppm", "400000");
+    refused(&[("consensus.clock_drift_max", "50%")], "clock_drift_max", "40%");
     refused(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");
     refused(&[("etcd.auto_compaction_mode", "weekly")], "weekly", "periodic or revision");
     refused(&[("etcd.auto_compaction_retention", "5x")], "5x", "30m");
@@ -143,15 +156,18 @@ fn invalid_settings_are_rejected_with_advice() {
 }
 
 #[test]
-fn auto_compaction_is_parsed_as_in_etcd() {
+fn history_is_compacted_after_an_hour_unless_configured() {
     let kept = |written: &[(&str, &str)]| history(&start(written).unwrap().kv).unwrap();
     let hours = |n: u64| Some(Keep::Time(Nanos::from_secs(n * 3_600)));
     let (mode, retention) = ("etcd.auto_compaction_mode", "etcd.auto_compaction_retention");
-    assert_eq!(kept(&[]), None);
-    assert_eq!(kept(&[(retention, "72")]), hours(72));
+    assert_eq!(kept(&[]), hours(1));
+    assert_eq!(kept(&[(retention, "0")]), None);
+    assert_eq!(kept(&[(retention, "72h")]), hours(72));
     assert_eq!(kept(&[(retention, "90m")]), Some(Keep::Time(Nanos::from_secs(5_400))));
     assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), Some(Keep::Revisions(1_000)));
-    assert_eq!(kept(&[(mode, "revision")]), None);
+    assert_eq!(kept(&[(mode, "revision"), (retention, "0")]), None);
+    refused(&[(mode, "revision")], retention, "number of revisions");
+    refused(&[(retention, "72")], retention, "with a unit");
 }
 
 #[test]
@@ -218,8 +234,8 @@ fn dev_refuses_what_it_chooses_itself() {
 
 #[test]
 fn a_crate_reads_its_section_of_a_file_by_itself() {
-    let read: triune_mq::config::Settings = toml::from_str("quota_bytes = '1GiB'\nretention_ms = -1").unwrap();
-    assert_eq!(read, start(&[("mq.quota_bytes", "1GiB"), ("mq.retention_ms", "0")]).unwrap().mq);
+    let read: triune_mq::config::Settings = toml::from_str("quota = '1GiB'\nretention = -1").unwrap();
+    assert_eq!(read, start(&[("mq.quota", "1GiB"), ("mq.retention", "0")]).unwrap().mq);
 }
 
 #[test]

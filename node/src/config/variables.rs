@@ -90,7 +90,7 @@ mod tests {
             ("NODE_NAME", "NAME"),
             ("PORT_OFSET", "PORT_OFFSET"),
             ("ETCD_ADDRESS", "ETCD_ADDR"),
-            ("ETCD_QUOTA", "ETCD_QUOTA_BYTES"),
+            ("ETCD_REQUEST_SIZE", "ETCD_REQUEST_SIZE_MAX"),
         ] {
             assert_eq!(suggestion(written), Some(format!("{PREFIX}{meant}")), "{written}");
         }

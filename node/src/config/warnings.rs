@@ -12,7 +12,7 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
     let mut warnings = Vec::new();
     if budget_bytes > available.0 {
         let available_mib = available.0 >> 20;
-        let advice = if budget_bytes > BUDGET_MIN.0 { "lower --memory-bytes" } else { "give it more memory" };
+        let advice = if budget_bytes > BUDGET_MIN.0 { "lower --memory-budget" } else { "give it more memory" };
         warnings.push(format!(
             "the memory budget is {budget_mib} MiB, but the control group or the machine has only {available_mib} MiB, \
              so this member can be killed before it refuses writes; {advice}"
@@ -23,8 +23,8 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
     if stores_bytes > budget_bytes {
         let stores_mib = stores_bytes >> 20;
         warnings.push(format!(
-            "--etcd-quota-bytes and --maxmemory allow {stores_mib} MiB of data, but the memory budget is {budget_mib} MiB, \
-             so one store can use it up and stop the writes of all; lower them, or raise --memory-bytes"
+            "--etcd-quota and --maxmemory allow {stores_mib} MiB of data, but the memory budget is {budget_mib} MiB, \
+             so one store can use it up and stop the writes of all; lower them, or raise --memory-budget"
         ));
     }
     warnings

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use triune_listener::login::{AuthSettings, Issuer, JwtKey, OidcSettings, Verifiers as _};
@@ -38,14 +37,14 @@ pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Opt
     let recipients = archive.recipients.clone();
     let encrypt = (!recipients.is_empty()).then(|| Arc::new(move |plain: &[u8]| recipients.encrypt(plain)) as _);
     let store = store.context("cannot use --archive")?.into();
-    Ok(Some(host::ArchiveSettings { store, keep: archive.keep, lag_max: archive.lag_max, encrypt }))
+    Ok(Some(host::ArchiveSettings { store, retention: archive.retention, lag_max: archive.lag_max, encrypt }))
 }
 
 /// Reads the certificates and the secrets.
 pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Result<triune_listener::Settings> {
     let peers = config.tls.peers(config.peer_port().advertise.clone());
     let certificates = Arc::new(Certificates::load(config.tls.clients(), peers)?);
-    let slow_after = Duration::from_millis(config.node.slow_request_ms.into());
+    let slow_after = config.node.slow_request_threshold;
     Ok(triune_listener::Settings { auth: auth(config)?, certificates, connections_max, slow_after, traces: None })
 }
 
@@ -58,7 +57,7 @@ fn auth(config @ Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSetting
     })?;
     let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| JwtKey::new(&auth.jwt_method, key))?;
     let issuer = issuer(config).context("cannot use --oidc-issuer")?;
-    Ok(AuthSettings { root_password, token_ttl: Duration::from_secs(auth.token_ttl_s.into()), jwt, issuer })
+    Ok(AuthSettings { root_password, token_ttl: auth.token_ttl, jwt, issuer })
 }
 
 /// Checks the section `oidc` and its files. Returns `None` if single sign-on is off.
@@ -75,7 +74,7 @@ fn issuer(config: &Resolved) -> anyhow::Result<Option<Issuer>> {
         roles_claim: oidc.roles_claim,
         role_prefix: oidc.role_prefix,
         allows_root: oidc.allow_root,
-        grace: Duration::from_secs(oidc.grace_s.into()),
+        grace: oidc.grace_period,
     };
     Issuer::new(settings).map(Some)
 }

@@ -31,7 +31,7 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commit
         logins: listeners.logins().clone(),
         recorder: listeners.requests().add_port("source"),
     });
-    commits.sources.start(host, &sink, Keep { time: history.keep, bytes: history.keep_bytes });
+    commits.sources.start(host, &sink, Keep { time: history.retention, bytes: history.retention_bytes });
     listeners.collectors().add(Arc::new(SourceMetrics(commits.sources.clone())));
 }
 

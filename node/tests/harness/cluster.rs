@@ -284,7 +284,7 @@ impl Cluster {
             command.current_dir(dir);
         }
         // Many tests date their records 1970.
-        command.env("TRIUNE_MQ_RETENTION_MS", "0");
+        command.env("TRIUNE_MQ_RETENTION", "0");
         let errors = log.try_clone().expect("a second handle");
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
         let child = command.spawn().unwrap_or_else(|error| panic!("cannot start {:?}: {error}", self.server));

@@ -18,7 +18,7 @@ fn level(c: &mut Cluster, n: usize) -> Option<Level> {
     status
         .usage
         .iter()
-        .find(|(setting, _)| *setting == triune_member::limits::AUTH_RECORDS.setting)
+        .find(|(setting, _)| *setting == triune_member::limits::AUTH_RECORDS.name)
         .map(|(_, level)| level)
 }
 

@@ -27,7 +27,7 @@ const CHANGES: [&str; 14] = [
     "cluster-name",
     "upgrade/finish",
     "groups/grow",
-    "groups/pace",
+    "groups/throttle",
     "groups/move",
     "groups/recover",
     "members/remove",

@@ -254,9 +254,9 @@ fn a_flood_of_changes_evicts_no_entry_of_another_user() {
         redis.call(&Vec::from_iter((0..100).map(|n| format!(r#"CLIENT PAUSE "{hundred}-{n}{filler}""#))).join(";"));
     }
     redis.call("CLIENT PAUSE last");
-    entry(&cluster, 0, &format!("audit --timeout=60 {ROOT}"), &[("target", "last")]);
+    entry(&cluster, 0, &format!("audit --timeout=60s {ROOT}"), &[("target", "last")]);
 
-    let table = command(&cluster, 0, &format!("audit setuser --timeout=60 {ROOT}")).unwrap();
+    let table = command(&cluster, 0, &format!("audit setuser --timeout=60s {ROOT}")).unwrap();
     assert!(table.contains("ben on +client"), "{table}");
     assert!(table.contains("have been evicted"), "{table}");
 

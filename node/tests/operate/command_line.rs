@@ -16,7 +16,7 @@ fn a_closed_pipe_is_no_failure() {
     for line in ["member list", "status", "status --watch"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let done = command(&cluster, &format!("triune {line} --timeout=60")).stdout(writer).output().unwrap();
+        let done = command(&cluster, &format!("triune {line} --timeout=60s")).stdout(writer).output().unwrap();
         assert!(done.status.success(), "{line}: {done:?}");
     }
 }
@@ -74,7 +74,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     fs::write(&file, "secret\n").unwrap();
     cluster.env(0, "TRIUNE_ROOT_PASSWORD_FILE", file);
     cluster.launch(0);
-    let root = |line: &str| shell(&cluster, &format!("triune {line} --user root:secret --timeout 60"));
+    let root = |line: &str| shell(&cluster, &format!("triune {line} --user root:secret --timeout 60s"));
     until("root can log in", || root("user list").ok());
     let log_in = |user: &str, password: &str| {
         let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
@@ -195,8 +195,8 @@ fn a_member_on_a_terminal_shows_that_it_joins_and_drains() {
 #[test]
 fn the_log_begins_with_the_version_and_names_the_members() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    cluster.flag("--log=json");
-    cluster.env(0, "TRIUNE_ETCD_QOUTA_BYTES", "1");
+    cluster.flag("--log-format=json");
+    cluster.env(0, "TRIUNE_ETCD_QOUTA", "1");
     cluster.env(0, "TRIUNE_PEER_PORT_2380_TCP_ADDR", "10.0.0.1");
     (0..3).for_each(|at| cluster.launch(at));
     let events = until("a leader and a peer are named", || {
@@ -210,7 +210,7 @@ fn the_log_begins_with_the_version_and_names_the_members() {
     assert_eq!(events[0]["version"], env!("CARGO_PKG_VERSION"));
     assert!(events[0]["settings"].as_str().unwrap().contains("node.log=json"), "{}", events[0]);
     let warnings = events.iter().filter_map(|event| event["message"].as_str()).filter(|text| text.contains("TRIUNE_"));
-    assert!(warnings.eq(["TRIUNE_ETCD_QOUTA_BYTES is unknown and ignored; did you mean TRIUNE_ETCD_QUOTA_BYTES?"]));
+    assert!(warnings.eq(["TRIUNE_ETCD_QOUTA is unknown and ignored; did you mean TRIUNE_ETCD_QUOTA?"]));
 }
 
 fn shell(cluster: &Cluster, line: &str) -> Result<String, String> {

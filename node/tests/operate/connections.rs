@@ -76,7 +76,7 @@ fn a_watch_continues_after_the_client_closes_its_sending_side() {
 
 #[test]
 fn the_connection_with_most_watch_streams_is_refused_and_another_is_served() {
-    let (cluster, _) = super::redis::one_member(&["--etcd-watch-streams-max=22"]);
+    let (cluster, _) = super::redis::one_member(&["--limit-override=etcd.watch_streams_max=22"]);
     runtime().block_on(async {
         let other = channel(&cluster.endpoints()[0]);
         serving(&other).await;

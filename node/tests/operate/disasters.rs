@@ -130,7 +130,7 @@ impl Placed {
         (0..founders).for_each(|at| placed.cluster.await_ready(at));
         placed.balance();
         let endpoint = placed.endpoint();
-        triune(&[&"group", &"add", &groups.to_string(), &"--timeout=30", &"--endpoints", &endpoint]).unwrap();
+        triune(&[&"group", &"add", &groups.to_string(), &"--timeout=30s", &"--endpoints", &endpoint]).unwrap();
         (founders..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();

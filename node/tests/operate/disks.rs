@@ -208,7 +208,7 @@ fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
 fn a_follower_far_behind_catches_up_while_writes_go_on() {
     runtime().block_on(async {
         // 8 MiB of state at 2 MiB/s: the snapshot takes some seconds, whatever the machine can do.
-        let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-bytes-per-s", "2MiB"];
+        let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-rate", "2MiB"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         let endpoints = cluster.endpoints();
         cluster.kill(2);
@@ -313,7 +313,7 @@ fn dev_starts_again_without_a_removed_member() {
         let (mut dev, _) = Dev::start(&[]);
         let second = dev.endpoint(2);
         until_async("a put succeeds", || async { put(&channel(&second), "kept", b"1").await.ok() }).await;
-        crate::harness::triune(&[&"member", &"remove", &"m1", &"--timeout=60", &"--endpoints", &second]).unwrap();
+        crate::harness::triune(&[&"member", &"remove", &"m1", &"--timeout=60s", &"--endpoints", &second]).unwrap();
         until_async("m1 stops", || std::future::ready(dev.log().find("because it was removed"))).await;
         dev.kill();
 

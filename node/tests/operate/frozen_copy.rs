@@ -65,7 +65,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
     old.flag("--groups=3");
     // The record is from 1970, so any round of retention would remove it.
-    old.flag("--mq-cleanup-interval-ms=3600000");
+    old.flag("--mq-cleanup-interval=1h");
     old.start_founders();
     crate::slots::run(&old, 0, "slots rebalance").unwrap();
     crate::kafka::command(&old, "topic create t --set retention.ms=1 --set triune.group=1", "").unwrap();
@@ -92,7 +92,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     let of_normal_run = dev_dir.join("m1");
     fs::create_dir_all(&of_normal_run).unwrap();
     for members in ["--members=1", "--members=3"] {
-        let copy = FrozenCopy::start(&file, &dev_dir, &[members, "--mq-cleanup-interval-ms=50"]);
+        let copy = FrozenCopy::start(&file, &dev_dir, &[members, "--mq-cleanup-interval=50ms"]);
         runtime.block_on(async {
             let channel = channel(&copy.addr(2_379));
             let ask = LeaseTimeToLiveRequest { id: ttl_s, keys: false };

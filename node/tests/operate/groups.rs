@@ -46,15 +46,15 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     added.into_iter().for_each(|member| cluster.await_ready(member));
     assert_eq!(balanced_shares(&cluster), [3; 6]);
 
-    run(&cluster, 0, "group pace 2MiB").unwrap();
-    assert!(run(&cluster, 0, "group pace --pause").unwrap().contains("2 MiB a second. Balancing is paused"));
+    run(&cluster, 0, "group throttle 2MiB").unwrap();
+    assert!(run(&cluster, 0, "group throttle --pause").unwrap().contains("2 MiB a second. Balancing is paused"));
     assert!(run(&cluster, 0, "group move 2000 --to m3,m4,m9").unwrap_err().contains("no member m9"));
     assert!(run(&cluster, 0, "group move 2000 --to m3,m4,m5").unwrap().contains("m3,m4,m5"));
 
     // Group 2000 has no leader now, so it cannot leave m5.
     [3, 4].into_iter().for_each(|member| cluster.kill(member));
     let mut removal = Command::new(env!("CARGO_BIN_EXE_triune"));
-    removal.args(["member", "remove", "m5", "--timeout=30", "--endpoints", &cluster.endpoints()[0]]);
+    removal.args(["member", "remove", "m5", "--timeout=30s", "--endpoints", &cluster.endpoints()[0]]);
     let removal = removal.stderr(Stdio::piped()).spawn().unwrap();
     until("m5 is leaving", || run(&cluster, 0, "member list").ok().filter(|list| list.contains("leaving")));
     assert!(run(&cluster, 0, "member remove m5 --cancel").unwrap().contains("stays"));

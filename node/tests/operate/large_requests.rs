@@ -14,7 +14,7 @@ fn a_large_put_replicates_to_members_with_a_lower_limit_and_writes_continue() {
         // Member 0 returns as a follower, so it has to forward the request.
         cluster.kill(0);
         serving(&members[1]).await;
-        cluster.flag("--etcd-request-bytes-max=32MiB");
+        cluster.flag("--etcd-request-size-max=32MiB");
         cluster.launch(0);
         serving(&members[0]).await;
 

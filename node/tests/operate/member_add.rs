@@ -19,7 +19,7 @@ impl Drop for KillOnDrop {
 fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-        let settings = [("--groups", "2"), ("--protocol", "paxos,1=zab"), ("--etcd-quota-bytes", "1 GiB")];
+        let settings = [("--groups", "2"), ("--protocol", "paxos,1=zab"), ("--etcd-quota", "1 GiB")];
         cluster.start_by(0, &settings.map(|(flag, value)| (flag, value.to_owned())));
         cluster.launch(0);
         let endpoints = cluster.endpoints();
@@ -29,7 +29,7 @@ fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
         // All ports are given, because a port that the command chose could be reserved by another test.
         let triune = Path::new(env!("CARGO_BIN_EXE_triune"));
         let mut add = Command::new(triune);
-        add.args(["member", "add", "m1", "--timeout", "60", "--endpoints", &endpoints[0]]);
+        add.args(["member", "add", "m1", "--timeout", "60s", "--endpoints", &endpoints[0]]);
         let peer_addr = &cluster.peer_addrs()[1];
         for (flag, addr) in [
             ("--peer-addr", peer_addr),

@@ -9,7 +9,7 @@ use crate::{channel, kafka, put, runtime};
 
 #[test]
 fn near_its_budget_a_member_refuses_new_data_on_all_ports_until_some_is_deleted() {
-    let (cluster, addr) = one_member(&["--memory-bytes=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
+    let (cluster, addr) = one_member(&["--memory-budget=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
     let endpoint = cluster.endpoints().swap_remove(0);
     let put = || runtime().block_on(async { put(&channel(&endpoint), "k", b"v").await });
     let is_short = || runtime().block_on(metric(&endpoint, "triune_memory_short")) == Some(1.0);

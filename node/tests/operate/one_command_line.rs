@@ -16,7 +16,7 @@ fn list(cluster: &Cluster, count: usize) -> String {
 
 /// Runs `triune member` against m0.
 fn member(cluster: &Cluster, action: &str, argument: &str) -> Result<String, String> {
-    triune(&[&"member", &action, &argument, &"--timeout=60", &"--endpoints", &cluster.endpoints()[0]])
+    triune(&[&"member", &action, &argument, &"--timeout=60s", &"--endpoints", &cluster.endpoints()[0]])
 }
 
 async fn write(cluster: &Cluster) {

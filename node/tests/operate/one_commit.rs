@@ -137,7 +137,7 @@ fn a_transaction_with_bad_input_says_why_and_changes_nothing() {
 
 #[test]
 fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
-    let (_cluster, addr) = one_member(&["--etcd-request-bytes-max=1KiB", "--cache-request-bytes-max=2MiB"]);
+    let (_cluster, addr) = one_member(&["--etcd-request-size-max=1KiB", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     redis.call("SELECT 8");
     let value = "x".repeat(50_000);
@@ -151,7 +151,7 @@ fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
     let reply = exec(&mut redis, &format!("KV.PUT row {value};DEL k"));
     assert!(reply.starts_with(&format!("{ABORTED}LIMIT")), "{reply}");
     let reply = exec(&mut redis, &format!("KV.GET row{}", format!(";SET k {value}").repeat(42)));
-    assert!(reply.ends_with("raise --cache-request-bytes-max"), "{reply}");
+    assert!(reply.ends_with("raise --cache-request-size-max"), "{reply}");
     assert_eq!(redis.call("STRLEN k"), ":100000");
 }
 
@@ -377,7 +377,7 @@ fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
 
 #[test]
 fn a_new_offset_for_a_full_group_is_refused_before_anything_has_changed() {
-    let (cluster, addr) = one_member(&["--groups", "3", "--mq-offsets-bytes-max=1"]);
+    let (cluster, addr) = one_member(&["--groups", "3", "--limit-override=mq.offsets_bytes_max=1"]);
     let mut redis = Redis::connect(&addr);
     kafka(&cluster).create("t");
     let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
@@ -386,5 +386,5 @@ fn a_new_offset_for_a_full_group_is_refused_before_anything_has_changed() {
     let (stored, refused): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
     assert_eq!((stored.len(), redis.call("GET count")), (3, "$1 3".into()));
     stored.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).starts_with('*')));
-    refused.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("--mq-offsets-bytes-max")));
+    refused.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("mq.offsets_bytes_max")));
 }

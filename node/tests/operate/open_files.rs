@@ -23,7 +23,7 @@ fn the_soft_limit_is_raised() {
 fn idle_connections_on_every_port_harm_neither_storage_nor_other_clients() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
-    let mut cluster = start("256:256", &["--storage-segment-bytes=1MiB"]);
+    let mut cluster = start("256:256", &["--storage-segment-size=1MiB"]);
     let (redis_addr, kafka_addr) = (cluster.redis_addrs().swap_remove(0), cluster.kafka_addrs().swap_remove(0));
     let mut earlier = Redis::connect(&redis_addr);
 

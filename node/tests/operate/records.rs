@@ -118,7 +118,7 @@ fn the_client_key_and_topic_with_the_most_load_come_first() {
 
 #[test]
 fn records_have_users_and_outcomes_but_no_value_or_password() {
-    let cluster = secured_member(&["--slow-request-ms=0"]);
+    let cluster = secured_member(&["--slow-request-threshold=0"]);
     let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
     assert!(redis.call("GET key").starts_with("-NOAUTH"));
     assert!(redis.call("AUTH hunter2 root").starts_with("-WRONGPASS"));
@@ -182,7 +182,7 @@ const DELAY_MS: u64 = 200;
 
 #[test]
 fn a_slow_transaction_shows_its_first_key_in_any_store() {
-    let (cluster, addr) = one_member(&["--slow-request-ms=0"]);
+    let (cluster, addr) = one_member(&["--slow-request-threshold=0"]);
     let mut redis = Redis::connect(&addr);
     for (commands, name) in [
         ("KV.PUT order/1 paid;SET order:1 paid;MQ.PRODUCE orders 1 paid", "order/1"),

@@ -191,7 +191,7 @@ fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
 #[test]
 fn a_limit_refuses_the_excess_and_keeps_the_connection() {
     let (_cluster, addr) =
-        one_member(&["--maxmemory=1000000", "--redis-connections-max=1", "--cache-request-bytes-max=2MiB"]);
+        one_member(&["--maxmemory=1000000", "--redis-connections-max=1", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
     for db in [0, 8] {
@@ -427,7 +427,7 @@ fn info_and_config_describe_the_selected_database() {
     let (_cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     assert_eq!(redis.call("DBSIZE;CONFIG SET maxmemory-policy allkeys-lru"), ":0 +OK");
-    assert!(redis.call("CONFIG GET cache-request-bytes-max").ends_with(" 67108864"));
+    assert!(redis.call("CONFIG GET cache-request-size-max").ends_with(" 67108864"));
     for (db, policy, appendonly, aof) in [(0, "allkeys-lru", "no", 0), (8, "noeviction", "yes", 1)] {
         let info = redis.call(&format!("SELECT {db};INFO"));
         assert!(info.contains(&format!("maxmemory_policy:{policy}")), "{info}");

@@ -38,7 +38,7 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
 
 #[test]
 fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
-    let (_cluster, addr) = one_member(&["--cache-memory-databases=none", "--etcd-request-bytes-max=1KiB"]);
+    let (_cluster, addr) = one_member(&["--cache-memory-databases=none", "--etcd-request-size-max=1KiB"]);
     let mut redis = Redis::connect(&addr);
     for keys in [100, 30_000] {
         let reads = format!("for i = 1, {keys} do redis.call('exists', string.format('%050d', i)) end");
@@ -49,7 +49,7 @@ fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
 
 #[test]
 fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
-    let (cluster, addr) = one_member(&["--cache-memory-databases=none", "--cache-request-bytes-max=2MiB"]);
+    let (cluster, addr) = one_member(&["--cache-memory-databases=none", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     let loaded = redis.call("SCRIPT LOAD \"return redis.call('append', 'k', ('x'):rep(1024):rep(ARGV[1]))\"");
     let sha = loaded.strip_prefix("$40 ").unwrap();
@@ -60,7 +60,7 @@ fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
     assert!(redis.call(&format!("EVALSHA {sha} 0 2048")).starts_with("-LIMIT request is too large"));
     assert_eq!(redis.call("STRLEN k"), ":2096128");
     cluster.await_log(0, sha);
-    cluster.await_log(0, "raise --cache-request-bytes-max");
+    cluster.await_log(0, "raise --cache-request-size-max");
 }
 
 #[test]

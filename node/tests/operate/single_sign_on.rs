@@ -241,7 +241,7 @@ fn a_new_key_works_at_once_and_known_keys_outlive_the_issuer() {
 
 #[test]
 fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() {
-    let site = Site::start(&["--oidc-grace-s=2"]);
+    let site = Site::start(&["--oidc-grace-period=2s"]);
     let lasting = site.issuer.token(json!({}));
     let (mut writer, mut producer) = (site.redis(&lasting), site.kafka(&lasting));
     producer.create("app");

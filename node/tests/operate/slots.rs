@@ -13,7 +13,7 @@ use crate::{channel, get, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
-    output(command.args(line.split(' ')).args(["--timeout", "30", "--endpoints", &cluster.endpoints()[member]]))
+    output(command.args(line.split(' ')).args(["--timeout", "30s", "--endpoints", &cluster.endpoints()[member]]))
 }
 
 fn call(cluster: &Cluster, member: usize, commands: &str) -> String {
@@ -38,7 +38,7 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
     assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
     let mut rebalance = Command::new(env!("CARGO_BIN_EXE_triune"));
     let printed = rebalance
-        .args(["slots", "rebalance", "--timeout", "30", "--endpoints", &cluster.endpoints()[0]])
+        .args(["slots", "rebalance", "--timeout", "30s", "--endpoints", &cluster.endpoints()[0]])
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&printed.stdout).contains("10922-16383  5462   2"), "{printed:?}");

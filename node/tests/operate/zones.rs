@@ -24,9 +24,9 @@ fn await_write(cluster: &Cluster, at: usize) {
 fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 4);
     cluster.flag("--groups=2");
-    cluster.flag("--consensus-replace-after-s=3");
+    cluster.flag("--consensus-replace-after=3s");
     for (at, zone) in ["a", "a", "b", "c"].into_iter().enumerate() {
-        cluster.env(at, "TRIUNE_MQ_RACK", zone);
+        cluster.env(at, "TRIUNE_ZONE", zone);
     }
     cluster.start_founders();
     let survives_all = "It survives the loss of any one member. It survives the loss of any one zone.";

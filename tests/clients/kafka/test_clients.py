@@ -41,7 +41,7 @@ class Brokers(Cluster):
 
     def __init__(self):
         flags = ["--listeners=etcd,kafka,admin" if DATA_GROUPS else "--listeners=kafka,admin"]
-        flags += ["--mq-cleanup-interval-ms=200", f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
+        flags += ["--mq-cleanup-interval=200ms", f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
         super().__init__(flags, proxied=False, size=5 if DATA_GROUPS else 3)
         self.brokers = ",".join(self.addresses("kafka"))
 

@@ -70,7 +70,7 @@ def add_member(cluster):
     cluster.until("the member is added", lambda: admin(cluster, "member", "add", f"m{member}", address))
     cluster.replaced.add(member)
     cluster.members.append(member)
-    cluster.start(member, f"--mq-rack=RACK{member + 1}")
+    cluster.start(member, f"--zone=RACK{member + 1}")
     cluster.await_service()
 
 
@@ -78,7 +78,7 @@ def check(cluster, has_data_groups):
     def await_sync():
         cluster.until("no partition is under-replicated", lambda: not under_replicated(cluster))
 
-    cluster.flags = [flag for flag in cluster.flags if not flag.startswith("--mq-rack")]
+    cluster.flags = [flag for flag in cluster.flags if not flag.startswith("--zone")]
     if has_data_groups:
         add_data_groups(cluster)
     project = Project(cluster)
@@ -93,7 +93,7 @@ def check(cluster, has_data_groups):
     expected = {"two", "three", "__consumer_offsets"}
     cluster.until("the stopped member shows", lambda: under_replicated(cluster) == expected)
     project.changes_nothing()
-    cluster.start(2, "--mq-rack=RACK3")
+    cluster.start(2, "--zone=RACK3")
     cluster.await_service()
     await_sync()
 

@@ -42,13 +42,13 @@ TEST_SECONDS_MAX = 1800
 
 @contextmanager
 def started(*flags):
-    common = ["--listeners=etcd,kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval-ms=2000"]
-    common += ["--mq-initial-rebalance-delay-ms=3000"]
+    common = ["--listeners=etcd,kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval=2s"]
+    common += ["--mq-initial-rebalance-delay=3s"]
     with Cluster([*common, *flags, *os.environ.get("TRIUNE_FLAGS", "").split()], proxied=False) as cluster:
         shared = cluster.flags
         for member in MEMBERS:
             # librdkafka's test 0101 derives the rack from the broker's id.
-            cluster.flags = [*shared, f"--mq-rack=RACK{member + 1}"]
+            cluster.flags = [*shared, f"--zone=RACK{member + 1}"]
             cluster.start(member)
         cluster.await_service()
         cluster.brokers = ",".join(cluster.addresses("kafka"))
@@ -106,7 +106,7 @@ def librdkafka(selected):
     numbers = selected or LIBRDKAFKA_TESTS
     # Test 0052 writes records from 1970, which the frequent cleanup would delete before they are read.
     with (
-        started("--mq-retention-ms=0") as usual,
+        started("--mq-retention=0") as usual,
         started("--mq-auto-create-topics=false") as strict,
         ThreadPoolExecutor(PARALLEL) as pool,
     ):

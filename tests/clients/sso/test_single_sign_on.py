@@ -118,7 +118,7 @@ def clients(home):
     }
     with Cluster(proxied=False) as cluster:
         issuer = Issuer(cluster)
-        start(cluster, f"--oidc-issuer={issuer.url}", "--oidc-roles-claim=groups", f"--oidc-grace-s={GRACE_SECONDS}")
+        start(cluster, f"--oidc-issuer={issuer.url}", "--oidc-roles-claim=groups", f"--oidc-grace-period={GRACE_SECONDS}s")
         etcdctl = ["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "role"]
         output(*etcdctl, "add", "app")
         for space in ["app", ".triune/cache/*/", ".triune/channel/", ".triune/mq/", ".triune/group/"]:

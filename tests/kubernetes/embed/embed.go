@@ -53,7 +53,7 @@ func StartEtcd(config *Config) (*Etcd, error) {
 		"--listeners", "etcd",
 		"--etcd-addr", clientAddr,
 		"--peer-addr", "127.0.0.1:"+config.ListenPeerUrls[0].Port(),
-		"--etcd-watch-progress-s", fmt.Sprint(config.WatchProgressNotifyInterval.Seconds()))
+		"--etcd-watch-progress-interval", config.WatchProgressNotifyInterval.String())
 	command.Env = []string{} // TRIUNE_* variables would configure the member.
 	member := &Member{
 		command:   command,

@@ -210,7 +210,7 @@ impl Engine for Cursors {
     }
 
     fn report(&self, status: &mut Status) {
-        status.usage.record(limits::CURSOR_BYTES.setting, self.bytes, self.bytes_max);
+        status.usage.record(limits::CURSOR_BYTES.name, self.bytes, self.bytes_max);
     }
 }
 
@@ -355,7 +355,7 @@ const TABLE: Table = Table(40);
 const NAMESPACE: &str = "cursor";
 const NAME_BYTES_MAX: usize = 512;
 const FULL: &str =
-    "the cursors are at their limit; use shorter expiries, delete some, or raise --txn-cursors-bytes-max";
+    "the cursors are at their limit; use shorter expiries, delete some, or raise the limit txn.cursors_bytes_max";
 
 #[cfg(test)]
 mod tests {

@@ -2,6 +2,6 @@
 //! log. This crate has the numbers 60 to 69.
 
 triune_member::limits! {
-    CURSOR_BYTES [60] "txn.cursors_bytes_max" "txn-cursors-bytes-max" 256 MiB,
+    CURSOR_BYTES [60] "txn.cursors_bytes_max" 256 MiB,
         "Memory for the cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE";
 }

@@ -101,7 +101,7 @@ pub(super) static PARAMETERS: &[Parameter] = &[
     Parameter("appendfsync", Access::Fixed(|_, _| "always".into())),
     Parameter("appendonly", Access::Fixed(|_, conn| if conn.class() == Class::Durable { "yes" } else { "no" }.into())),
     Parameter("cache-memory-databases", Access::Fixed(|_, conn| conn.classes.to_string())),
-    Parameter("cache-request-bytes-max", Access::Fixed(|settings, _| settings.request_limit.0.to_string())),
+    Parameter("cache-request-size-max", Access::Fixed(|settings, _| settings.request_limit.0.to_string())),
     Parameter("client-query-buffer-limit", Access::Fixed(|_, _| INPUT_BYTES_MAX.to_string())),
     Parameter(
         "cluster-enabled",

@@ -149,7 +149,7 @@ impl RequestLimit {
         if bytes <= self.0 {
             return Ok(());
         }
-        let advice = "nothing was changed; raise --cache-request-bytes-max";
+        let advice = "nothing was changed; raise --cache-request-size-max";
         Err(Error::from(format!("{}: its commands exceed {} bytes, and {advice}", Self::EXCEEDED, self.0)))
     }
 }

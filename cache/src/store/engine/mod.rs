@@ -459,7 +459,7 @@ impl Engine for CacheStore {
         self.prepared.report(report);
         report.hits += stats.hits;
         report.misses += stats.misses;
-        status.usage.record(limits::WORK.setting, self.peak_work / UNITS_PER_LIMIT, self.work_max);
+        status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }

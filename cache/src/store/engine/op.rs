@@ -111,7 +111,7 @@ impl Operation for Op {
         }
     }
 
-    /// The server applies `--cache-request-bytes-max`.
+    /// The server applies `--cache-request-size-max`.
     fn own_size_limit(&self) -> Option<usize> {
         Some(if matches!(self, Self::Txn(_)) { TRANSACTION_BYTES_MAX } else { WRITE_BYTES_MAX })
     }

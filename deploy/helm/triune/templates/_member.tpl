@@ -119,7 +119,7 @@ volumeMounts:
 {{- include "triune.flags" (dict "mq-bucket" .Values.bucket.url) }}
 {{- with .Values.archive }}
 {{- if .url }}
-{{- include "triune.flags" (dict "archive" .url "archive-keep" .keep) }}
+{{- include "triune.flags" (dict "archive" .url "archive-retention" .retention) }}
 {{- end }}
 {{- end }}
 {{- with .Values.standby.url }}
@@ -171,7 +171,7 @@ volumeMounts:
 - {name: TRIUNE_ARCHIVE_RECIPIENT, value: {{ quote .Values.archive.recipient }}}
 {{- end }}
 {{- if .Values.zones }}
-- name: TRIUNE_MQ_RACK
+- name: TRIUNE_ZONE
   valueFrom:
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']

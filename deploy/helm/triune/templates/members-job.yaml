@@ -42,7 +42,7 @@ spec:
             - member
             - set
             - {{ include "triune.members" $ }}
-            - --timeout=30
+            - --timeout=30s
             {{- with $.Values.dataGroups }}
             - --data-groups={{ . }}
             {{- end }}

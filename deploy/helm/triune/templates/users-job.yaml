@@ -37,7 +37,7 @@ spec:
             - user
             - set
             - {{ quote $name }}
-            - --timeout=30
+            - --timeout=30s
             {{- if $user.secret }}
             - --new-password-file=/etc/triune/user/password
             {{- else if not (hasPrefix "oidc:" $name) }}
@@ -50,7 +50,7 @@ spec:
       containers:
         - name: triune
           {{- include "triune.client" . | nindent 10 }}
-          args: [user, list, --timeout=30]
+          args: [user, list, --timeout=30s]
       volumes:
         {{- include "triune.caVolume" . | nindent 8 }}
         {{- range $n, $name := $names }}

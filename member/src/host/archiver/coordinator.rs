@@ -83,7 +83,7 @@ impl Coordinator<'_> {
             sleep(CUT_INTERVAL).await;
         };
         let settings = ChainSettings {
-            base_interval_ms: (self.settings.keep / 4).min(BASE_INTERVAL).as_millis() as u64,
+            base_interval_ms: (self.settings.retention / 4).min(BASE_INTERVAL).as_millis() as u64,
             lag_ms_max: self.settings.lag_max.as_millis() as u64,
         };
         let mut chain = Chain::new(settings, last, self.metrics.archive().map_or(0, |status| status.current_at_ms));
@@ -237,7 +237,7 @@ impl Coordinator<'_> {
 
     /// Checks that the bucket keeps what it gets, and deletes the objects that have expired.
     async fn prune(&self, chain: &Mutex<Chain>) {
-        let keep = self.settings.keep;
+        let keep = self.settings.retention;
         loop {
             let earlier = chain.lock().last().cloned();
             sleep((keep / 4).min(PRUNE_INTERVAL)).await;

@@ -463,8 +463,8 @@ impl Frontend {
     fn status(&self) -> Status {
         let mut usage = Usage::default();
         let limits = &self.config.limits;
-        usage.record(limits::WAITING_REQUESTS.setting, self.waiting() as u64, limits.waiting_max as u64);
-        usage.record(limits::WAITING_BYTES.setting, self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
+        usage.record(limits::WAITING_REQUESTS.name, self.waiting() as u64, limits.waiting_max as u64);
+        usage.record(limits::WAITING_BYTES.name, self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
         Status {
             usage,
             pending: self.waiting() as u64,

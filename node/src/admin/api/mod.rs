@@ -66,7 +66,7 @@ impl AdminApi {
             .route(path::UPGRADE_FINISH, post(cluster::finish_upgrade))
             .route(path::GROUPS, get(groups::list))
             .route(path::GROUPS_GROW, post(groups::grow))
-            .route(path::GROUPS_PACE, post(groups::set_pace))
+            .route(path::GROUPS_THROTTLE, post(groups::set_pace))
             .route(path::GROUPS_MOVE, post(groups::begin_move))
             .route(path::GROUPS_RECOVER, post(groups::recover))
             .route(path::MEMBERS_REMOVE, post(members::remove))

@@ -24,7 +24,7 @@ pub(crate) mod path {
     /// [`GROUPS`], with every change that was acknowledged before the request. It needs a leader.
     pub(crate) const GROUPS_LINEARIZABLE: &str = "/api/groups?linearizable=true";
     pub(crate) const GROUPS_GROW: &str = "/api/groups/grow";
-    pub(crate) const GROUPS_PACE: &str = "/api/groups/pace";
+    pub(crate) const GROUPS_THROTTLE: &str = "/api/groups/throttle";
     pub(crate) const GROUPS_MOVE: &str = "/api/groups/move";
     pub(crate) const GROUPS_RECOVER: &str = "/api/groups/recover";
     pub(crate) const MEMBERS_REMOVE: &str = "/api/members/remove";

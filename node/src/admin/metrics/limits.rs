@@ -24,8 +24,11 @@ pub(super) async fn watch(member_client: Arc<MemberClient>) {
         for (limit, level @ Level { used, max }) in usage.iter() {
             if level.reaches_percent(80) && !near.contains(limit) {
                 near.insert(limit);
-                // The only limit without a setting is that on open files.
-                let setting = keys::find(limit).map_or("ulimit -Hn".into(), |key| format!("--{}", key.flag));
+                let setting = match keys::find(limit) {
+                    Some(key) => format!("--{}", key.flag),
+                    None if limit == "open_files" => "ulimit -Hn".to_owned(),
+                    None => format!("--limit-override {limit}"),
+                };
                 tracing::warn!(
                     limit,
                     used,
@@ -45,7 +48,7 @@ pub(super) async fn watch(member_client: Arc<MemberClient>) {
 pub(super) fn usage(member_client: &MemberClient, status: Option<&Status>) -> Usage {
     let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
     if let Some(status) = status {
-        usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes);
+        usage.record("etcd.quota", status.db_bytes_in_use, status.quota_bytes);
     }
     member_client.gauges().report(&mut usage);
     usage

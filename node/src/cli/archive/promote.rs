@@ -15,6 +15,7 @@ use triune_member::clock::wall_ms;
 
 use super::parse_url;
 use crate::backup::archive::choose;
+use crate::cli::client::parse_timeout;
 use crate::cli::output::print_line;
 use crate::config::ArchiveUrl;
 use crate::progress::{self, Unit};
@@ -28,9 +29,9 @@ pub(crate) struct Options {
     /// Wait until the old cluster has stopped and archived its last write, so that nothing is lost. It must be running
     #[arg(long)]
     drain: bool,
-    /// Seconds that --drain waits for the old cluster
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "drain")]
-    timeout: u64,
+    /// How long --drain waits for the old cluster
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout, requires = "drain")]
+    timeout: Duration,
     /// The standby that takes over, if several follow the archive; `triune archive list` shows the IDs
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     standby: Option<u64>,
@@ -77,8 +78,8 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
 
     if options.drain {
         ensure!(
-            await_final_cut(archive, Duration::from_secs(options.timeout))?,
-            "the old cluster has not archived its last write within {} s. It is fenced, and takes no more writes once it \
+            await_final_cut(archive, options.timeout)?,
+            "the old cluster has not archived its last write within {:?}. It is fenced, and takes no more writes once it \
              sees that. Run this command again; without --drain, it gives up the writes that are not archived",
             options.timeout
         );

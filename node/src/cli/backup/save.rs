@@ -208,7 +208,7 @@ impl<'a> Download<'a> {
         request.metadata_mut().insert(BACKUP_HEADER, consistency.parse()?);
         let mut client = MaintenanceClient::new(options.target.connect(endpoint).await?);
         let responses = client.snapshot(request).await.map_err(|status| refused(endpoint, &status))?.into_inner();
-        let silence_max = PREPARATION_MAX.max(Duration::from_secs(options.target.timeout()));
+        let silence_max = PREPARATION_MAX.max(options.target.timeout());
         let mut download = Self { endpoint, responses, silence_max };
         let first = download.next().await?.unwrap_or_default();
         Ok((download, first))

@@ -96,8 +96,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     } else {
         lines.push("Existing topics stay in the groups that they have.".to_owned());
     }
-    lines
-        .push(format!("The limit on topics becomes --mq-topic-copies-max divided by {all}, the number of all groups."));
+    lines.push(format!("The limit on topics becomes mq.topic_copies_max divided by {all}, the number of all groups."));
     lines.join("\n  - ")
 }
 
@@ -107,9 +106,9 @@ fn zone_warning(members: &[Share]) -> Option<String> {
     let zones = BTreeSet::from_iter(staying.clone().filter_map(|it| it.zone.as_deref()));
     let without = Vec::from_iter(staying.filter(|it| it.zone.is_none()).map(|it| it.name.as_str()));
     Some(if zones.is_empty() {
-        "no member has a zone, so a group's voters may share a rack. Start each member with --mq-rack ZONE".to_owned()
+        "no member has a zone, so a group's voters may share a rack. Start each member with --zone ZONE".to_owned()
     } else if !without.is_empty() {
-        format!("these members have no zone: {}. Restart them with --mq-rack ZONE", without.join(", "))
+        format!("these members have no zone: {}. Restart them with --zone ZONE", without.join(", "))
     } else if zones.len() < DATA_VOTERS {
         let zones = Vec::from_iter(zones).join(" and ");
         format!("the members are only in {zones}. To tolerate the loss of a zone, a cluster needs {DATA_VOTERS} zones")

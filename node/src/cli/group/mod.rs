@@ -36,8 +36,8 @@ pub(super) enum Action {
     },
     /// Add data groups, which keep the records of new topics on three members each. This cannot be undone
     Add(add::Options),
-    /// Show or set how fast groups move, or pause the balancing
-    Pace {
+    /// Show or set the rate limit of replica moves, or pause rebalancing
+    Throttle {
         /// Bytes per second for each copy, such as 16MiB. A member receives at most two copies at once
         #[arg(value_parser = |text: &str| positive_size(text).map_err(|expected| format!("expected {expected}")))]
         rate: Option<u64>,
@@ -75,7 +75,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             if format.json { serde_json::to_string(&groups)? } else { describe(&groups) }
         }
         Action::Add(options) => add::run(options).await?,
-        Action::Pace { rate, pause, resume, target } => {
+        Action::Throttle { rate, pause, resume, target } => {
             // `None` keeps the present value.
             let is_paused = (pause || resume).then_some(pause);
             pace(&target, SetPace { bytes_per_s: rate, is_paused }).await?.summary()
@@ -103,7 +103,7 @@ async fn pace(target: &Target, request: SetPace) -> anyhow::Result<Groups> {
     if request.bytes_per_s.is_none() && request.is_paused.is_none() {
         return admin.get(path::GROUPS).await;
     }
-    admin.post(path::GROUPS_PACE, &request).await
+    admin.post(path::GROUPS_THROTTLE, &request).await
 }
 
 /// Returns the group's row of the list.
@@ -111,7 +111,9 @@ async fn move_group(target: &Target, number: u32, to: Vec<String>, no_wait: bool
     let mut admin = AdminClient::new(target);
     let groups: Groups = admin.post(path::GROUPS_MOVE, &MoveGroup { group: number, to }).await?;
     if !groups.is_paused {
-        eprintln!("warning: the cluster may undo this move to balance its members; see `triune group pace --pause`");
+        eprintln!(
+            "warning: the cluster may undo this move to balance its members; see `triune group throttle --pause`"
+        );
     }
     let is_done = |groups: &Groups| no_wait || groups.groups.iter().all(|it| it.group != number || it.target.is_none());
     let groups = follow(&mut admin, "moving", groups, is_done).await?;

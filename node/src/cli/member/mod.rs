@@ -108,7 +108,7 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
 async fn list(common: CommonOptions) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let MemberList { header, members } = server.members().await?;
-    let mut all_progress = all_progress(&members, &common.target, STATUS_TIMEOUT_S).await;
+    let mut all_progress = all_progress(&members, &common.target, STATUS_TIMEOUT).await;
     // Any user may list the members, but only root can see through the admin API which of them are leaving.
     if let Ok(Some(placement)) = PlacementClient::find(&server, &common.target).await {
         for (member, progress) in members.iter().zip(&mut all_progress) {
@@ -169,8 +169,8 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         Ok(None) => "it becomes a voter once it has caught up, if the cluster needs one",
     };
     print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
-    if new.mq_rack.is_none() && matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
-        print_line("Other members have a zone. Add --mq-rack ZONE to this command.");
+    if new.zone.is_none() && matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
+        print_line("Other members have a zone. Add --zone ZONE to this command.");
     }
     if uses_tls {
         print_line("The file paths are those of an existing member. Put the new member's own certificate there first.");
@@ -350,7 +350,7 @@ impl Server {
 
 /// Polls [`list_without`], because the removal of a leader is followed by an election. Returns `None` after a timeout.
 async fn wait_until_removed(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
-    let patience = Duration::from_secs(target.timeout()).max(ELECTION_WAIT);
+    let patience = target.timeout().max(ELECTION_WAIT);
     let began = Instant::now();
     while began.elapsed() < patience {
         if let Some(after) = list_without(target, before, removed).await {
@@ -415,11 +415,11 @@ impl Progress {
     }
 }
 
-/// Requests the status of all members concurrently. A member that needs more than `timeout_s_max` counts as down.
-async fn all_progress(members: &[Member], target: &Target, timeout_s_max: u64) -> Vec<Progress> {
+/// Requests the status of all members concurrently. A member that needs more than `timeout_max` counts as down.
+async fn all_progress(members: &[Member], target: &Target, timeout_max: Duration) -> Vec<Progress> {
     let mut requests = JoinSet::new();
     for (at, member) in members.iter().enumerate() {
-        let target = target.with_timeout(target.timeout().min(timeout_s_max));
+        let target = target.with_timeout(target.timeout().min(timeout_max));
         let urls = member.client_ur_ls.clone();
         requests.spawn(async move {
             let mut status = None;
@@ -510,7 +510,7 @@ fn or_dash(text: String) -> String {
 }
 
 /// A member that is down must not keep the list waiting.
-const STATUS_TIMEOUT_S: u64 = 2;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

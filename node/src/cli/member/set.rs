@@ -5,6 +5,8 @@
 //! members. A `PlacementClient` exists only for a cluster with data groups, where a removal first moves them to other
 //! members.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use triune_kv::api::is_status_of;
@@ -130,7 +132,7 @@ fn compare<'a>(
 /// Fails unless a majority of the `kept` voters runs, or all of them with `needs_all`. The cluster checks one removal at
 /// a time, so it would refuse only halfway through.
 async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyhow::Result<()> {
-    let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT_S).await);
+    let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT).await);
     let down = Vec::from_iter(progress.filter(|(_, progress)| !progress.votes).map(|(member, _)| label(member)));
     ensure!(!kept.is_empty(), "none of the listed members votes yet; nothing was changed");
     ensure!(
@@ -144,7 +146,7 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
 /// Fails if one of the `kept` members has run before and is unreachable now. This includes the members that etcd's API
 /// lists as learners, because they may vote in data groups, or have lost their votes by being down. A member without client URLs has never run.
 async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
-    let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT_S).await);
+    let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT).await);
     // `leads` is `None` if the member has not answered.
     let down = progress.filter(|(member, progress)| progress.leads.is_none() && !member.client_ur_ls.is_empty());
     let down = Vec::from_iter(down.map(|(member, _)| label(member)));
@@ -186,4 +188,4 @@ async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Re
 }
 
 /// A busy member can take seconds for a login, and the command fails if it counts that member as down.
-const CHECK_TIMEOUT_S: u64 = 10;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

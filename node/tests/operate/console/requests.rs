@@ -7,7 +7,7 @@ use crate::redis::Redis;
 
 #[test]
 fn only_root_sees_clients_and_slow_requests_and_an_auditor_the_audit_log() {
-    let cluster = secured_member(&["--slow-request-ms=0"]);
+    let cluster = secured_member(&["--slow-request-threshold=0"]);
     add_user(&cluster, "anna", &[".triune/mq/orders"]);
     add_user(&cluster, "monitor", &[]);
     add_user(&cluster, "auditor", &[]);

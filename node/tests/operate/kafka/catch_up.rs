@@ -85,7 +85,7 @@ fn a_member_that_was_away_receives_only_the_records_that_it_lacks() {
 #[test]
 fn a_member_is_not_ready_until_every_group_has_caught_up() {
     // The 3 MB of group 1 would take five minutes. Group 0 has far less.
-    let flags = ["--groups=2", "--consensus-snapshot-entries=1", "--consensus-snapshot-bytes-per-s=10000"];
+    let flags = ["--groups=2", "--consensus-snapshot-entries=1", "--consensus-snapshot-rate=10000"];
     let (mut cluster, mut written) = (Cluster::start_with(Server::Triune { disk: "real" }, &flags), Default::default());
     TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
     write(&cluster, &mut written, [0, 1, 0], 3);
@@ -110,7 +110,7 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     until("it is behind in group 1", || (counts(client, "second") == [3, 2, 0]).then_some(()));
 
     cluster.kill_all();
-    cluster.flag("--consensus-snapshot-bytes-per-s=0");
+    cluster.flag("--consensus-snapshot-rate=0");
     (0..3).for_each(|member| cluster.launch(member));
     until("it is ready", || {
         std::net::TcpStream::connect(&endpoint).ok()?;

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, Server, until};
 
 #[test]
 fn topics_are_trimmed_compacted_and_monitored() {
-    let flags = ["--mq-cleanup-interval-ms", "50", "--mq-quota-bytes", "1MiB"];
+    let flags = ["--mq-cleanup-interval", "50ms", "--mq-quota", "1MiB"];
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
     connect(&cluster, 0).create("t");
     trim_compact_and_monitor(&cluster);
@@ -22,11 +22,11 @@ fn topics_are_trimmed_compacted_and_monitored() {
 #[test]
 fn a_topic_keeps_the_default_retention_that_it_was_created_with() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    cluster.flag("--mq-cleanup-interval-ms=50");
+    cluster.flag("--mq-cleanup-interval=50ms");
     cluster.launch(0);
     connect(&cluster, 0).create("earlier");
     cluster.kill(0);
-    cluster.flag("--mq-retention-ms=604800000");
+    cluster.flag("--mq-retention=7d");
     cluster.launch(0);
     let mut client = connect(&cluster, 0);
     client.create("implicit");

@@ -56,7 +56,7 @@ struct Scenario {
 impl Scenario {
     fn new(groups: Groups) -> Self {
         let count = if groups == Groups::One { "--groups=1" } else { "--groups=2" };
-        let flags = [count, "--storage-segment-bytes=1MiB", "--consensus-snapshot-entries=30"];
+        let flags = [count, "--storage-segment-size=1MiB", "--consensus-snapshot-entries=30"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         if groups == Groups::WithData {
             triune(&[&"group", &"add", &"1", &"--endpoints", &cluster.endpoints()[INTACT]]).unwrap();
@@ -324,7 +324,7 @@ fn expect_cold_value(cluster: &mut Cluster, member: usize) {
 
 #[test]
 fn a_leader_that_cannot_read_its_snapshot_hands_over_and_keeps_its_vote() {
-    let mut cluster = start_with_cold_value("--storage-scrub-interval-ms=0");
+    let mut cluster = start_with_cold_value("--storage-scrub-interval=0");
     let leader = owner(&cluster);
     let empty = (leader + 1) % 3;
     assert!(flip(&cluster.data(leader).join(STATE), b"precious", 0) > 0);
@@ -338,7 +338,7 @@ fn a_leader_that_cannot_read_its_snapshot_hands_over_and_keeps_its_vote() {
 
 #[test]
 fn the_scrub_repairs_each_state_file_before_the_next_is_corrupt() {
-    let mut cluster = start_with_cold_value("--storage-scrub-interval-ms=1");
+    let mut cluster = start_with_cold_value("--storage-scrub-interval=1ms");
     for member in 0..3 {
         assert!(flip(&cluster.data(member).join(STATE), b"precious", 0) > 0);
         cluster.await_log(member, "a snapshot has repaired the state");
@@ -414,7 +414,7 @@ fn a_founder_that_started_alone_repairs_its_state_from_later_members() {
 
 #[test]
 fn a_corrupt_row_on_every_member_does_not_stop_the_cluster() {
-    let cluster = start_with_cold_value("--storage-scrub-interval-ms=1");
+    let cluster = start_with_cold_value("--storage-scrub-interval=1ms");
     (0..3).for_each(|member| cluster.pause(member));
     for member in 0..3 {
         assert!(flip(&cluster.data(member).join(STATE), b"precious", 0) > 0);

@@ -71,7 +71,7 @@ fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
 
 #[test]
 fn the_console_consumer_continues_at_another_member() {
-    let (mut cluster, values) = start(1, &["--storage-scrub-interval-ms=0"]);
+    let (mut cluster, values) = start(1, &["--storage-scrub-interval=0"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     cluster.launch(2);
@@ -83,7 +83,7 @@ fn the_console_consumer_continues_at_another_member() {
 
 #[test]
 fn consumers_backups_and_snapshots_get_past_damage_that_they_find() {
-    let (mut cluster, values) = start(1, &["--storage-scrub-interval-ms=0", "--consensus-snapshot-entries=1"]);
+    let (mut cluster, values) = start(1, &["--storage-scrub-interval=0", "--consensus-snapshot-entries=1"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     restart_and_read(&mut cluster, 2, &values);

@@ -40,7 +40,7 @@ fn a_member_serves_its_data_groups_and_points_to_the_others() {
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 5);
     for member in 0..5 {
-        cluster.env(member, "TRIUNE_MQ_RACK", format!("z{member}"));
+        cluster.env(member, "TRIUNE_ZONE", format!("z{member}"));
         cluster.launch(member);
     }
     let endpoint = cluster.endpoints().remove(0);

@@ -23,9 +23,9 @@ fn has_on_disk(cluster: &Cluster, member: usize, text: &str) -> bool {
 fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
     let mut cluster = Cluster::prepare_sized(REAL, 1);
     cluster.flag("--groups=2");
-    cluster.flag("--consensus-log-keep-s=1");
-    cluster.flag("--storage-purge-interval-s=1");
-    cluster.flag("--storage-segment-bytes=1MiB");
+    cluster.flag("--consensus-log-retention=1s");
+    cluster.flag("--storage-purge-interval=1s");
+    cluster.flag("--storage-segment-size=1MiB");
     cluster.start_founders();
     let runtime = crate::runtime();
     let channel = runtime.block_on(async { crate::channel(&cluster.endpoints()[0]) });
@@ -69,8 +69,8 @@ fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
 #[test]
 fn a_group_that_moves_takes_its_records_off_the_old_disk() {
     let mut cluster = Cluster::prepare_sized(REAL, 4);
-    cluster.flag("--consensus-log-keep-s=1");
-    cluster.flag("--storage-segment-bytes=1MiB");
+    cluster.flag("--consensus-log-retention=1s");
+    cluster.flag("--storage-segment-size=1MiB");
     cluster.start_founders();
     let endpoint = cluster.endpoints().remove(0);
     until("the group is added", || triune(&[&"group", &"add", &"1", &"--endpoints", &endpoint]).ok());
@@ -89,7 +89,7 @@ fn a_group_that_moves_takes_its_records_off_the_old_disk() {
     let before = du(&cluster.data(old));
     let to = format!("m{new},m{},m{}", voters[1], voters[2]);
     // Otherwise the planner could move the group back.
-    triune(&[&"group", &"pace", &"--pause", &"--endpoints", &endpoint]).unwrap();
+    triune(&[&"group", &"throttle", &"--pause", &"--endpoints", &endpoint]).unwrap();
     triune(&[&"group", &"move", &"2000", &"--to", &to, &"--endpoints", &endpoint]).unwrap();
     until("the old member has no record", || (!has_on_disk(&cluster, old, "moved away")).then_some(()));
     assert!(files(&cluster.data(old).join("mq")).is_empty());

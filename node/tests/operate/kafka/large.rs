@@ -27,7 +27,7 @@ fn await_values(client: &mut Client, topic: &str, wanted: &[Bytes]) {
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
-    let flags = ["--groups=2", "--mq-cleanup-interval-ms=200", "--kafka-fetch-responses-bytes-max=40MiB"];
+    let flags = ["--groups=2", "--mq-cleanup-interval=200ms", "--limit-override=kafka.fetch_responses_bytes_max=40MiB"];
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
     let mut client = connect(&cluster, 0);
     client.create("small");

@@ -13,8 +13,7 @@ use crate::harness::{Cluster, Server, triune, until};
 
 #[test]
 fn the_queue_works_over_three_groups() {
-    let flags =
-        ["--groups=3", "--mq-cleanup-interval-ms=50", "--mq-quota-bytes=1MiB", "--consensus-snapshot-entries=100"];
+    let flags = ["--groups=3", "--mq-cleanup-interval=50ms", "--mq-quota=1MiB", "--consensus-snapshot-entries=100"];
     let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &flags);
     connect(cluster, 0).create("wide");
     command(cluster, "topic alter wide --partitions 4", "").unwrap();

@@ -89,7 +89,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
 fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let _disks = crate::disks::SmallDisks::mount(&cluster);
-    cluster.flag("--mq-disk-free-bytes-min=0");
+    cluster.flag("--mq-disk-free-min=0");
     (0..3).for_each(|member| cluster.launch(member));
     let (mut client, value) = (connect(&cluster, 0), Bytes::from(vec![7; 256 << 10]));
     ["old", "new"].into_iter().for_each(|topic| client.create(topic));
@@ -113,7 +113,7 @@ fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
 fn start_on_small_disks(groups: &'static str) -> (Cluster, crate::disks::SmallDisks) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let disks = crate::disks::SmallDisks::mount(&cluster);
-    [groups, "--storage-segment-bytes=1MiB"].into_iter().for_each(|flag| cluster.flag(flag));
+    [groups, "--storage-segment-size=1MiB"].into_iter().for_each(|flag| cluster.flag(flag));
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");
     (cluster, disks)

@@ -24,7 +24,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     let mut cluster = Cluster::prepare(SERVER);
     let bucket = cluster.dir().join("bucket");
     // The default retention is a century, because the test's records are from 1970.
-    let more = ["--groups=2", "--mq-retention-ms=3153600000000"];
+    let more = ["--groups=2", "--mq-retention=36500d"];
     flags(&bucket).into_iter().chain(more).for_each(|flag| cluster.flag(flag));
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");
@@ -311,8 +311,8 @@ fn await_problem(cluster: &Cluster, text: &str) {
 fn flags(bucket: &Path) -> [&'static str; 3] {
     [
         format!("--mq-bucket={}", bucket.display()).leak(),
-        "--mq-cleanup-interval-ms=100",
-        "--mq-bucket-delete-delay-ms=500",
+        "--mq-cleanup-interval=100ms",
+        "--mq-bucket-delete-delay=500ms",
     ]
 }
 

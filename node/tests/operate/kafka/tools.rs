@@ -63,7 +63,7 @@ fn a_cluster_that_shrinks_keeps_the_factor_of_its_topics_and_enforces_min_insync
     let endpoint = &cluster.endpoints()[leader];
     for other in [1, 2] {
         let name = format!("m{}", (leader + other) % 3);
-        let remove = || triune(&[&"member", &"remove", &name, &"--timeout=60", &"--endpoints", endpoint]);
+        let remove = || triune(&[&"member", &"remove", &name, &"--timeout=60s", &"--endpoints", endpoint]);
         until("the member is removed", || remove().ok());
     }
     until("acks=all is refused", || (client.produce(&to_all) == Err(ErrorCode::NOT_ENOUGH_REPLICAS)).then_some(()));

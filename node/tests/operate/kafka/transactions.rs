@@ -70,7 +70,7 @@ fn transactions_commit_abort_fence_and_time_out_through_an_election() {
 
 #[test]
 fn a_branch_reports_each_partitions_own_error() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", "--mq-quota-bytes=1MiB"]);
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", "--mq-quota=1MiB"]);
     let addr = &cluster.kafka_addrs()[0];
     let other = if partition_for_key(b"p", 3) == 1 { 2 } else { 1 };
     let client = &mut Client::connect(addr);

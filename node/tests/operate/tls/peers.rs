@@ -20,7 +20,7 @@ async fn a_member_joins_and_copies_the_data_over_tls() {
     let records: String = (0..30).map(|n| n.to_string().repeat(50_000) + "\n").collect();
     secured.triune(&format!("produce t -b {} {MUTUAL}", kafka[0]), &records).unwrap();
 
-    let target = format!("--timeout 60 --endpoints {} {MUTUAL}", etcd[0]);
+    let target = format!("--timeout 60s --endpoints {} {MUTUAL}", etcd[0]);
     assert_contains(
         secured.triune(&format!("member add m1 --peer-addr {} {target}", peers[1]), "").unwrap(),
         "--tls-client-auth=true",

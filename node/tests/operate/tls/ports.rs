@@ -54,7 +54,7 @@ async fn every_port_rejects_bad_clients_and_serves_others_during_a_stalled_hands
         assert!(refusal.contains(response_without_tls) && !refusal.contains(response), "{refusal}");
     }
 
-    let status = format!("status --timeout 60 --endpoints {}", member.cluster.endpoints()[0]);
+    let status = format!("status --timeout 60s --endpoints {}", member.cluster.endpoints()[0]);
     assert_contains(member.triune(&status, "").unwrap_err(), "pass --cacert");
     assert_contains(member.triune(&format!("{status} --cacert ca"), "").unwrap_err(), "--cert and --key");
     assert_contains(member.triune(&format!("{status} {MUTUAL}"), "").unwrap(), "leader");
@@ -102,11 +102,11 @@ async fn client_commands_log_in_with_a_password_or_a_certificate() {
     let member = member.start_alone().await;
     let (etcd, kafka) = (&member.cluster.endpoints()[0], &member.cluster.kafka_addrs()[0]);
     for command in [
-        format!("member list --timeout 60 --endpoints {etcd}"),
-        format!("bench etcd --ops 5 --clients 1 --warmup-seconds 0 --endpoints {etcd}"),
+        format!("member list --timeout 60s --endpoints {etcd}"),
+        format!("bench etcd --ops 5 --clients 1 --warmup 0 --endpoints {etcd}"),
         format!("produce t -b {kafka}"),
-        format!("cluster-name shop --timeout 60 --endpoints {etcd}"),
-        format!("status --timeout 60 --endpoints {}", member.cluster.admin_addrs()[0]),
+        format!("cluster-name shop --timeout 60s --endpoints {etcd}"),
+        format!("status --timeout 60s --endpoints {}", member.cluster.admin_addrs()[0]),
     ] {
         let run = |options: &str| member.triune(&format!("{command} {options}"), "record");
         run("--cacert ca --user root --password secret").unwrap();

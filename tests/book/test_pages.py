@@ -34,7 +34,7 @@ another_terminal() {
     rm -f dev.out
     "$@" &>dev.out &
     dev=$!
-    until grep -q 'txn$' dev.out 2>/dev/null; do kill -0 $dev; sleep 0.1; done
+    until grep -q MULTI dev.out 2>/dev/null; do kill -0 $dev; sleep 0.1; done
 }
 """
 
@@ -71,7 +71,7 @@ def sessions():
     sources = page("docs/using/sources.md", end="## Read your own write", languages="sh|sql")
     return {
         "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n.*the three stores agree\n"),
-        "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nSUCCESS\n.*COMMIT\n.*ROLLBACK\n"),
+        "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
         "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),

@@ -23,14 +23,13 @@ use crate::run::dev::Fill;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(super) struct Options {
-    /// Run a frozen copy of this backup, in which nothing can be written and nothing expires: a file, - for standard
-    /// input, s3://BUCKET/KEY, or the URL of an archive
+    /// Serve a backup read-only, with expiry paused: a file, - for stdin, s3://BUCKET/KEY or an archive URL
     #[arg(long, value_name = "BACKUP")]
     pub(super) from: Option<PathBuf>,
-    /// In an archive, the last cut up to this time in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
+    /// Recovery target time in an archive, in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
     #[arg(long, value_name = "TIME", requires = "from")]
     at: Option<DayTime>,
-    /// The file with the secret age key of an encrypted backup or archive
+    /// File with the age private key of an encrypted backup or archive
     #[arg(long, value_name = "FILE", requires = "from")]
     identity: Option<PathBuf>,
 }

@@ -22,6 +22,7 @@ mod credentials;
 mod dev;
 mod dev_copy;
 mod group;
+mod help;
 mod listing;
 mod log_level;
 mod member;
@@ -45,7 +46,7 @@ mod user;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use triune_member::host::recover::{Recover, recover};
 
 use crate::config::{ConfigError, variables};
@@ -55,7 +56,9 @@ use settings::StartSettings;
 /// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let action = Cli::try_parse().unwrap_or_else(|error| without_url(error).exit()).command;
+    let matches = help::group_commands(Cli::command()).try_get_matches();
+    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
+    let action = cli.unwrap_or_else(|error| without_url(error).exit()).command;
     if !matches!(action, Action::Dev(_) | Action::Start(_)) {
         warn(&variables::misspelt_options());
     }
@@ -99,9 +102,9 @@ pub fn main() -> ExitCode {
             output::print_line(String::from_utf8_lossy(&script).trim_end());
             ExitCode::SUCCESS
         }
-        Action::Manual { folder } => match clap_mangen::generate_to(Cli::command(), &folder) {
+        Action::Manual { directory } => match clap_mangen::generate_to(Cli::command(), &directory) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => run::start::fail(&anyhow::anyhow!("cannot write to {}: {error}", folder.display())),
+            Err(error) => run::start::fail(&anyhow::anyhow!("cannot write to {}: {error}", directory.display())),
         },
         #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
@@ -140,40 +143,40 @@ enum Action {
     Dev(dev::Options),
     /// Run one member of a cluster
     Start(StartSettings),
-    /// Show the whole cluster: its problems, and each member's version, role, lag and disk
+    /// Show cluster health, and each member's version, role, lag and disk usage
     Status(status::Options),
-    /// Show the latest slow requests of all members and ports, and where their time went
+    /// Show recent slow requests with a latency breakdown
     Slow(requests::SlowOptions),
-    /// Show the clients, keys and topics that make the most load now
+    /// Show the busiest clients, keys and topics
     Top(requests::TopOptions),
-    /// Show who was refused, who has changed the cluster, and who has deleted much at once
+    /// Show the audit log: denied requests, configuration changes and bulk deletes
     Audit(audit::Options),
-    /// List, add, remove or change the members of a cluster
+    /// Manage cluster membership
     #[command(subcommand)]
     Member(member::MemberAction),
-    /// Show and move the groups, or add data groups so that the queue grows with the members
+    /// Manage consensus groups and their replica placement
     #[command(subcommand)]
     Group(group::Action),
-    /// Add, change, list or remove users, with their rights in all three stores
+    /// Manage users and their permissions
     #[command(subcommand)]
     User(user::Action),
-    /// Add, change, list or remove roles, which give rights to several users or to tokens
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(user::role::Action),
-    /// Show which members run which release, or finish a rolling upgrade
+    /// Show member versions, or finish a rolling upgrade
     #[command(subcommand)]
     Upgrade(upgrade::Action),
-    /// Print or set the cluster's name
+    /// Show or set the cluster name
     ClusterName(cluster_name::Options),
-    /// Print or change what running members log
+    /// Show or set the log level at runtime
     LogLevel(log_level::Options),
-    /// List the cache's slots, or move them between groups
+    /// List the cache's hash slots, or move them between groups
     #[command(subcommand)]
     Slots(slots::Action),
-    /// Set up, list or resume the SQL databases whose transactions take effect in Triune
+    /// Manage change data capture from SQL databases
     #[command(subcommand)]
     Source(source::Action),
-    /// Create, list, describe, change or delete topics
+    /// Create, list, describe, alter or delete topics
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic
     Produce(queue::produce::Options),
@@ -181,38 +184,38 @@ enum Action {
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
     ConsumerGroup(queue::consumer_group::Options),
-    /// Save all three stores to a file, a pipe or a bucket while the cluster keeps serving (except the cache's memory databases)
+    /// Take an online backup of all durable data to a file, a pipe or a bucket
     Backup(backup::save::Options),
-    /// Fill the data directory of a new cluster's member from a backup, an etcd snapshot or an archive
+    /// Restore a data directory from a backup, an etcd snapshot or an archive
     Restore(backup::restore::Options),
-    /// List or verify the archive of a cluster
+    /// List or verify the archive for point-in-time recovery
     #[command(subcommand)]
     Archive(archive::Action),
-    /// Stop the cluster that writes an archive, and let its standby take over
+    /// Fail over to a standby cluster, and fence the primary
     Promote(archive::promote::Options),
-    /// Copy the keys of Redis or Valkey into the cache
+    /// Import keys from Redis or Valkey
     #[command(subcommand)]
     Import(migrate::ImportAction),
-    /// Write the cache to a file for Redis or Valkey
+    /// Export the cache as an RDB file
     #[command(subcommand)]
     Export(migrate::ExportAction),
-    /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
+    /// Force a new one-member cluster after a permanent loss of quorum
     Recover(RecoverOptions),
-    /// Measure a server under load
+    /// Run a benchmark
     #[command(subcommand)]
     Bench(BenchAction),
-    /// Print the script that lets a shell complete these commands and their options
+    /// Generate a shell completion script
     #[command(after_help = "To try it in bash: source <(triune completion bash)")]
     Completion {
         /// The shell that will run the script
         shell: clap_complete::Shell,
     },
-    /// Write a manual page for each command
+    /// Generate man pages
     Manual {
-        /// An existing folder, such as /usr/local/share/man/man1
-        folder: PathBuf,
+        /// An existing directory, such as /usr/local/share/man/man1
+        directory: PathBuf,
     },
-    /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
+    /// Run a consensus protocol in a deterministic simulation with fault injection
     #[cfg(feature = "sim")]
     Sim(sim::Options),
 }
@@ -380,6 +383,33 @@ mod tests {
     fn insecure_needs_no_value() {
         let Ok(Action::Start(settings)) = parse("triune start --insecure --name x") else { panic!("start parses") };
         assert!(settings.flags.iter().any(|(key, text)| key.path == "node.insecure" && text == "true"));
+    }
+
+    #[test]
+    fn help_lists_each_command_under_one_heading() {
+        let text = help::group_commands(Cli::command()).render_help().to_string();
+        assert!(text.contains("\nServer:\n  dev "), "{text}");
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            assert_eq!(text.matches(&format!("\n  {name} ")).count(), 1, "{name}");
+        }
+    }
+
+    #[test]
+    fn short_help_lists_only_the_common_options() {
+        for name in ["start", "dev"] {
+            let text = Cli::command().find_subcommand_mut(name).unwrap().render_help().to_string();
+            let options = text.lines().filter(|line| line.trim_start().starts_with("--")).count();
+            assert!((12..=17).contains(&options), "{text}");
+            assert!(text.contains("--data-dir"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_timeout_needs_a_unit() {
+        parse("triune status --timeout 30s").unwrap();
+        let error = parse("triune status --timeout 30").unwrap_err().to_string();
+        assert!(error.contains("expected a duration with a unit"), "{error}");
     }
 
     #[test]

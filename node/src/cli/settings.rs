@@ -59,15 +59,10 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
                 "TOML configuration file; TRIUNE_* variables override it, flags override both [env: TRIUNE_CONFIG]",
             ),
         );
+        let common = if IS_START { COMMON_IN_START } else { COMMON_IN_DEV };
         for key in KEYS.iter() {
-            let help = match key.default {
-                "" | "false" => key.help.to_owned(),
-                // The help describes a default that the program computes.
-                _ if key.help.contains("[default: ") => key.help.to_owned(),
-                default => format!("{} [default: {default}]", key.help),
-            };
             let applies = IS_START || !key.is_per_member;
-            let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(heading(key)).hide(!applies);
+            let arg = documented_arg(key).hide(!applies).hide_short_help(!common.contains(&key.flag));
             // A switch takes a value only after `=`, so that it cannot swallow the next argument.
             command = command.arg(if key.default == "false" {
                 arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(value_name(key))
@@ -96,5 +91,56 @@ impl<const IS_START: bool> FromArgMatches for Settings<IS_START> {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
+    }
+}
+
+/// Returns the flag of a setting. `-h` shows the first sentence of its help text, and `--help` all of it.
+fn documented_arg(key: &Key) -> Arg {
+    // A help text ends with the default if the program computes that.
+    let (text, default) = match (key.help.split_once(" [default: "), key.default) {
+        (Some((text, computed)), _) => (text, format!(" [default: {computed}")),
+        (None, "" | "false") => (key.help, String::new()),
+        (None, default) => (key.help, format!(" [default: {default}]")),
+    };
+    let summary = text.split_once(". ").map_or(text, |(first, _)| first);
+    Arg::new(key.path)
+        .long(key.flag)
+        .help(format!("{summary}{default}"))
+        .long_help(format!("{text}{default}"))
+        .help_heading(heading(key))
+}
+
+/// The settings that `start -h` shows.
+const COMMON_IN_START: &[&str] = &[
+    "name",
+    "data-dir",
+    "listen-host",
+    "advertise-host",
+    "initial-cluster",
+    "join",
+    "memory-budget",
+    "insecure",
+    "zone",
+    "source",
+    "archive",
+    "tls-cert",
+    "tls-key",
+    "tls-ca",
+    "root-password-file",
+];
+
+/// The settings that `dev -h` shows, besides the command's own options.
+const COMMON_IN_DEV: &[&str] =
+    &["data-dir", "listeners", "port-offset", "memory-budget", "log-level", "source", "root-password-file"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_common_flags_exist() {
+        for flag in COMMON_IN_START.iter().chain(COMMON_IN_DEV) {
+            assert!(KEYS.iter().any(|key| key.flag == *flag), "{flag}");
+        }
     }
 }

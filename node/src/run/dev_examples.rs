@@ -26,10 +26,10 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
         ]
     } else {
         vec![
-            etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
-            redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
+            etcdctl.map(|etcdctl| format!("{etcdctl} put hello world\n")),
+            redis_cli.as_ref().map(|redis_cli| format!("{redis_cli} set hello world\n")),
             kcat.map(|kcat| format!("echo world | {kcat} -t hello -P && {kcat} -t hello -C -e -q\n")),
-            etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+            redis_cli.map(|redis_cli| format!("printf '{EXAMPLE_TXN}' | {redis_cli}\n")),
         ]
     };
     if let Some(addr) = advertised(Listener::Admin) {
@@ -98,6 +98,5 @@ fn shell_path(path: &str) -> String {
     shell_quote(&std::path::absolute(path).unwrap_or_else(|_| path.into()).to_string_lossy())
 }
 
-/// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
-/// The queue's key is `.triune/mq/<topic>/<partition>/<key>`, here without a partition and a record key.
-const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";
+/// One transaction that writes to all three stores, as a format for `printf`.
+const EXAMPLE_TXN: &str = r"MULTI\nKV.PUT hello txn\nSET hello txn\nMQ.PRODUCE hello key txn\nEXEC\n";

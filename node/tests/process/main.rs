@@ -20,6 +20,7 @@ mod groups;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod history;
+mod jump;
 mod linear;
 mod membership;
 mod order;
@@ -83,6 +84,11 @@ on_each_protocol!(
 #[test]
 fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
     scenario("raft", membership::majority_lost);
+}
+
+#[test]
+fn the_history_stays_linearizable_across_the_revision_jump_of_a_recovery() {
+    scenario("raft", membership::majority_lost_and_revision_jumps);
 }
 
 #[test]

@@ -13,10 +13,11 @@ use tonic::transport::Channel;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, RangeRequest, StatusRequest};
+use triune_kv::pb::mvccpb::Event;
 
 use super::order::{self, Violation};
 use super::workload::{self, Random, Shared};
-use super::{CLIENTS, linear, survey};
+use super::{CLIENTS, jump, linear, survey};
 use crate::harness::{Cluster, MEMBERS, PATIENCE, Server, until_async};
 
 /// A cluster under load.
@@ -25,6 +26,8 @@ pub struct World {
     shared: Rc<Shared>,
     clients: tokio::task::JoinSet<()>,
     began: Instant,
+    /// The history that a recovery has compacted away.
+    before_jump: Option<Vec<Event>>,
 }
 
 impl World {
@@ -56,7 +59,7 @@ impl World {
             let seed = random.below(usize::MAX) as u64;
             clients.spawn_local(workload::client(Rc::clone(&shared), number, seed));
         }
-        Self { cluster, shared, clients, began: Instant::now() }
+        Self { cluster, shared, clients, began: Instant::now(), before_jump: None }
     }
 
     /// Stops the load and checks the history.
@@ -67,8 +70,13 @@ impl World {
             ended.expect("clients do not panic");
         }
         self.cluster.check_running();
-        let survey = survey::take(&self.cluster, &self.shared.asked()).await.map_err(Violation::Contradiction)?;
-        let records = self.shared.records.take();
+        let mut records = self.shared.records.take();
+        let channels = self.shared.asked();
+        let survey = match self.before_jump.take() {
+            Some(before) => jump::take_survey(&self.cluster, &channels, before, &mut records).await,
+            None => survey::take(&self.cluster, &channels).await,
+        };
+        let survey = survey.map_err(Violation::Contradiction)?;
         let summary = order::check(&records, &survey.events, &self.shared.expiring.borrow())?;
         if let Some(lost) = self.shared.lost_leases.borrow().first() {
             return Err(Violation::LostWrite(lost.clone()));
@@ -119,6 +127,13 @@ impl World {
         all.extend(args.iter().map(|arg| (*arg).to_owned()));
         all.extend(["--endpoints".to_owned(), self.endpoints(), "--json".to_owned()]);
         triune(all).await
+    }
+
+    async fn recover(&self, at: usize, options: &[&str]) -> Output {
+        let data = self.cluster.data(at).display().to_string();
+        let mut args = vec!["recover", "--force-new-cluster", "--data-dir", &data];
+        args.extend(options);
+        triune(args.into_iter().map(str::to_owned).collect()).await
     }
 
     /// Repeats a command while the cluster is busy, until `done` returns true.
@@ -358,7 +373,32 @@ pub async fn majority_lost(protocol: &'static str, seed: u64, full: bool) -> Res
     let some = if full { 5_000 } else { 500 };
     world.load(some).await;
     let survivor = leader_survives(&mut world).await;
-    recover_survivor(world, survivor, some).await
+    stop_survivor(&mut world, survivor).await;
+    recover_and_start(&mut world, survivor, &["--exact"]).await;
+    grow_again(world, survivor, some).await
+}
+
+/// Like [`majority_lost`], with the default recovery, after which the revision jumps.
+pub async fn majority_lost_and_revision_jumps(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
+    let mut world = World::start(protocol, seed, full).await;
+    let some = if full { 5_000 } else { 500 };
+    world.load(some).await;
+    let survivor = leader_survives(&mut world).await;
+    stop_survivor(&mut world, survivor).await;
+
+    world.say("the history is read from a copy of the survivor");
+    let data = world.cluster.data(survivor);
+    let original = data.with_extension("original");
+    std::fs::rename(&data, &original).unwrap();
+    assert!(Command::new("cp").arg("-a").args([&original, &data]).status().unwrap().success());
+    recover_and_start(&mut world, survivor, &["--exact"]).await;
+    world.before_jump = Some(survey::events(&world.channel(survivor)).await.map_err(Violation::Contradiction)?);
+    world.stop(survivor).await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&original, &data).unwrap();
+
+    recover_and_start(&mut world, survivor, &[]).await;
+    grow_again(world, survivor, some).await
 }
 
 /// The leader's directory is lost as well, in the middle of the load.
@@ -367,7 +407,9 @@ pub async fn majority_lost_with_the_leader(protocol: &'static str, seed: u64, fu
     let some = if full { 5_000 } else { 500 };
     world.load(some).await;
     let survivor = follower_survives(&mut world, some).await;
-    recover_survivor(world, survivor, some).await
+    stop_survivor(&mut world, survivor).await;
+    recover_and_start(&mut world, survivor, &["--exact"]).await;
+    grow_again(world, survivor, some).await
 }
 
 /// Pausing one member ensures that the other follower has every acknowledged write. The leader and the paused member
@@ -409,34 +451,39 @@ async fn leader_survives(world: &mut World) -> usize {
     }
 }
 
-/// The survivor becomes a new cluster, which grows to three and then does without it.
-async fn recover_survivor(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
+/// Pauses the clients and stops the survivor, which cannot be recovered while it runs.
+async fn stop_survivor(world: &mut World, survivor: usize) {
     *world.shared.active.borrow_mut() = vec![survivor];
     world.shared.hold().await;
-    let data = world.cluster.data(survivor).display().to_string();
-    let recover = |more: &[&str]| {
-        // The survivor has every acknowledged write, and the checker needs the whole history.
-        let mut args = vec!["recover", "--force-new-cluster", "--exact", "--data-dir", &data];
-        args.extend(more);
-        triune(args.into_iter().map(str::to_owned).collect())
-    };
-    let running = recover(&[]).await;
+    let running = world.recover(survivor, &[]).await;
     let words = String::from_utf8_lossy(&running.stderr).into_owned();
-    assert!(!running.status.success() && words.contains("stop the member first"), "{words}");
+    assert!(!running.status.success(), "{words}");
+    assert!(words.contains("stop the member first"), "{words}");
     world.stop(survivor).await;
+}
+
+/// Makes the survivor a new cluster of one member, after a dry run.
+async fn recover_and_start(world: &mut World, survivor: usize, options: &[&str]) {
     for dry in [true, false] {
-        let output = recover(if dry { &["--dry-run"][..] } else { &[][..] }).await;
+        let mut options = options.to_vec();
+        options.extend(dry.then_some("--dry-run"));
+        let output = world.recover(survivor, &options).await;
         let words = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{words}");
         let report = String::from_utf8(output.stdout).unwrap();
         assert_eq!(report.starts_with("dry run"), dry, "{report}");
-        assert!(report.contains("entries stay") && report.contains("no longer members"), "{report}");
+        assert!(report.contains("entries stay"), "{report}");
+        assert!(report.contains("no longer members"), "{report}");
     }
     world.cluster.start_by(survivor, &[]);
     world.cluster.launch(survivor);
     world.await_service(survivor).await;
     let members = world.members().await;
     assert_eq!(members.len(), 1, "{members:?}");
+}
+
+/// The recovered cluster grows to three under load, and then does without the survivor.
+async fn grow_again(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
     world.shared.held.set(false);
     world.load(some / 3).await;
     for at in [3, 4] {

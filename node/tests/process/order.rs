@@ -234,27 +234,28 @@ fn removed(delete: &DeleteRangeRequest, response: &DeleteRangeResponse) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
     use std::time::Duration;
 
     use bytes::Bytes;
 
     use super::*;
 
-    fn put(value: &str, times: (u64, u64), revision: Option<i64>) -> Record {
+    fn put(value: &str, times: Range<u64>, revision: Option<i64>) -> Record {
         let request =
             Request::Put(PutRequest { key: Bytes::from("k"), value: value.to_owned().into(), ..PutRequest::default() });
         let answered = |revision| Outcome::Answered { revision, response: Response::Put(PutResponse::default()) };
         record(request, times, revision.map_or(Outcome::Unknown, answered))
     }
 
-    fn read(kv: Option<KeyValue>, times: (u64, u64), revision: i64) -> Record {
+    fn read(kv: Option<KeyValue>, times: Range<u64>, revision: i64) -> Record {
         let kvs: Vec<KeyValue> = kv.into_iter().collect();
         let response = Response::Range(RangeResponse { count: kvs.len() as i64, kvs, ..RangeResponse::default() });
         let request = Request::Range(RangeRequest { key: Bytes::from("k"), ..RangeRequest::default() });
         record(request, times, Outcome::Answered { revision, response })
     }
 
-    fn record(request: Request, (from, to): (u64, u64), outcome: Outcome) -> Record {
+    fn record(request: Request, Range { start: from, end: to }: Range<u64>, outcome: Outcome) -> Record {
         let (invoked, returned) = (Duration::from_millis(from), Duration::from_millis(to));
         Record { client: usize::try_from(from).unwrap(), member: 0, invoked, returned, request, outcome }
     }
@@ -278,18 +279,18 @@ mod tests {
     #[test]
     fn a_true_history_passes_and_refused_requests_are_left_out() {
         let records = [
-            read(None, (0, 1), 1),
-            record(Request::Revoke { lease: 7 }, (0, 1), Outcome::Failed),
-            put("a", (1, 3), Some(2)),
-            put("b", (2, 4), None),
-            read(Some(kv("b", 3)), (8, 9), 3),
+            read(None, 0..1, 1),
+            record(Request::Revoke { lease: 7 }, 0..1, Outcome::Failed),
+            put("a", 1..3, Some(2)),
+            put("b", 2..4, None),
+            read(Some(kv("b", 3)), 8..9, 3),
         ];
         assert_eq!(verdict(&records, &[event("a", 2), event("b", 3)]), "1 writes, 2 reads, late: {3}");
     }
 
     #[test]
     fn an_acknowledged_write_that_is_gone_is_named() {
-        let records = [put("a", (0, 1), Some(2)), put("b", (2, 3), Some(3))];
+        let records = [put("a", 0..1, Some(2)), put("b", 2..3, Some(3))];
         for there in [&[event("a", 2)][..], &[event("a", 2), event("c", 3)]] {
             let text = verdict(&records, there);
             assert!(text.starts_with("LOST WRITE") && text.contains("b\"b\""), "{text}");
@@ -300,12 +301,12 @@ mod tests {
     #[test]
     fn an_answer_that_shows_what_was_not_asked_for_is_found() {
         let answered = |response| Outcome::Answered { revision: 2, response };
-        let mut blind = put("a", (0, 1), None);
+        let mut blind = put("a", 0..1, None);
         blind.outcome = answered(Response::Put(PutResponse { prev_kv: Some(kv("x", 1)), ..PutResponse::default() }));
         assert!(verdict(&[blind], &[event("a", 2)]).contains("was not asked"));
-        let mut half = read(Some(kv("a", 2)), (4, 5), 2);
+        let mut half = read(Some(kv("a", 2)), 4..5, 2);
         let kvs = vec![kv("a", 2)];
         half.outcome = answered(Response::Range(RangeResponse { kvs, count: 2, ..RangeResponse::default() }));
-        assert!(verdict(&[put("a", (0, 1), Some(2)), half], &[event("a", 2)]).contains("`more` flag"));
+        assert!(verdict(&[put("a", 0..1, Some(2)), half], &[event("a", 2)]).contains("`more` flag"));
     }
 }

@@ -16,9 +16,9 @@ use crate::harness::{Cluster, until_async};
 
 /// What the first member holds, and whether the others hold the same.
 pub struct Survey {
-    /// The watch from revision 1.
+    /// The history, as a watch reports it.
     pub events: Vec<Event>,
-    keys: Vec<KeyValue>,
+    pub keys: Vec<KeyValue>,
     agreement: Result<(), String>,
 }
 
@@ -38,6 +38,11 @@ pub async fn await_service(cluster: &mut Cluster, channels: &[Channel]) {
 
 /// Waits for the short leases to run out, then reads everything from every member and compares.
 pub async fn take(cluster: &Cluster, channels: &[Channel]) -> Result<Survey, String> {
+    take_from(cluster, channels, 1).await
+}
+
+/// Like [`take`], without the events before `start_revision`.
+pub async fn take_from(cluster: &Cluster, channels: &[Channel], start_revision: i64) -> Result<Survey, String> {
     let patience = Instant::now() + EXPIRY_MAX;
     let revision = loop {
         match read(&channels[0], "x/").await {
@@ -48,7 +53,7 @@ pub async fn take(cluster: &Cluster, channels: &[Channel]) -> Result<Survey, Str
     };
     let mut surveys = Vec::new();
     for (at, channel) in channels.iter().enumerate() {
-        let survey = tokio::time::timeout(SURVEY_MAX, of_member(channel, revision)).await;
+        let survey = tokio::time::timeout(SURVEY_MAX, of_member(channel, start_revision, revision)).await;
         let survey = survey.unwrap_or_else(|_| Err("no answer in time".to_owned()));
         surveys.push(survey.map_err(|error| format!("member {at}: {error}; its log: {}", cluster.log_tail(at)))?);
     }
@@ -81,24 +86,35 @@ impl Survey {
     }
 }
 
-async fn of_member(channel: &Channel, revision: i64) -> Result<Held, String> {
-    let events = watch_until(channel, revision).await?;
+/// Returns one member's whole history up to now.
+pub async fn events(channel: &Channel) -> Result<Vec<Event>, String> {
+    let now = until_async("the member serves", async || read(channel, "probe").await.ok()).await;
+    let watch = watch_until(channel, 1, now.header.unwrap_or_default().revision);
+    tokio::time::timeout(SURVEY_MAX, watch).await.map_err(|elapsed| elapsed.to_string())?
+}
+
+pub async fn keys_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, String> {
     let all = RangeRequest {
         key: Bytes::from_static(b"\0"),
         range_end: Bytes::from_static(b"\0"),
         revision,
         ..RangeRequest::default()
     };
-    let words = |status: tonic::Status| status.to_string();
-    let keys = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await.map_err(words)?;
-    let hash = MaintenanceClient::new(channel.clone()).hash_kv(HashKvRequest { revision }).await.map_err(words)?;
-    Ok((events, keys.into_inner().kvs, hash.into_inner().hash))
+    let keys = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await;
+    Ok(keys.map_err(|status| status.to_string())?.into_inner().kvs)
 }
 
-/// All events from revision 1 until this one.
-async fn watch_until(channel: &Channel, revision: i64) -> Result<Vec<Event>, String> {
+async fn of_member(channel: &Channel, start_revision: i64, revision: i64) -> Result<Held, String> {
+    let events = watch_until(channel, start_revision, revision).await?;
+    let keys = keys_at(channel, revision).await?;
+    let hash = MaintenanceClient::new(channel.clone()).hash_kv(HashKvRequest { revision }).await;
+    Ok((events, keys, hash.map_err(|status| status.to_string())?.into_inner().hash))
+}
+
+/// All events from `start_revision` up to `revision`.
+async fn watch_until(channel: &Channel, start_revision: i64, revision: i64) -> Result<Vec<Event>, String> {
     let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-    let create = WatchCreateRequest { key, range_end, start_revision: 1, ..WatchCreateRequest::default() };
+    let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     requests.send(request).await.map_err(|error| error.to_string())?;
@@ -128,7 +144,7 @@ async fn read(channel: &Channel, prefix: &str) -> Result<RangeResponse, tonic::S
     Ok(answer.map_err(|_| tonic::Status::deadline_exceeded("no answer in time"))??.into_inner())
 }
 
-fn mod_revision(event: &Event) -> i64 {
+pub fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 

@@ -81,7 +81,7 @@ impl Archive {
 
 #[cfg(test)]
 mod tests {
-    use triune_member::archive::CutKey;
+    use triune_member::recovery::archive::CutKey;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 use triune_kv::member::api::Refusal;
-use triune_kv::member::host::recover::{Recover, recover};
 use triune_kv::member::host::{Host, LocalCluster, Settings};
+use triune_kv::member::recovery::forced::{Recover, recover};
 use triune_kv::member::transport::mem::MemNetwork;
 use triune_kv::member::{Handle, StoreList};
 use triune_kv::mvcc::{PutOp, RangeOp};

@@ -14,7 +14,6 @@ use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::accounts::Principal;
 pub use crate::error::{AuthError, Fatal, OwnError, Refusal, TokenError};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
@@ -28,6 +27,7 @@ use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Op
 use crate::system::MemberRecord;
 pub use crate::time::{ClusterClock, Time};
 pub use crate::timeline::Timeline;
+use crate::users::Principal;
 
 /// A message to the member from its own process.
 #[derive(Debug)]

@@ -15,14 +15,12 @@
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`MemberClient`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
-//! | keep its logs in a bucket, and restore any second | [`archive`] |
+//! | archive its logs, restore it, or run a standby | [`recovery`] |
 //! | simulate it | the module `testing`, behind the feature of that name |
 //!
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
-mod accounts;
 pub mod api;
-pub mod archive;
 pub mod cut;
 mod error;
 pub mod format;
@@ -39,11 +37,14 @@ pub mod memory;
 mod mutants;
 pub mod placement;
 mod protocols;
+mod random;
+pub mod recovery;
 mod replica;
 mod rewind;
 mod rng;
 pub mod settings;
 pub mod sizes;
+mod state_files;
 mod status;
 pub mod store;
 pub mod system;

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep};
 use triune_transport::GroupId;
 
 use super::MemberClient;
-use crate::accounts::Principal;
 use crate::api::{Call, FIRST_GROUP, Refusal};
 use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
+use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
 ///

@@ -27,15 +27,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use triune_storage::{Disk, Identity, ListedMember};
 use triune_transport::{ClusterId, NodeId, Transport};
 
+use super::data_dir;
 use super::end::End;
 use super::settings::Settings;
-use super::{data_dir, restore};
 use crate::api::{Call, Refusal};
 use crate::formation::{
     Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
 use crate::handle::MemberClient;
+use crate::recovery::restore;
 use crate::system::{self, MemberRecord};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -27,15 +27,15 @@ use triune_storage::{
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
-use super::random::random_id;
-use super::restore;
 use super::settings::Settings;
-use super::state_files::{OnLostState, StateFiles};
 use crate::error::{OlderFormat, StateError};
 use crate::format::applied_state::applied_mark;
 use crate::formation::list_hash;
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
+use crate::random::random_id;
+use crate::recovery::restore;
+use crate::state_files::{OnLostState, StateFiles};
 use crate::system::{MemberRecord, member_table};
 use crate::version::ClusterVersion;
 

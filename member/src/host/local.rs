@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use triune_transport::mem::MemNetwork;
 
 use super::end::End;
-use super::random::random_id;
 use super::running::Running;
 use super::settings::Settings;
 use super::setup::Host;
+use crate::random::random_id;
 
 /// Three members on an in-memory network, with real files in a temporary directory. Dropping it removes the files.
 #[derive(Debug)]

@@ -7,12 +7,12 @@ use triune_transport::{ClusterId, Nanos, NodeId};
 use super::data_dir::{self, Logs};
 use super::settings::{ArchiveSettings, Settings};
 use super::setup::Host;
-use super::state_files::StateFiles;
 use crate::handle::clock::wall_ms;
 use crate::ids::FIRST_GROUP;
 use crate::limits;
 use crate::machine::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
+use crate::state_files::StateFiles;
 use crate::system::FormedMember;
 use crate::version::ClusterVersion;
 

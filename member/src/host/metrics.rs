@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use super::timer::Timer;
-use crate::archive::{CutKey, Gap, StandbyRecord};
+use crate::recovery::archive::{CutKey, Gap, StandbyRecord};
 
 /// The figures of one member's disk. Histograms are in seconds.
 #[derive(Debug)]

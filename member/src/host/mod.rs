@@ -6,24 +6,18 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `setup`, `lifecycle`, `end` | one run of a member, and why it ended |
-//! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
+//! | `data_dir`, `member_config` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
 //! | `free_space`, `used_space`, `memory` | measuring the disk and the memory |
-//! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
-//! | `archiver`, [`standby`] | writing the archive, and following it in another region |
-//! | `random` | random numbers from the system |
 //! | `local` | a whole cluster in one process, for tests |
-//! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
 
-mod archiver;
 mod bootstrap;
 mod data_dir;
 mod defrag;
 mod end;
 mod free_space;
-mod group_stores;
 mod lifecycle;
 mod local;
 mod member_config;
@@ -34,18 +28,12 @@ mod outputs;
 mod peers;
 mod port;
 mod purge;
-mod random;
-pub mod recover;
-mod relay;
-pub mod restore;
 mod running;
 mod scrub;
 mod settings;
 mod setup;
 mod snapshot_receiver;
 mod snapshot_sender;
-pub mod standby;
-mod state_files;
 mod store_thread;
 mod timer;
 mod used_space;
@@ -56,9 +44,9 @@ pub use self::local::LocalCluster;
 pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};
 pub use self::metrics::{ArchiveStatus, Metrics};
 pub use self::names::member_name;
-pub use self::relay::Relay;
 pub use self::running::Running;
 pub use self::settings::{ArchiveSettings, ConsensusSettings, Settings, StorageSettings};
 pub use self::setup::{Departure, Host, HostedService};
-pub use self::state_files::StateFiles;
 pub use self::timer::{Timer, Timings};
+pub use crate::handle::Relay;
+pub use crate::state_files::StateFiles;

@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use triune_storage::{Defragmentation, Disk, DiskError, OpenMode, RedbStore, layout};
 
-use super::random::random_id;
-use super::state_files::StateFiles;
+use crate::random::random_id;
+use crate::state_files::StateFiles;
 
 /// The schedule of a member's purges, and the one that runs. Times are in ms since 1970.
 pub(super) struct Purger {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use triune_storage::{ScrubCursor, StoreError};
 use triune_transport::GroupId;
 
-use super::state_files::StateFiles;
+use crate::state_files::StateFiles;
 
 pub(super) struct Scrub {
     /// The time from the start of one pass to the next. `None` turns the scrub off.

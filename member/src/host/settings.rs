@@ -9,11 +9,11 @@ use triune_storage::DiskMode;
 use triune_storage::bucket::ObjectStore;
 
 use super::memory::available_memory;
-use crate::archive::Codec;
 use crate::cut::ArchiveMode;
 use crate::limits::LimitValues;
 use crate::memory::MemoryBudget;
 use crate::protocols::Protocols;
+use crate::recovery::archive::Codec;
 use crate::settings::{
     Invalid, Parsed, boolean, duration, duration_from_1s, local, optional_duration, positive, positive_duration,
     shared, size,
@@ -83,7 +83,7 @@ impl Settings {
     }
 }
 
-/// Where and how a member [archives](crate::archive) its logs. All members of a cluster need the same.
+/// Where and how a member [archives](crate::recovery::archive) its logs. All members of a cluster need the same.
 #[derive(Clone)]
 pub struct ArchiveSettings {
     /// The bucket. The cluster writes into a folder of its own.

@@ -15,14 +15,15 @@ use tokio::task::JoinSet;
 use triune_storage::{Disk, Identity};
 use triune_transport::{NodeId, Service, ServiceId};
 
+use super::data_dir;
 use super::end::End;
 use super::metrics::Metrics;
 use super::port::MemberPort;
 use super::settings::{ArchiveSettings, Settings};
-use super::{data_dir, restore};
 use crate::handle::{Handle, MemberClient, PlainHandle};
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
+use crate::recovery::restore;
 use crate::store::{LeaderState, Plain, PlainStore};
 use crate::system::ClientAddrs;
 
@@ -209,7 +210,7 @@ impl Host {
         restore::pending(&*self.disk)
     }
 
-    /// Whether the directory was [recovered](super::recover::recover) and has not run since.
+    /// Whether the directory was [recovered](crate::recovery::forced::recover) and has not run since.
     pub const fn is_newly_recovered(&self) -> bool {
         self.identity.is_newly_recovered
     }

@@ -16,9 +16,9 @@ use triune_consensus::{Position, SnapshotEvent, SnapshotMeta};
 use triune_storage::{DiskError, StoreError, layout};
 use triune_transport::GroupId;
 
-use super::state_files::{StateFiles, Successor};
 use crate::format::transfer::{Incoming, ReceiveError, Received};
 use crate::ids::is_data_group;
+use crate::state_files::{StateFiles, Successor};
 
 /// The snapshots that are arriving, at most one for each group.
 #[derive(Default)]

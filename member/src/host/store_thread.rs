@@ -41,13 +41,13 @@ use super::scrub::Scrub;
 use super::settings::Settings;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
-use super::state_files::StateFiles;
 use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
 use crate::error::StateError;
 use crate::handle::clock::wall_ms;
 use crate::handle::{FileJob, FileJobs, Port, View};
 use crate::list::StoredState;
 use crate::memory::MemoryBudget;
+use crate::state_files::StateFiles;
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;

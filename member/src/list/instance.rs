@@ -14,7 +14,6 @@ use prost::Message as _;
 use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::{GroupId, Nanos};
 
-use crate::accounts::Account;
 use crate::error::{AuthError, Refusal};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
@@ -23,6 +22,7 @@ use crate::store::{
     Branch, Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderRequest, LeaderState,
     Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
 };
+use crate::users::Account;
 
 /// Collects the effects of all stores until the group executes them.
 #[derive(Debug, Default)]

@@ -16,7 +16,6 @@ use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Instance, Loaded, Outbox};
-use crate::accounts::{Account, Principal};
 use crate::error::{AuthError, Refusal};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
@@ -26,6 +25,7 @@ use crate::store::{
     Query, Reply, Setup, id_of,
 };
 use crate::users::UserStore;
+use crate::users::{Account, Principal};
 
 /// The stores of one group.
 #[derive(Debug)]

@@ -23,7 +23,6 @@ pub(crate) use self::instances::Stores;
 pub(crate) use self::kind::AllGroups;
 use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
-use crate::accounts::Principal;
 use crate::error::Refusal;
 use crate::format::applied_state::{META_TABLE, SESSION_TABLE};
 use crate::format::command::{
@@ -33,6 +32,7 @@ use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
 use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply};
 use crate::system::SystemStore;
+use crate::users::Principal;
 use crate::users::UserStore;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.

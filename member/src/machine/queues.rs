@@ -34,7 +34,6 @@ use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 use super::data_log::Owner;
 use super::forward::{self, CutFrame, Forward, LeaderGossip, Rejection};
 use super::peer_status::PeerStatus;
-use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile, Timeline,
     WaitPolicy,
@@ -47,6 +46,7 @@ use crate::placement::{Placement, Transferred};
 use crate::store::{Input, LeaderRequest, Op, Query};
 use crate::system::MemberRecord;
 use crate::time::{Report, Time};
+use crate::users::Principal;
 use crate::version::ClusterVersion;
 
 /// What the driver must do for the member: writes, frames and outputs.

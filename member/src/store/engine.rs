@@ -18,7 +18,6 @@ use bytes::Bytes;
 use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::accounts::Account;
 use crate::error::{AuthError, Refusal, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::{CommandId, Ticket};
@@ -27,6 +26,7 @@ use crate::rewind::{Jump, Rewound};
 use crate::rng::Rng;
 use crate::status::Status;
 use crate::time::Time;
+use crate::users::Account;
 use crate::value::Message;
 use crate::version::ClusterVersion;
 

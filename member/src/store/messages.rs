@@ -10,9 +10,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::engine::{Engine, LeaderState, Operation, Space, Weight};
-use crate::accounts::Principal;
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
 use crate::status::{GroupStatus, Status};
+use crate::users::Principal;
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
 

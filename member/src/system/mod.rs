@@ -29,7 +29,6 @@ use prost::Message as _;
 use triune_consensus::Configuration;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use crate::accounts::Account;
 use crate::error::{Refusal, StateError};
 use crate::format::applied_state::META_TABLE;
 use crate::ids::Ticket;
@@ -38,6 +37,7 @@ use crate::status::{AlarmKind, Status};
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step,
 };
+use crate::users::Account;
 use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};

@@ -1,13 +1,16 @@
-//! Fills a data directory from the [archive](triune_member::archive), for `triune restore` and `triune dev --from`.
+//! Fills a data directory from the [archive](triune_member::recovery::archive), for `triune restore` and `triune dev --from`.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use indicatif::ProgressBar;
-use triune_member::archive::{Archive, ArchiveError, Catalog, Codec, DayTime, Manifest, Progress, Restorer, Timeline};
 use triune_member::format::restore::Rewind;
-use triune_member::host::{self, StateFiles};
+use triune_member::host::StateFiles;
+use triune_member::recovery;
+use triune_member::recovery::archive::{
+    Archive, ArchiveError, Catalog, Codec, DayTime, Manifest, Progress, Restorer, Timeline,
+};
 use triune_member::system::founding::Share;
 use triune_transport::ClusterId;
 
@@ -52,7 +55,7 @@ impl Source {
         let stores = stores::list();
         let share = share.filter(|_| target.data_groups().next().is_some());
         let mut revision = 0;
-        host::restore::restore(dir, &stores, target.global_groups(), share, |files| {
+        recovery::restore::restore(dir, &stores, target.global_groups(), share, |files| {
             let mut restorer = Restorer::new(self.archive.clone(), &stores, share, None);
             self.advance(&mut restorer, target, files)?;
             restorer.flush()?;

@@ -1,6 +1,6 @@
 //! Fills an empty data directory from a backup, for `triune restore`.
 //!
-//! Each group's rows are imported, and then *detached* from their old cluster. [`triune_member::host::restore`] says how
+//! Each group's rows are imported, and then *detached* from their old cluster. [`triune_member::recovery::restore`] says how
 //! the directories of several members then form a new one.
 //!
 //! A *group* is one replicated log with its rows. A *data group* has only queue partitions, and only its voters store
@@ -9,12 +9,12 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use triune_member::StoredState;
 use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore::{self, Rewind};
-use triune_member::host::{self, End, StateFiles};
+use triune_member::host::{End, StateFiles};
 use triune_member::store::StateError;
 use triune_member::system::founding::{self, Share};
+use triune_member::{StoredState, recovery};
 use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId};
@@ -42,20 +42,26 @@ pub(crate) fn run(
     let mut revision = 0;
     // `restore` prepares the directory, and passes the store of each group in `files`. The closure fills them, and
     // returns a line that describes the backup.
-    host::restore::restore(dir, &stores, origin.groups, share.filter(|_| !origin.data_groups.is_empty()), |files| {
-        for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
-            files.add(group)?;
-        }
-        for (group, rows) in files.by_group() {
-            backup.import(file, group, &**rows)?;
-        }
-        revision = detach_all(files, &origin, rewind)?;
-        // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
-        for (group, rows) in files.by_group() {
-            StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
-        }
-        Ok(origin.describe(revision, rewind))
-    })?;
+    recovery::restore::restore(
+        dir,
+        &stores,
+        origin.groups,
+        share.filter(|_| !origin.data_groups.is_empty()),
+        |files| {
+            for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
+                files.add(group)?;
+            }
+            for (group, rows) in files.by_group() {
+                backup.import(file, group, &**rows)?;
+            }
+            revision = detach_all(files, &origin, rewind)?;
+            // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
+            for (group, rows) in files.by_group() {
+                StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
+            }
+            Ok(origin.describe(revision, rewind))
+        },
+    )?;
     Ok(revision)
 }
 

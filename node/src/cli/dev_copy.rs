@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
+use triune_member::recovery::archive::DayTime;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;

@@ -47,7 +47,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use triune_member::host::recover::{Recover, recover};
+use triune_member::recovery::forced::{Recover, recover};
 
 use crate::config::{ConfigError, variables};
 use crate::{run, stores};

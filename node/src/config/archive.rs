@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use triune_member::archive::Archive;
+use triune_member::recovery::archive::Archive;
 use triune_member::settings;
 use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, local, shared};
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};

@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use triune_listener::metrics::Page;
 use triune_listener::{bind_without_member, http};
-use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
-use triune_member::host::standby::{Promoted, Standby, StandbyStatus};
 use triune_member::host::{End, lock};
+use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::standby::{Promoted, Standby, StandbyStatus};
 use triune_storage::Disk;
 
 use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX};

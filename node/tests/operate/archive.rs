@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use triune_member::archive::DayTime;
 use triune_member::clock::wall_ms;
+use triune_member::recovery::archive::DayTime;
 
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};

@@ -10,11 +10,11 @@ use triune_storage::{
 
 use super::*;
 use crate::format::applied_state::AppliedState;
-use crate::host::group_stores::GroupStores;
 use crate::host::snapshot_receiver::{COMMIT_BYTES, PAUSE, STALL_MAX};
 use crate::host::snapshot_sender::IDLE_MAX;
-use crate::host::state_files::open_rows;
 use crate::list::StoreList;
+use crate::state_files::group_stores::GroupStores;
+use crate::state_files::open_rows;
 use crate::store::{
     Body, Branch, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
     StateError, Step, Ticket, Weight,

@@ -16,7 +16,6 @@ use super::lane::Lane;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};
-use crate::accounts::Principal;
 use crate::api::{
     AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline, WaitPolicy,
 };
@@ -31,6 +30,7 @@ use crate::sizes::{REQUEST_BYTES_CEILING, WRITE_BYTES_MAX};
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
 use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use crate::system::{self, Intent, MemberRecord, SystemStore, alarm_number};
+use crate::users::Principal;
 use crate::version::ClusterVersion;
 
 /// The fields of `Request::Call` that say how its client waits.

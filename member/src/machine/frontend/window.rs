@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, VecDeque};
 use triune_storage::Epoch;
 use triune_transport::Nanos;
 
-use crate::accounts::Principal;
 use crate::format::command::{Body, Command, Envelope};
 use crate::ids::RequestId;
 use crate::store::{Op, Ops};
+use crate::users::Principal;
 
 /// A command without an answer.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
-use triune_member::archive::{Archive, Catalog, DayTime, Restorer, Span, Timeline, check_base};
-use triune_member::host;
+use triune_member::recovery;
+use triune_member::recovery::archive::{Archive, Catalog, DayTime, Restorer, Span, Timeline, check_base};
 
 use super::output::print_line;
 use crate::backup::archive::Source;
@@ -154,7 +154,7 @@ fn verify_span(source: &Source, span: Span, dir: &Path) -> anyhow::Result<()> {
     let last = manifest(span.last)?;
     let share = None;
     let mut restorer = Restorer::new(source.archive.clone(), &stores, share, None);
-    host::restore::restore(dir, &stores, first.global_groups(), share, |files| {
+    recovery::restore::restore(dir, &stores, first.global_groups(), share, |files| {
         source.advance(&mut restorer, &first, files)?;
         source.advance(&mut restorer, &last, files)?;
         Ok(String::new())

@@ -1,6 +1,6 @@
 //! `triune promote`: fences the cluster that writes an archive, and lets its standby take over.
 //!
-//! `triune_member::archive` explains the objects. Each step can be repeated, so a failed command is simply run again.
+//! `triune_member::recovery::archive` explains the objects. Each step can be repeated, so a failed command is simply run again.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use triune_listener::login::random;
-use triune_member::archive::{Archive, CutKey, DayTime, End, Manifest, StandbyRecord};
 use triune_member::clock::wall_ms;
+use triune_member::recovery::archive::{Archive, CutKey, DayTime, End, Manifest, StandbyRecord};
 
 use super::parse_url;
 use crate::backup::archive::choose;

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::ProgressBar;
-use triune_member::archive::Archive;
+use triune_member::recovery::archive::Archive;
 use triune_storage::bucket::{BucketUrl, ObjectStore};
 
 use super::location::{Location, connect};

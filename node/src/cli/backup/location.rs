@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
-use triune_member::archive::DayTime;
+use triune_member::recovery::archive::DayTime;
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 
 use crate::config::ArchiveUrl;

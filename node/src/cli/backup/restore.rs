@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use triune_member::archive::DayTime;
 use triune_member::format::restore::Rewind;
-use triune_member::host::standby::Standby;
+use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::standby::Standby;
 use triune_member::system::founding::Share;
 use triune_storage::FileDisk;
 use triune_storage::bucket::BucketUrl;

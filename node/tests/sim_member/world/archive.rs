@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use triune_consensus::{EntryKind, MachineInput, Role};
 use triune_member::api::{Call, Refusal, Request, RequestId};
-use triune_member::archive::{
-    Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer, prune,
-    put_base, put_entries, remaining,
-};
 use triune_member::cut::{Cut, CutOutcome};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::placement::is_data_group;
+use triune_member::recovery::archive::{
+    Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer, prune,
+    put_base, put_entries, remaining,
+};
 use triune_sim::Rng;
 use triune_storage::StreamBatch;
 use triune_storage::testing::MemObjects;

@@ -6,8 +6,8 @@
 //! 3. The revision has jumped, and so has the end of each partition, also of a topic that was on its way to its group.
 
 use triune_consensus::Configuration;
-use triune_member::archive::{Archive, Manifest, Restorer};
 use triune_member::format::restore::{Rewind, detach};
+use triune_member::recovery::archive::{Archive, Manifest, Restorer};
 use triune_member::system::founding::{self, Share};
 use triune_member::testing::{attach, founding_configuration};
 use triune_sim::{FaultClass, Swarm};

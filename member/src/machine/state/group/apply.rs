@@ -27,7 +27,6 @@ use triune_consensus::session::{Seq, SessionId, SessionTag, Verdict};
 use triune_consensus::{ConfigEntry, Entry, EntryKind, Index, Position};
 
 use super::{Group, Urgency};
-use crate::accounts::Principal;
 use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
 use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::ids::Ticket;
@@ -36,6 +35,7 @@ use crate::rewind::{Jump, PendingRewind};
 use crate::store::{Branch, Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
 use crate::system::SystemStore;
 use crate::system::op::ConfigContext;
+use crate::users::Principal;
 use crate::version::ClusterVersion;
 
 /// A command whose operations are being executed.

@@ -1,4 +1,4 @@
-//! A standby: a restore from the [archive](crate::archive) that does not end until `triune promote` ends it.
+//! A standby: a restore from the [archive](crate::recovery::archive) that does not end until `triune promote` ends it.
 //!
 //! Each founder of the future cluster follows the archive by itself, without consensus and without client ports.
 //!
@@ -20,14 +20,14 @@ use triune_storage::bucket::ObjectStore;
 use triune_storage::{Disk, DiskError, OpenMode, layout};
 use triune_transport::ClusterId;
 
-use super::random::random_id;
 use super::restore::{self, STANDBY_FILE};
 use super::settings::Settings;
-use super::state_files::StateFiles;
-use crate::archive::{Archive, ArchiveError, Codec, CutKey, Manifest, Restorer, StandbyRecord, Timeline};
 use crate::clock::wall_ms;
 use crate::formation::list_hash;
 use crate::list::StoreList;
+use crate::random::random_id;
+use crate::recovery::archive::{Archive, ArchiveError, Codec, CutKey, Manifest, Restorer, StandbyRecord, Timeline};
+use crate::state_files::StateFiles;
 use crate::system::founding::Share;
 
 /// One member of a standby.

@@ -18,7 +18,7 @@
 //! 5. Each object has a checksum, and a restore compares each group's digest at each cut.
 //!
 //! Entries are archived instead of rows, because any leader can continue them: replicas end their chunks at different
-//! offsets. This module has no timers and makes no calls to a member. `host/archiver/` runs it.
+//! offsets. This module has no timers and makes no calls to a member. `recovery/archiver/` runs it.
 //!
 //! Sources: bases at any time with a log (FoundationDB's backups), a timeline for each cluster and a bounded queue
 //! (PostgreSQL, pgBackRest), objects that never change (Litestream).

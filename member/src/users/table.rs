@@ -14,8 +14,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use prost::Message;
 
+use super::permissions::{self, Access, Names, Resource, Rights};
 use super::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, User};
-use super::rights::{self, Access, Names, Resource, Rights};
 use crate::error::{AuthError, Refusal};
 
 /// All users and roles at one revision. A clone shares them with the original.
@@ -71,7 +71,7 @@ impl Account {
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
         match resource {
             _ if self.is_root => true,
-            Resource::Keys(key, end) => rights::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
+            Resource::Keys(key, end) => permissions::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
             Resource::Named(space, name) => self.names(access, space).any(|names| names.contain(name.as_bytes())),
         }
     }
@@ -95,7 +95,7 @@ impl Account {
 
     /// Checks a right to each of these keys.
     pub fn allows_each(&self, access: Access, keys: &BTreeSet<Bytes>) -> bool {
-        self.is_root || rights::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)
+        self.is_root || permissions::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)
     }
 
     /// Returns a store's own form of this user's rights. `derive` runs once for each type and version of the account.

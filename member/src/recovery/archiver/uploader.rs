@@ -16,10 +16,10 @@ use triune_transport::GroupId;
 
 use super::threads::{contain, on_thread};
 use crate::api::{Call, Reply};
-use crate::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
 use crate::format::applied_state::applied_mark;
 use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
+use crate::recovery::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
 
 /// What one member asks of another. Without a job, it asks the coordinator for its status.
 #[derive(Clone, PartialEq, Message)]

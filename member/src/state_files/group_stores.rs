@@ -18,21 +18,21 @@ use crate::list::StoreList;
 
 /// A state file and the rows that it wraps.
 #[derive(Debug)]
-pub(super) struct GroupStore {
-    pub(super) file: Arc<dyn StateFile>,
+pub(crate) struct GroupStore {
+    pub(crate) file: Arc<dyn StateFile>,
     rows: GroupRows,
 }
 
 /// The shared file, and the groups that are open in it.
 #[derive(Debug)]
-pub(super) struct GroupStores {
+pub(crate) struct GroupStores {
     file: Arc<dyn OrderedStore>,
     by_group: BTreeMap<GroupId, GroupStore>,
 }
 
 impl GroupStores {
     /// Opens the global groups. `count` includes group 0.
-    pub(super) fn open(
+    pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         stores: &StoreList,
         file: Arc<dyn OrderedStore>,
@@ -48,7 +48,7 @@ impl GroupStores {
     }
 
     /// Opens or creates a group's store, unless it is open.
-    pub(super) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
+    pub(crate) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
         if let Entry::Vacant(entry) = self.by_group.entry(group) {
             let rows = GroupRows::open(&self.file, group, stores.all_tables())?;
             // The file has room for two generations of a group's rows, and a snapshot is imported into the unused one.
@@ -62,27 +62,27 @@ impl GroupStores {
     }
 
     /// Empties an open group's store atomically, and closes it.
-    pub(super) fn remove(&mut self, group: GroupId) -> Result<(), StoreError> {
+    pub(crate) fn remove(&mut self, group: GroupId) -> Result<(), StoreError> {
         self.replace(group, self.successor(group)?)?;
         self.by_group.remove(&group);
         Ok(())
     }
 
-    pub(super) fn has(&self, group: GroupId) -> bool {
+    pub(crate) fn has(&self, group: GroupId) -> bool {
         self.by_group.contains_key(&group)
     }
 
-    pub(super) fn get(&self, group: GroupId) -> &GroupStore {
+    pub(crate) fn get(&self, group: GroupId) -> &GroupStore {
         self.by_group.get(&group).expect("the member names existing groups")
     }
 
     /// Returns the stores in the order of their groups.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (GroupId, &Arc<dyn StateFile>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (GroupId, &Arc<dyn StateFile>)> {
         self.by_group.iter().map(|(group, store)| (*group, &store.file))
     }
 
     /// Commits a flush of several groups. They share one commit of the file, unless the disk is full.
-    pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+    pub(crate) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
         let together = self.commit_together(batches);
         if !together.as_ref().is_err_and(StoreError::is_full) {
             return together;
@@ -120,14 +120,14 @@ impl GroupStores {
     }
 
     /// Returns a blank store beside the group's.
-    pub(super) fn successor(&self, group: GroupId) -> Result<GroupStore, StoreError> {
+    pub(crate) fn successor(&self, group: GroupId) -> Result<GroupStore, StoreError> {
         let old = self.get(group);
         let rows = old.rows.next_generation()?;
         Ok(GroupStore { file: old.file.successor(Arc::new(rows.clone()))?, rows })
     }
 
     /// Replaces the group's rows and files atomically. If that fails, `next` is abandoned.
-    pub(super) fn replace(&mut self, group: GroupId, next: GroupStore) -> Result<(), StoreError> {
+    pub(crate) fn replace(&mut self, group: GroupId, next: GroupStore) -> Result<(), StoreError> {
         if let Err(error) = next.rows.activate() {
             self.abandon(group, &next)?;
             return Err(error);
@@ -142,7 +142,7 @@ impl GroupStores {
     }
 
     /// Removes the rows and files of a successor.
-    pub(super) fn abandon(&self, group: GroupId, next: &GroupStore) -> Result<(), StoreError> {
+    pub(crate) fn abandon(&self, group: GroupId, next: &GroupStore) -> Result<(), StoreError> {
         match next.rows.clear() {
             Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.get(group).file.clean_up(),
             // After an I/O error, it is unknown whether the row that activates the successor was written. So the files

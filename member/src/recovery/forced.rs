@@ -29,8 +29,6 @@ use triune_storage::{
 use triune_transport::{ClusterId, GroupId, NodeId};
 
 use super::data_dir;
-use super::random::random_id;
-use super::state_files::{OnLostState, StateFiles};
 use crate::api::FIRST_GROUP;
 use crate::error::OlderFormat;
 use crate::format::applied_state::applied_mark;
@@ -39,6 +37,8 @@ use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::forced_context;
 use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
+use crate::random::random_id;
+use crate::state_files::{OnLostState, StateFiles};
 use crate::system::founding::set_parent;
 use crate::system::{MemberRecord, System};
 
@@ -425,8 +425,7 @@ mod tests {
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
         disk.create_dir_all(layout::GROUPS).unwrap();
         let shared: Arc<dyn triune_storage::OrderedStore> =
-            super::super::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE)
-                .unwrap();
+            crate::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE).unwrap();
         let row = AppliedState { position: mark.position, config: mark.config.into(), ..AppliedState::default() }.row();
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);

@@ -1,4 +1,4 @@
-//! Runs the [archive](crate::archive) on a member: the tasks, threads and timers around it.
+//! Runs the [archive](crate::recovery::archive) on a member: the tasks, threads and timers around it.
 //!
 //! | task | on | work |
 //! |---|---|---|
@@ -30,15 +30,15 @@ use self::threads::{on_archive, on_thread};
 use self::uploader::{PeerRequest, Uploader};
 use super::end::End;
 use super::metrics::{ArchiveStatus, Metrics};
-use super::random::random_id;
-use super::relay::Relay;
 use super::settings::ArchiveSettings;
 use super::setup::Host;
 use crate::api::{Fatal, Request};
-use crate::archive::Archive;
 use crate::handle::MemberClient;
+use crate::handle::Relay;
 use crate::handle::clock::boot_time;
 use crate::list::StoreList;
+use crate::random::random_id;
+use crate::recovery::archive::Archive;
 
 /// A member's part in the archive, before the member runs.
 pub(super) struct Archiver {

@@ -13,18 +13,18 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_transport::{GroupId, NodeId};
 
 use super::super::metrics::Metrics;
-use super::super::random::random_id;
-use super::super::relay::Relay;
 use super::super::settings::ArchiveSettings;
 use super::threads::{contain, on_archive};
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
 use crate::api::{Call, Refusal, Reply};
-use crate::archive::{
-    Archive, ArchiveError, Chain, ChainSettings, EntriesObject, EntryRange, Manifest, prune, remaining,
-};
 use crate::cut::{Cut, CutOutcome};
+use crate::handle::Relay;
 use crate::handle::{MemberClient, Topology};
 use crate::ids::is_data_group;
+use crate::random::random_id;
+use crate::recovery::archive::{
+    Archive, ArchiveError, Chain, ChainSettings, EntriesObject, EntryRange, Manifest, prune, remaining,
+};
 
 pub(super) struct Coordinator<'a> {
     pub(super) archive: Archive,

@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::archive::{Archive, ArchiveError};
+use crate::recovery::archive::{Archive, ArchiveError};
 
 /// Runs requests to the archive on a thread.
 pub(super) async fn on_archive<T: Send + 'static>(

@@ -7,6 +7,8 @@
 //! large values, its *chunks*, in files beside the rows. Every member has the *global groups*, and a *data group* comes
 //! and goes.
 
+pub(crate) mod group_stores;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,24 +19,24 @@ use triune_storage::{
 };
 use triune_transport::GroupId;
 
-use super::group_stores::{GroupStore, GroupStores};
-use super::random::random_id;
+use self::group_stores::{GroupStore, GroupStores};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::applied_state::applied_mark;
 use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;
+use crate::random::random_id;
 
 /// The open state files of a member, and the disk they are on.
 #[derive(Debug)]
 pub struct StateFiles {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) stores: StoreList,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) stores: StoreList,
     /// The state file of group 0, as its stores see it.
     first: Arc<dyn StateFile>,
     /// The store file beneath `first`.
-    pub(super) first_rows: Arc<RowStore>,
+    pub(crate) first_rows: Arc<RowStore>,
     /// The other groups. `None` in a cluster of one group.
     shared: Option<GroupStores>,
     shared_rows: Option<Arc<RowStore>>,
@@ -45,7 +47,7 @@ pub struct StateFiles {
 
 /// What to do with a group that has no state, although its log cannot be replayed from the first entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OnLostState {
+pub(crate) enum OnLostState {
     /// Fail, and leave its chunks in place.
     Refuse,
     /// Move its chunks aside and open it, so that another member can send a snapshot.
@@ -53,10 +55,10 @@ pub(super) enum OnLostState {
 }
 
 /// The rows of one store file.
-pub(super) type RowStore = LsmStore<Arc<RedbStore>>;
+pub(crate) type RowStore = LsmStore<Arc<RedbStore>>;
 
 /// A state file that is being filled to replace a group's. A group has at most one.
-pub(super) enum Successor {
+pub(crate) enum Successor {
     First(Arc<dyn StateFile>),
     Shared(GroupId, GroupStore),
 }
@@ -75,7 +77,7 @@ impl StateFiles {
     }
 
     /// Opens or creates the file of group 0. It is checked against `logs`, and so is the shared file when that is opened.
-    pub(super) fn open_first(
+    pub(crate) fn open_first(
         disk: &Arc<dyn Disk>,
         stores: &StoreList,
         logs: &BTreeMap<StreamId, RecoveredStream>,
@@ -129,7 +131,7 @@ impl StateFiles {
     }
 
     /// Deletes the rows and the chunks of a data group, and closes its file.
-    pub(super) fn remove(&mut self, group: GroupId) -> Result<(), StateError> {
+    pub(crate) fn remove(&mut self, group: GroupId) -> Result<(), StateError> {
         self.add(group)?;
         Ok(self.shared.as_mut().expect("it was opened").remove(group)?)
     }
@@ -144,12 +146,12 @@ impl StateFiles {
         [(FIRST_GROUP, &self.first)].into_iter().chain(self.shared.iter().flat_map(GroupStores::iter))
     }
 
-    pub(super) fn has(&self, group: GroupId) -> bool {
+    pub(crate) fn has(&self, group: GroupId) -> bool {
         group == FIRST_GROUP || self.shared.as_ref().is_some_and(|shared| shared.has(group))
     }
 
     /// Opens or creates the shared file, with the global groups below `groups`.
-    pub(super) fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
+    pub(crate) fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
         let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
         if applied_mark(&*rows.view()?)?.is_some() {
             return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
@@ -169,17 +171,17 @@ impl StateFiles {
         Ok(())
     }
 
-    pub(super) fn get(&self, group: GroupId) -> &Arc<dyn StateFile> {
+    pub(crate) fn get(&self, group: GroupId) -> &Arc<dyn StateFile> {
         if group == FIRST_GROUP { &self.first } else { &self.shared().get(group).file }
     }
 
     /// Lists the store files: that of group 0, and the shared one if it is open.
-    pub(super) fn row_stores(&self) -> impl Iterator<Item = &Arc<RowStore>> {
+    pub(crate) fn row_stores(&self) -> impl Iterator<Item = &Arc<RowStore>> {
         [&self.first_rows].into_iter().chain(&self.shared_rows)
     }
 
     /// Takes one step to free unused space, in the first file or group that has some. Returns whether there was one.
-    pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
+    pub(crate) fn reclaim(&self) -> Result<bool, StoreError> {
         for rows in self.row_stores() {
             if rows.merge_step() {
                 return Ok(true);
@@ -197,7 +199,7 @@ impl StateFiles {
     /// defragmentation may be running, because that has the spare.
     ///
     /// Deleted rows keep their space until a merge drops them. Without the spare, deleting them would free nothing.
-    pub(super) fn merge_with_spare(&self) -> Result<bool, StoreError> {
+    pub(crate) fn merge_with_spare(&self) -> Result<bool, StoreError> {
         let Some(rows) = self.row_stores().find(|rows| rows.can_retry_merge()) else { return Ok(false) };
         self.disk.release_spare()?;
         let has_stepped = rows.retry_merge();
@@ -206,7 +208,7 @@ impl StateFiles {
     }
 
     /// Makes a flush durable.
-    pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
+    pub(crate) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
         if flush.file == StoreFile::Shared {
             return self.shared().commit(&flush.batches);
         }
@@ -221,7 +223,7 @@ impl StateFiles {
     ///
     /// A failed commit can take the last free block for pages that it then abandons. The next commit may choose other
     /// free pages, which are holes in the sparse file. Without the spare, no deletion could ever free such a disk.
-    pub(super) fn commit_with_spare(&self, flush: &Flush) -> Result<(), StoreError> {
+    pub(crate) fn commit_with_spare(&self, flush: &Flush) -> Result<(), StoreError> {
         self.disk.release_spare()?;
         let result = self.commit(flush);
         self.disk.reserve_spare();
@@ -229,7 +231,7 @@ impl StateFiles {
     }
 
     /// Returns a blank file. Pass it to [`Self::replace`] or to [`Self::abandon`].
-    pub(super) fn successor(&self, group: GroupId) -> Result<Successor, StoreError> {
+    pub(crate) fn successor(&self, group: GroupId) -> Result<Successor, StoreError> {
         if group != FIRST_GROUP {
             return Ok(Successor::Shared(group, self.shared().successor(group)?));
         }
@@ -239,7 +241,7 @@ impl StateFiles {
     }
 
     /// Returns a successor together with the file that it is to replace.
-    pub(super) fn pair<'a>(&'a self, successor: &'a Successor) -> StorePair<'a> {
+    pub(crate) fn pair<'a>(&'a self, successor: &'a Successor) -> StorePair<'a> {
         match successor {
             Successor::First(successor) => StorePair { old: &*self.first, successor: &**successor },
             Successor::Shared(group, next) => StorePair { old: &**self.get(*group), successor: &*next.file },
@@ -247,7 +249,7 @@ impl StateFiles {
     }
 
     /// Replaces a group's rows atomically, and removes the chunks that only the old ones list.
-    pub(super) fn replace(&mut self, successor: Successor) -> Result<(), StoreError> {
+    pub(crate) fn replace(&mut self, successor: Successor) -> Result<(), StoreError> {
         match successor {
             Successor::First(successor) => drop(successor),
             Successor::Shared(group, successor) => {
@@ -266,7 +268,7 @@ impl StateFiles {
     }
 
     /// Frees the successor's disk space.
-    pub(super) fn abandon(&self, successor: Successor) {
+    pub(crate) fn abandon(&self, successor: Successor) {
         let freed = match successor {
             Successor::First(successor) => {
                 drop(successor);
@@ -279,7 +281,7 @@ impl StateFiles {
         }
     }
 
-    pub(super) fn remove_successor_file(&self) -> Result<(), StoreError> {
+    pub(crate) fn remove_successor_file(&self) -> Result<(), StoreError> {
         match self.disk.remove(&layout::group_successor(FIRST_GROUP.0)) {
             Ok(()) | Err(DiskError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
@@ -312,7 +314,7 @@ fn preserve_chunks(disk: &dyn Disk, groups: &[u32], on_lost_state: OnLostState) 
     Ok(())
 }
 
-pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<RowStore>, StoreError> {
+pub(crate) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<RowStore>, StoreError> {
     let file = Arc::new(RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES })?);
     let config = LsmConfig { salt: random_id().unwrap_or(0), ..LsmConfig::default() };
     Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), config)?))

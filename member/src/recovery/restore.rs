@@ -28,12 +28,12 @@ use triune_transport::NodeId;
 
 use super::end::End;
 use super::settings::Settings;
-use super::state_files::StateFiles;
 use crate::api::FIRST_GROUP;
 use crate::error::{OlderFormat, StateError};
 use crate::format::applied_state::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
+use crate::state_files::StateFiles;
 use crate::system::founding::{self, Share};
 use crate::version::ClusterVersion;
 

@@ -1,0 +1,18 @@
+//! Disaster recovery: point-in-time recovery, standby clusters, restores, and forced recovery after a lost majority.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`archive`] | the format of the log archive in a bucket, and its replay |
+//! | `archiver` | the tasks that write the archive while a member runs |
+//! | [`restore`] | fills an empty data directory from a backup or an archive |
+//! | [`standby`] | follows an archive until it is promoted |
+//! | [`forced`] | turns a surviving member into a new cluster |
+//!
+//! Two steps run inside the member's core: it takes the archive's [cuts](crate::cut), and makes revisions and offsets
+//! [jump](crate::store::Jump) after a recovery.
+
+pub mod archive;
+pub(crate) mod archiver;
+pub mod forced;
+pub mod restore;
+pub mod standby;

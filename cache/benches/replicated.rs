@@ -21,7 +21,8 @@ fn replicated(c: &mut Criterion) {
     let cluster = LocalCluster::start(async |host| {
         let (listeners, addr) = (Listeners::new(host, listener::Settings::default()), ([127, 0, 0, 1], port).into());
         port += 1;
-        service::serve(host, &listeners, addr, &Default::default()).await.map(|_| addr)
+        service::serve(host, &listeners, addr, &Default::default()).await?;
+        Ok(addr)
     });
     let cluster = runtime.block_on(cluster).unwrap();
     let mut client = TcpStream::connect(cluster.members[cluster.leader().unwrap()].1).unwrap();

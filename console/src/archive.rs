@@ -1,7 +1,7 @@
 //! How far the archive and its standbys are, for operators.
 
 use serde::{Deserialize, Serialize};
-use triune_member::host::ArchiveStatus;
+use triune_member::recovery::ArchiveStatus;
 
 use crate::text::{duration, utc};
 

@@ -47,7 +47,7 @@ impl StatusPoll {
     /// Makes the member record, and answer the polls of others.
     pub(crate) fn add(host: &mut Host, recorder: Recorder) -> Self {
         let recorder = Arc::new(recorder);
-        let relay = Relay::add(host, SERVICE);
+        let relay = host.add_relay(SERVICE);
         host.spawn(Arc::clone(&recorder).run());
         let asked = Arc::clone(&recorder);
         host.spawn(Arc::clone(&relay).serve(move |_| respond(Arc::clone(&asked))));

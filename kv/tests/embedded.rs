@@ -5,7 +5,7 @@
 
 use triune_kv::member::api::Refusal;
 use triune_kv::member::host::{Host, LocalCluster, Settings};
-use triune_kv::member::recovery::forced::{Recover, recover};
+use triune_kv::member::recovery::forced::{ContentsError, Recover, RecoveryError, recover};
 use triune_kv::member::transport::mem::MemNetwork;
 use triune_kv::member::{Handle, StoreList};
 use triune_kv::mvcc::{PutOp, RangeOp};
@@ -47,6 +47,7 @@ async fn a_directory_does_not_start_without_its_store() {
     let options =
         Recover { data_dir: dir.clone().into(), name: None, dry_run: true, allow_empty: false, is_exact: false };
     let error = recover(&options, &StoreList::default()).unwrap_err();
-    assert!(format!("{error:#}").contains("first started with more stores"), "{error:#}");
+    let RecoveryError::Contents(_, ContentsError::Stores(cause)) = error else { panic!("{error:?}") };
+    assert!(cause.to_string().contains("first started with more stores"), "{cause}");
     std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -54,6 +54,30 @@ impl StateError {
     }
 }
 
+/// A data directory was created with other stores than this program has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the data directory was first started with {difference} stores than this program has. The stores of a cluster \
+     cannot change; use a program with the original ones, or an empty directory"
+)]
+pub struct StoresMismatch {
+    difference: &'static str,
+}
+
+impl StoresMismatch {
+    /// Compares the store IDs that a directory has `recorded` with this program's `own`.
+    pub(crate) fn check(recorded: &[u32], own: &[u32]) -> Result<(), Self> {
+        if recorded == own {
+            return Ok(());
+        }
+        let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
+        Err(Self { difference })
+    }
+}
+
+/// An error of the embedding program's own code, which the member only passes on.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Formats an error as `error: cause: cause`.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());

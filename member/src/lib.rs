@@ -59,6 +59,7 @@ mod version;
 pub use triune_storage as storage;
 pub use triune_transport as transport;
 
+pub use error::BoxError;
 pub use handle::{
     CallBuilder, CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PendingCall,
     PlainHandle, Port, PortError, Pulse, Stages, Stopwatch, Topology, View, Watchdog, clock,

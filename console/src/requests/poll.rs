@@ -34,7 +34,7 @@ pub(crate) struct RequestPoll {
 impl RequestPoll {
     /// Makes the member answer the others. Every member needs this, even one without an admin port.
     pub(crate) fn add(host: &mut Host, listeners: &Listeners) -> Arc<Self> {
-        let relay = Relay::add(host, SERVICE);
+        let relay = host.add_relay(SERVICE);
         let poll = Arc::new(Self {
             name: host.settings().name.clone(),
             member_client: Arc::clone(host.member_client()),

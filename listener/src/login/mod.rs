@@ -33,7 +33,8 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, watch};
 use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply, TokenError};
 use triune_member::clock::boot_time;
-use triune_member::users::{Accounts, Event, Op, Password, Principal, Query, ROOT, Token, User, UserReply, UserStore};
+use triune_member::system::{UserEvent, UserQuery, UserReply, UserStore};
+use triune_member::users::{Accounts, Op, Password, Principal, ROOT, Token, User};
 use triune_member::{MemberClient, Observer};
 use triune_transport::Nanos;
 
@@ -118,19 +119,19 @@ impl State {
             warned_s: AtomicU64::new(0),
             audit_log: AuditLog::default(),
         };
-        state.deliver(Event::Accounts(Arc::default()));
+        state.deliver(UserEvent::Accounts(Arc::default()));
         state
     }
 
-    fn deliver(&self, event: Event) {
+    fn deliver(&self, event: UserEvent) {
         match event {
-            Event::Token(token, stamp_ms) => self.tokens.add(token, stamp_ms),
-            Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
+            UserEvent::Token(token, stamp_ms) => self.tokens.add(token, stamp_ms),
+            UserEvent::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
                 // Authentication is required but still off. An enabled table without users keeps everyone out until
                 // `run` has turned it on.
                 self.accounts.send_replace(Arc::new(Accounts::deny_all(accounts.revision())));
             }
-            Event::Accounts(accounts) => {
+            UserEvent::Accounts(accounts) => {
                 self.accounts.send_replace(accounts);
             }
         }
@@ -424,7 +425,7 @@ impl Logins {
     /// # Errors
     /// The refusals of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
-        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts)).await?;
+        let (header, reply) = self.call(Call::read::<UserStore>(UserQuery::Accounts)).await?;
         let Some(UserReply::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
         Ok((header, accounts))
     }
@@ -439,7 +440,7 @@ impl Logins {
         }
         let tokens = &self.state.tokens;
         // This read only supplies the response's header. It is local, so that it works without a quorum.
-        let header = self.call(Call::read_local::<UserStore>(Query::Accounts)).await?.0;
+        let header = self.call(Call::read_local::<UserStore>(UserQuery::Accounts)).await?.0;
         if let Some(jwt) = &tokens.jwt {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));

@@ -17,8 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use triune_transport::{NodeId, Service, ServiceId};
 
-use super::setup::Host;
-use crate::handle::MemberClient;
+use super::MemberClient;
 
 /// One member's end of requests between members. A request is repeated until it is answered, so it may be served twice.
 #[derive(Debug)]
@@ -49,23 +48,12 @@ struct Frame {
 }
 
 impl Relay {
-    /// Routes the frames of `service` to a new relay. Call [`Self::serve`] next.
-    pub fn add(host: &mut Host, service: ServiceId) -> Arc<Self> {
+    pub(crate) fn new(member_client: Arc<MemberClient>, service: ServiceId) -> Self {
         // A response to an earlier run of this member must not answer a new request.
         let first_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let (inbox, requests) = mpsc::channel(REQUESTS_MAX);
-        let member_client = Arc::clone(host.member_client());
         let requests = Mutex::new(Some(requests));
-        let relay = Arc::new(Self {
-            service,
-            member_client,
-            next_id: first_id.into(),
-            unanswered: Mutex::default(),
-            inbox,
-            requests,
-        });
-        host.route(service, relay.clone());
-        relay
+        Self { service, member_client, next_id: first_id.into(), unanswered: Mutex::default(), inbox, requests }
     }
 
     /// Returns the response of the member `to`, however long that takes.

@@ -328,7 +328,7 @@ impl Bootstrap<'_> {
                     // An outsider takes no part in the formation, unless it reports a cluster. One that has saved a
                     // list of founders may be about to form one, so it must answer again.
                     if remote.formed || !outsiders.contains(&name) {
-                        formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
+                        formation.receive(remote).map_err(End::refused)?;
                     } else if remote.listed.is_empty() {
                         may_have_cluster.remove(&name);
                     }
@@ -389,7 +389,7 @@ impl Bootstrap<'_> {
                     // The cluster accepted this disk in an earlier run, and removed it before it had received the
                     // member table.
                     JoinOutcome::Denied(reason) if identity.formed && reason == Refusal::DiskIsGone.to_string() => {
-                        data_dir::mark_removed(&**self.disk).map_err(End::Refused)?;
+                        data_dir::mark_removed(&**self.disk).map_err(End::refused)?;
                         return Err(self.after_removal(&identity).await);
                     }
                     JoinOutcome::Denied(reason) => {

@@ -12,31 +12,32 @@
 //! All groups share the log's segment files, and their applied state is in the *state files*.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use triune_consensus::{Config, Configuration, Index, Recovered, SnapshotMark};
+use triune_consensus::{Config, Configuration, Index, Recovered};
 use triune_storage::{
-    Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OpenMode, OrderedStore, RecoveredStream,
-    StreamId, Wal, WalConfig, layout,
+    Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OpenMode, RecoveredStream, StreamId, Wal,
+    WalConfig, layout,
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::settings::Settings;
-use crate::error::{OlderFormat, StateError};
-use crate::format::applied_state::applied_mark;
+use crate::error::{OlderFormat, StoresMismatch};
 use crate::formation::list_hash;
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::restore;
-use crate::state_files::{OnLostState, StateFiles};
-use crate::system::{MemberRecord, member_table};
+use crate::state_files::{OnLostState, StateFiles, read_state};
+use crate::system::MemberRecord;
+use crate::system::founding::Share;
 use crate::version::ClusterVersion;
 
 /// What a formed member's directory holds.
@@ -55,11 +56,29 @@ pub(super) struct Logs {
     pub(super) others: BTreeMap<GroupId, Recovered>,
 }
 
+/// Why a data directory cannot be locked, or its data moved aside.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DataDirError {
+    /// Stop the other process, and retry.
+    #[error("data directory {0} is in use by another process; stop it, or choose another --data-dir")]
+    InUse(PathBuf),
+    /// Check the path and its permissions.
+    #[error("cannot open data directory {0}; check --data-dir")]
+    Open(PathBuf, #[source] LockError),
+    /// The disk failed. Retry when it works.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The operating system supplied no random numbers.
+    #[error(transparent)]
+    Random(io::Error),
+}
+
 /// Locks the member's directory without waiting.
 ///
 /// # Errors
 /// If another process holds the lock, or the directory cannot be created.
-fn open_disk(settings: &Settings) -> anyhow::Result<Arc<dyn Disk>> {
+fn open_disk(settings: &Settings) -> Result<Arc<dyn Disk>, DataDirError> {
     let dir = &settings.data_dir;
     Ok(with_disk_mode(FileDisk::open(dir).map_err(|error| lock_failed(dir, error))?, settings))
 }
@@ -74,7 +93,7 @@ pub async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, 
     while !*stop.borrow() {
         match FileDisk::open(dir) {
             Err(LockError::InUse { .. }) if Instant::now() < deadline => {}
-            result => return result.map_err(|error| End::Refused(lock_failed(dir, error))),
+            result => return result.map_err(|error| End::refused(lock_failed(dir, error))),
         }
         if !logged {
             logged = true;
@@ -92,20 +111,18 @@ pub(super) fn with_disk_mode(disk: FileDisk, settings: &Settings) -> Arc<dyn Dis
     settings.storage.disk.wrap(Arc::new(disk.with_direct_io(settings.storage.direct_io)))
 }
 
-fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
-    let dir = dir.display();
+fn lock_failed(dir: &Path, error: LockError) -> DataDirError {
     match error {
-        LockError::InUse { .. } => {
-            anyhow::anyhow!("data directory {dir} is in use by another process; stop it, or choose another --data-dir")
-        }
-        error => anyhow::Error::new(error).context(format!("cannot open data directory {dir}; check --data-dir")),
+        LockError::InUse { .. } => DataDirError::InUse(dir.to_owned()),
+        error => DataDirError::Open(dir.to_owned(), error),
     }
 }
 
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
     // A directory that was restored for one founder must not start as another.
-    restore::check_share(disk, settings)?;
+    let share = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
+    restore::check_share(disk, share)?;
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
     // the empty name, which no member has. So only members that restored the same backup form one.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
@@ -116,7 +133,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             OlderFormat::check(identity.format).map_err(|error| refuse_older(settings, error))?;
             identity
         }
-        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::Refused)?,
+        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::refused)?,
         // After `Damaged`, the data is moved aside and fetched from the others. A lone member has no other copy.
         Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
             return Err(End::Damaged(error.to_string()));
@@ -128,7 +145,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
                 settings.data_dir.display()
             )));
         }
-        Err(error) => return Err(End::Refused(error.into())),
+        Err(error) => return Err(End::refused(error)),
     };
 
     let name = &settings.name;
@@ -183,29 +200,16 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 }
 
 fn refuse_older(settings: &Settings, error: OlderFormat) -> End {
-    End::Refused(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
+    End::refused(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
 }
 
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
     if !is_new(identity) {
-        return check_stores(identity, stores).map_err(End::Refused);
+        return StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::refused);
     }
     identity.stores = stores.ids();
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
-}
-
-/// Fails if the directory has recorded other stores than these.
-pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::Result<()> {
-    let recorded = &identity.stores;
-    let own = stores.ids();
-    let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
-    anyhow::ensure!(
-        *recorded == own,
-        "the data directory was first started with {difference} stores than this program has. The stores of a cluster \
-         cannot change; use a program with the original ones, or an empty directory"
-    );
-    Ok(())
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.
@@ -250,10 +254,11 @@ fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> a
 ///
 /// # Errors
 /// If the directory is in use, or the disk fails.
-pub fn retire(settings: &Settings) -> anyhow::Result<()> {
+pub fn retire(settings: &Settings) -> Result<(), DataDirError> {
     let disk = open_disk(settings)?;
     let old = Identity::load(&*disk).ok().flatten();
-    let aside = layout::retire(&*disk, old.as_ref().map_or_else(random_id, |old| Ok(old.disk))?)?;
+    let disk_id = old.as_ref().map_or_else(random_id, |old| Ok(old.disk)).map_err(DataDirError::Random)?;
+    let aside = layout::retire(&*disk, disk_id)?;
     let dir = settings.data_dir.join(&aside);
     if old.is_some_and(|old| old.removed) {
         tracing::warn!(aside = %dir.display(), "this member was added again; you can delete its old data");
@@ -272,7 +277,7 @@ pub fn retire(settings: &Settings) -> anyhow::Result<()> {
 pub(super) fn retire_state(disk: &Arc<dyn Disk>, settings: &Settings, group: GroupId, reason: String) -> End {
     if let Err(error) = check_repairable(disk, settings) {
         let message = format!("a state file is corrupt ({reason}), and the data was left in place");
-        return End::Refused(error.context(message));
+        return End::refused(error.context(message));
     }
     match layout::retire_state(&**disk, group.0) {
         Ok(aside) => {
@@ -374,7 +379,7 @@ pub(super) fn open(
     let wal_config = wal_config(&**disk, identity, settings);
     let (wal, found) = Wal::open(Arc::clone(disk), layout::WAL, wal_config).map_err(|error| match error {
         OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
-        error => End::Refused(error.into()),
+        error => End::refused(error),
     })?;
 
     if !identity.has_log || identity.is_newly_recovered {
@@ -444,22 +449,12 @@ fn warn_of_missing_state(path: &str) {
     tracing::warn!(path, "a state file is missing or empty; it must be rebuilt from the log or from a snapshot");
 }
 
-/// Returns group 0's applied position and its member table, if it has applied anything.
-pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), StateError> {
-    let view = store.view()?;
-    let mark = applied_mark(&*view)?;
-    let members = if mark.is_some() { member_table(&*view)? } else { Vec::new() };
-    Ok((mark, members))
-}
-
 /// How long the lock is awaited. A restart may overlap the previous process, which needs up to 12 s to shut down.
 const LOCK_WAIT: Duration = Duration::from_secs(15);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     /// A temporary directory.
@@ -491,7 +486,7 @@ mod tests {
 
     fn refusal(end: End) -> String {
         match end {
-            End::Refused(error) => format!("{error:#}"),
+            end @ End::Refused(_) => end.to_string(),
             other => panic!("{other}"),
         }
     }

@@ -6,8 +6,9 @@ use triune_consensus::RecoverError;
 use triune_storage::StoreError;
 use triune_transport::GroupId;
 
-use crate::error::{StateError, with_causes};
+use crate::error::{BoxError, StateError, with_causes};
 use crate::machine::MemberError;
+use crate::recovery::StartError;
 
 /// Why a run of a member ended.
 #[derive(Debug)]
@@ -31,13 +32,13 @@ pub enum End {
     /// again, and it joins.
     AddedAgain,
     /// The member cannot run until the operator changes something.
-    Refused(anyhow::Error),
+    Refused(BoxError),
 }
 
 impl End {
-    /// Makes [`Self::Refused`] from what the operator must know.
-    pub fn refused(message: String) -> Self {
-        Self::Refused(anyhow::Error::msg(message))
+    /// Makes [`Self::Refused`] from an error, or from a message for the operator.
+    pub fn refused(error: impl Into<BoxError>) -> Self {
+        Self::Refused(error.into())
     }
 
     /// Turns [`Self::Damaged`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
@@ -49,6 +50,15 @@ impl End {
                  pass their peer addresses with --join to restore the data from them"
             )),
             end => end,
+        }
+    }
+}
+
+impl From<StartError> for End {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Disk(error) => Self::Poisoned(error.to_string()),
+            error => Self::refused(error),
         }
     }
 }
@@ -66,7 +76,7 @@ impl fmt::Display for End {
             Self::Removed => f.write_str("removed from its cluster"),
             Self::NotAMember(advice) => f.write_str(advice),
             Self::AddedAgain => f.write_str("added again after its removal"),
-            Self::Refused(error) => write!(f, "{error:#}"),
+            Self::Refused(error) => f.write_str(&with_causes(&**error)),
         }
     }
 }

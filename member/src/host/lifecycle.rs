@@ -37,7 +37,7 @@ use super::store_thread::StoreThread;
 use super::used_space;
 use super::{free_space, memory};
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
-use crate::error::with_causes;
+use crate::error::{BoxError, with_causes};
 use crate::handle::clock::{boot_time, wall_ms};
 use crate::handle::{MemberClient, Port as _, Pulse};
 use crate::machine::Member;
@@ -46,7 +46,7 @@ use crate::recovery::archiver::{self, Archiver};
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::sizes::backlog_bytes_max;
 use crate::store::Event;
-use crate::users::{self, UserStore};
+use crate::system::{UserEvent, UserStore};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -83,12 +83,12 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         log_bytes_max: backlog_bytes_max(defaults.log_bytes_max, host.reserved_request_bytes),
         ..defaults
     });
-    let archiver = Archiver::add(&mut host);
+    let archiver = add_archiver(&mut host);
     let transport = match bind(&mut host, network, &driver).await {
         Ok(transport) => transport,
         Err(error) => {
             host.abandon().await;
-            return End::Refused(error);
+            return End::refused(error);
         }
     };
     let signals = Signals {
@@ -123,8 +123,22 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
     }
 }
 
+/// Returns `None` if the member has no archive.
+fn add_archiver(host: &mut Host) -> Option<Archiver> {
+    let settings = host.archive.clone()?;
+    host.metrics.archive.enable();
+    Some(Archiver {
+        settings,
+        relay: host.add_relay(archiver::SERVICE),
+        member_client: Arc::clone(&host.member_client),
+        status: Arc::clone(&host.metrics.archive),
+        disk: Arc::clone(&host.disk),
+        stores: host.stores.clone(),
+    })
+}
+
 /// Opens the peer port. Its readers push straight into the driver and the stores' services.
-async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -> anyhow::Result<Arc<dyn Transport>> {
+async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -> Result<Arc<dyn Transport>, BoxError> {
     let mut services = Services::new(Arc::new(driver.event_sink()));
     for (id, service) in host.routes.drain(..) {
         services.register(id, service);
@@ -138,7 +152,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
         seed: random_id()?,
         sink: Arc::new(services),
     };
-    let transport = network.bind(binding).await.map_err(anyhow::Error::from_boxed)?;
+    let transport = network.bind(binding).await?;
     host.member_client.connect_transport(&transport);
     // The transport stops reading while the driver's queue is full. The driver resumes it when there is room.
     let weak_transport = Arc::downgrade(&transport);
@@ -228,10 +242,11 @@ impl Lifecycle {
         let is_new = settings.is_founder() && self.host.restored_from()?.is_none();
         archiver::check_not_fenced(&**disk, cluster)?;
         match &self.archiver {
-            Some(archiver) if identity.formed => archiver.check_not_succeeded(cluster).await,
-            Some(archiver) if is_new => archiver.probe().await,
-            _ => Ok(()),
+            Some(archiver) if identity.formed => archiver.check_not_succeeded(cluster).await?,
+            Some(archiver) if is_new => archiver.probe().await?,
+            _ => {}
         }
+        Ok(())
     }
 
     /// Recovers the state machine and starts its driver and store thread.
@@ -252,7 +267,7 @@ impl Lifecycle {
         // The observers start with what the disk holds. The member reports only what changes from there.
         member_client.deliver(Output::Members(known));
 
-        let boot = random_id().map_err(End::Refused)?;
+        let boot = random_id().map_err(End::refused)?;
         let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
         member_client.update_topology(|topology| {
             topology.cluster_id = identity.cluster;
@@ -260,7 +275,7 @@ impl Lifecycle {
         });
         let member = Member::recover(config, boot_time()).map_err(|error| member_failed(&error, self.alone))?;
         // The APIs need the users before the first change, and even if no quorum is ever reached.
-        let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
+        let event = Event::new::<UserStore>(UserEvent::Accounts(member.accounts()));
         member_client.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
 
         let store = StoreThread::spawn(
@@ -270,7 +285,7 @@ impl Lifecycle {
             Arc::clone(metrics),
             self.signals.corrupt.clone(),
         );
-        let store = self.store.insert(store.map_err(End::Refused)?);
+        let store = self.store.insert(store.map_err(End::refused)?);
         member_client.connect_files(store.file_jobs());
 
         let outputs = Outputs {
@@ -285,7 +300,7 @@ impl Lifecycle {
         // The driver shares the runtime with the sockets. On its own thread, every message would cost a wake-up.
         let here = tokio::runtime::Handle::current();
         let driver = driver.start_on(&here, member, stored.wal.into(), Arc::clone(&self.transport), outputs);
-        let driver = driver.map_err(|error| End::Refused(error.into()))?;
+        let driver = driver.map_err(End::refused)?;
         port.set(driver.clone());
         self.driver = Some(driver);
 
@@ -339,7 +354,7 @@ impl Lifecycle {
             if let Err(error) = self.leave().await {
                 let graceful = false;
                 self.end(graceful).await;
-                return End::Refused(error.context("cannot record the removal in the data directory"));
+                return End::refused(error.context("cannot record the removal in the data directory"));
             }
         } else if first_fatal.is_none() && driver.exit().is_none() {
             let last_tasks = std::mem::take(self.host.last_tasks.get_mut());
@@ -359,7 +374,7 @@ impl Lifecycle {
             (Some(fatal @ Fatal::Corrupt(group)), _) => End::CorruptState(group, fatal.to_string()),
             (Some(fatal @ Fatal::LogLost(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
             (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
-            (Some(fatal), _) => End::Refused(fatal.into()),
+            (Some(fatal), _) => End::refused(fatal),
             (None, _) => End::Stopped,
         }
     }

@@ -10,6 +10,7 @@ use super::end::End;
 use super::running::Running;
 use super::settings::Settings;
 use super::setup::Host;
+use crate::error::BoxError;
 use crate::random::random_id;
 
 /// Three members on an in-memory network, with real files in a temporary directory. Dropping it removes the files.
@@ -25,8 +26,8 @@ impl<T> LocalCluster<T> {
     ///
     /// # Errors
     /// If `add` or a member fails.
-    pub async fn start(mut add: impl AsyncFnMut(&mut Host) -> anyhow::Result<T>) -> Result<Self, End> {
-        let dir = TempDir(std::env::temp_dir().join(format!("triune-{:016x}", random_id().map_err(End::Refused)?)));
+    pub async fn start(mut add: impl AsyncFnMut(&mut Host) -> Result<T, BoxError>) -> Result<Self, End> {
+        let dir = TempDir(std::env::temp_dir().join(format!("triune-{:016x}", random_id().map_err(End::refused)?)));
         let network = MemNetwork::default();
         // On this network, a member's name is also its address.
         let names = ["a", "b", "c"].map(|name| (name, name));
@@ -34,7 +35,7 @@ impl<T> LocalCluster<T> {
         let mut added = Vec::new();
         for (name, _) in names {
             let mut host = Host::open(Settings::new(name, dir.0.join(name), &names)).await?;
-            added.push(add(&mut host).await.map_err(End::Refused)?);
+            added.push(add(&mut host).await.map_err(End::refused)?);
             running.push(host.start(network.clone()));
         }
         let ready = Running::all_ready(running).await?;

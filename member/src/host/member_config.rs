@@ -5,12 +5,13 @@ use triune_storage::Identity;
 use triune_transport::{ClusterId, Nanos, NodeId};
 
 use super::data_dir::{self, Logs};
-use super::settings::{ArchiveSettings, Settings};
+use super::settings::Settings;
 use super::setup::Host;
 use crate::handle::clock::wall_ms;
 use crate::ids::FIRST_GROUP;
 use crate::limits;
 use crate::machine::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+use crate::recovery::ArchiveSettings;
 use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::state_files::StateFiles;
 use crate::system::FormedMember;

@@ -1,13 +1,12 @@
 //! What the host measures about its disk.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use super::timer::Timer;
-use crate::recovery::archive::{CutKey, Gap, StandbyRecord};
+use crate::recovery::archiver::{ArchiveStatus, SharedStatus};
 
 /// The figures of one member's disk. Histograms are in seconds.
 #[derive(Debug)]
@@ -37,52 +36,7 @@ pub struct Metrics {
     pub(super) incoming_snapshot_offset: AtomicU64,
     /// Whether a snapshot has lately found too little space. The store thread sets it, and `free_space` reports it.
     pub(super) snapshot_lacks_space: AtomicBool,
-    archive: Mutex<Option<ArchiveStatus>>,
-}
-
-/// How far the archive is, as the leader of group 0 has last told this member. Times are log times, or 0 if unknown.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ArchiveStatus {
-    /// A restore would lack the writes of this many ms. It stays small in an idle cluster, although that makes no cuts.
-    #[prost(uint64, tag = "1")]
-    pub age_ms: u64,
-    /// The newest cut in the bucket.
-    #[prost(message, optional, tag = "2")]
-    pub last_cut: Option<CutKey>,
-    /// Why the last attempt has failed, unless one has succeeded since.
-    #[prost(string, optional, tag = "3")]
-    pub error: Option<String>,
-    /// How many gaps the cluster's archive has had.
-    #[prost(uint64, tag = "4")]
-    pub gaps: u64,
-    /// The last of them.
-    #[prost(message, optional, tag = "5")]
-    pub last_gap: Option<Gap>,
-    /// The members of all standbys.
-    #[prost(message, repeated, tag = "6")]
-    pub standbys: Vec<StandbyRecord>,
-    /// The last archived entry of each group.
-    #[prost(btree_map = "uint32, uint64", tag = "7")]
-    pub(super) indexes: BTreeMap<u32, u64>,
-    /// When the bucket last had all entries.
-    #[prost(uint64, tag = "8")]
-    pub(super) current_at_ms: u64,
-    /// The last such time that can also be restored.
-    #[prost(uint64, tag = "9")]
-    pub(super) restorable_at_ms: u64,
-    /// The last such time after which no fence was found.
-    #[prost(uint64, tag = "10")]
-    pub(super) unfenced_at_ms: u64,
-    /// The coordinator's `--archive-lag-max`, or 0.
-    #[prost(uint64, tag = "11")]
-    pub(super) lag_ms_max: u64,
-}
-
-impl ArchiveStatus {
-    /// Returns how far a standby's member is behind the last cut, or `None` while it imports the bases.
-    pub fn lag_ms_of(&self, record: &StandbyRecord) -> Option<u64> {
-        Some(self.last_cut.map_or(0, |cut| cut.log_ms).saturating_sub(record.cut?.log_ms))
-    }
+    pub(super) archive: Arc<SharedStatus>,
 }
 
 impl Metrics {
@@ -96,11 +50,7 @@ impl Metrics {
 
     /// Returns `None` if the member has no archive.
     pub fn archive(&self) -> Option<ArchiveStatus> {
-        self.archive.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(super) fn update_archive(&self, update: impl FnOnce(&mut ArchiveStatus)) {
-        update(self.archive.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default());
+        self.archive.get()
     }
 
     /// Returns the parts of the data directory, each with the space that it takes. Empty before the first measurement.
@@ -123,7 +73,7 @@ impl Default for Metrics {
             store_commit: histogram(0.001, 14),
             snapshot: histogram(0.01, 17),
             defragmentation: histogram(0.1, 13),
-            archive: Mutex::default(),
+            archive: Arc::default(),
             store_bytes: AtomicU64::new(0),
             disk_free_bytes: AtomicU64::new(0),
             disk_used_bytes: Mutex::default(),

@@ -38,14 +38,14 @@ mod store_thread;
 mod timer;
 mod used_space;
 
-pub use self::data_dir::{lock, retire};
+pub use self::data_dir::{DataDirError, lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
 pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};
-pub use self::metrics::{ArchiveStatus, Metrics};
+pub use self::metrics::Metrics;
 pub use self::names::member_name;
 pub use self::running::Running;
-pub use self::settings::{ArchiveSettings, ConsensusSettings, Settings, StorageSettings};
+pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
 pub use self::setup::{Departure, Host, HostedService};
 pub use self::timer::{Timer, Timings};
 pub use crate::handle::Relay;

@@ -1,19 +1,15 @@
 //! What a member is started with, apart from its stores and its network.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use triune_consensus::ReadMode;
 use triune_storage::DiskMode;
-use triune_storage::bucket::ObjectStore;
 
 use super::memory::available_memory;
-use crate::cut::ArchiveMode;
 use crate::limits::LimitValues;
 use crate::memory::MemoryBudget;
 use crate::protocols::Protocols;
-use crate::recovery::archive::Codec;
 use crate::settings::{
     Invalid, Parsed, boolean, duration, duration_from_1s, local, optional_duration, positive, positive_duration,
     shared, size,
@@ -80,31 +76,6 @@ impl Settings {
     /// Whether this member forms a cluster if it finds none.
     pub(super) fn is_founder(&self) -> bool {
         self.initial_cluster.iter().any(|(name, _)| *name == self.name) && (self.join.is_empty() || self.join_or_form)
-    }
-}
-
-/// Where and how a member [archives](crate::recovery::archive) its logs. All members of a cluster need the same.
-#[derive(Clone)]
-pub struct ArchiveSettings {
-    /// The bucket. The cluster writes into a folder of its own.
-    pub store: Arc<dyn ObjectStore>,
-    /// How far back a restore can go. Older objects are deleted.
-    pub retention: Duration,
-    /// Writes are refused while the archive is further behind. Zero means never.
-    pub lag_max: Duration,
-    /// Encrypts the entries and the bases.
-    pub encrypt: Option<Codec>,
-}
-
-impl ArchiveSettings {
-    pub(super) const fn mode(&self) -> ArchiveMode {
-        if self.lag_max.is_zero() { ArchiveMode::BestEffort } else { ArchiveMode::Required }
-    }
-}
-
-impl std::fmt::Debug for ArchiveSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ArchiveSettings").field("retention", &self.retention).finish_non_exhaustive()
     }
 }
 

@@ -19,11 +19,11 @@ use super::data_dir;
 use super::end::End;
 use super::metrics::Metrics;
 use super::port::MemberPort;
-use super::settings::{ArchiveSettings, Settings};
-use crate::handle::{Handle, MemberClient, PlainHandle};
+use super::settings::Settings;
+use crate::handle::{Handle, MemberClient, PlainHandle, Relay};
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
-use crate::recovery::restore;
+use crate::recovery::{ArchiveSettings, restore};
 use crate::store::{LeaderState, Plain, PlainStore};
 use crate::system::ClientAddrs;
 
@@ -167,6 +167,13 @@ impl Host {
         self.routes.push((id, service));
     }
 
+    /// Routes the frames of `service` to a new relay. Call [`Relay::serve`] next.
+    pub fn add_relay(&mut self, service: ServiceId) -> Arc<Relay> {
+        let relay = Arc::new(Relay::new(Arc::clone(&self.member_client), service));
+        self.route(service, relay.clone());
+        relay
+    }
+
     /// Makes the member's start and shutdown wait for `service`.
     pub fn add_service(&mut self, service: Box<dyn HostedService>) {
         self.services.push(service);
@@ -207,7 +214,7 @@ impl Host {
     /// # Errors
     /// If the disk fails.
     pub fn restored_from(&self) -> Result<Option<String>, End> {
-        restore::pending(&*self.disk)
+        Ok(restore::pending(&*self.disk)?)
     }
 
     /// Whether the directory was [recovered](crate::recovery::forced::recover) and has not run since.

@@ -24,7 +24,7 @@ use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, Input, LeaderReply, LeaderRequest, Notice, Op, Origin, Outcome,
     Query, Reply, Setup, id_of,
 };
-use crate::users::UserStore;
+use crate::system::UserStore;
 use crate::users::{Account, Principal};
 
 /// The stores of one group.

@@ -31,9 +31,8 @@ use crate::format::command::{
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
 use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply};
-use crate::system::SystemStore;
+use crate::system::{SystemStore, UserStore};
 use crate::users::Principal;
-use crate::users::UserStore;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.
 ///

@@ -17,20 +17,19 @@
 //! groups*, but a *data group* is only on its voters, so the survivor may lack some.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 
-use anyhow::{Context as _, bail};
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
-    Disk, DiskMode, FileDisk, Forcing, Identity, OpenError, RecoveredStream, StreamId, Wal, WalConfig, layout,
+    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, IdentityError, LockError, OpenError, RecoveredStream,
+    StoreError, StreamId, Wal, WalConfig, WalError, layout,
 };
 use triune_transport::{ClusterId, GroupId, NodeId};
 
-use super::data_dir;
 use crate::api::FIRST_GROUP;
-use crate::error::OlderFormat;
+use crate::error::{OlderFormat, StateError, StoresMismatch};
 use crate::format::applied_state::applied_mark;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
@@ -38,7 +37,7 @@ use crate::machine::forced_context;
 use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
 use crate::random::random_id;
-use crate::state_files::{OnLostState, StateFiles};
+use crate::state_files::{OnLostState, StateFiles, read_state};
 use crate::system::founding::set_parent;
 use crate::system::{MemberRecord, System};
 
@@ -57,41 +56,109 @@ pub struct Recover {
     pub is_exact: bool,
 }
 
+/// Why [`recover`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// Check the path.
+    #[error("there is no data directory {0}: check --data-dir")]
+    NoDirectory(PathBuf),
+    /// Stop the member, and retry.
+    #[error("cannot lock data directory {0}; stop the member first")]
+    Lock(PathBuf, #[source] LockError),
+    /// The operating system supplied no random numbers.
+    #[error(transparent)]
+    Random(io::Error),
+    /// The directory was locked, but its contents cannot be recovered.
+    #[error("data directory {0}")]
+    Contents(PathBuf, #[source] ContentsError),
+}
+
+/// Why the contents of a data directory cannot be recovered. After an I/O error, run the recovery again.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum ContentsError {
+    #[error("it holds no member, so there is nothing to recover")]
+    NoMember,
+    #[error("it belongs to member {owner}, not {expected}: check --name and --data-dir")]
+    OtherMember { owner: String, expected: String },
+    #[error("member {0} never joined a cluster, so there is nothing to recover")]
+    NeverJoined(String),
+    #[error("nothing was changed, because the cluster has data groups: leave --exact out")]
+    ExactWithDataGroups,
+    #[error(
+        "nothing was changed, because records would be lost:{0}\nRestore a backup, recover another member, or pass \
+         --allow-empty to continue without these records"
+    )]
+    MissingReplicas(String),
+    #[error("protocols {protocols:?}: {reason}")]
+    UnknownProtocols { protocols: String, reason: &'static str },
+    #[error("the log cannot be opened: {0}")]
+    LogUnreadable(OpenError),
+    #[error("the log has lost whole writes: {CORRUPT_LOG}")]
+    LostWrites,
+    #[error("group {0}: {1}: {CORRUPT_LOG}")]
+    CorruptEntries(GroupId, RecoverError),
+    #[error("group {0}")]
+    Replica(GroupId, #[source] RecoverError),
+    #[error("the state cannot be opened; restore a copy of the directory, or recover another member")]
+    StateUnreadable(#[source] StateError),
+    #[error(transparent)]
+    OlderFormat(#[from] OlderFormat),
+    #[error(transparent)]
+    Stores(#[from] StoresMismatch),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Log(#[from] WalError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+}
+
 /// Recovers the directory of a member that has these `stores`, and returns what was done.
 ///
 /// # Errors
 /// If the directory is in use, is damaged, or holds no member of a cluster. Also if it lacks a data group,
 /// unless that is allowed.
-pub fn recover(options: &Recover, stores: &StoreList) -> anyhow::Result<Report> {
+pub fn recover(options: &Recover, stores: &StoreList) -> Result<Report, RecoveryError> {
     let Recover { data_dir, dry_run, .. } = options;
-    let dir = data_dir.display();
     if !data_dir.is_dir() {
-        bail!("there is no data directory {dir}: check --data-dir");
+        return Err(RecoveryError::NoDirectory(data_dir.clone()));
     }
-    let disk =
-        FileDisk::open(data_dir).with_context(|| format!("cannot lock data directory {dir}; stop the member first"))?;
+    let disk = FileDisk::open(data_dir).map_err(|error| RecoveryError::Lock(data_dir.clone(), error))?;
     let mut disk: Arc<dyn Disk> = Arc::new(disk);
     if *dry_run {
         disk = DiskMode { lossy: true, nosync: true, ..DiskMode::default() }.wrap(disk);
     }
-    let new_ids = Forcing { disk: random_id()?, cluster: random_id()? };
-    force(&disk, stores, options, new_ids).with_context(|| format!("data directory {dir}"))
+    let new_id = || random_id().map_err(RecoveryError::Random);
+    let new_ids = Forcing { disk: new_id()?, cluster: new_id()? };
+    force(&disk, stores, options, new_ids).map_err(|error| RecoveryError::Contents(data_dir.clone(), error))
 }
 
 /// Performs the recovery with `new_ids`, or with the IDs of an interrupted earlier attempt.
-fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: Forcing) -> anyhow::Result<Report> {
+fn force(
+    disk: &Arc<dyn Disk>,
+    stores: &StoreList,
+    options: &Recover,
+    new_ids: Forcing,
+) -> Result<Report, ContentsError> {
     let dry_run = options.dry_run;
     let Some(identity) = Identity::load(&**disk)? else {
-        bail!("it holds no member, so there is nothing to recover");
+        return Err(ContentsError::NoMember);
     };
     OlderFormat::check(identity.format)?;
     if let Some(name) = &options.name
         && *name != identity.name
     {
-        bail!("it belongs to member {}, not {name}: check --name and --data-dir", identity.name);
+        return Err(ContentsError::OtherMember { owner: identity.name, expected: name.clone() });
     }
     if !identity.formed {
-        bail!("member {} never joined a cluster, so there is nothing to recover", identity.name);
+        return Err(ContentsError::NeverJoined(identity.name));
     }
 
     let forcing = identity.forcing.unwrap_or(new_ids);
@@ -100,7 +167,7 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
     let record_start = |found: &Found| {
         // Data groups are forced only when the member starts, and always jump.
         if options.is_exact && !found.data.is_empty() {
-            bail!("nothing was changed, because the cluster has data groups: leave --exact out");
+            return Err(ContentsError::ExactWithDataGroups);
         }
         if was_interrupted || dry_run {
             return Ok(());
@@ -108,10 +175,7 @@ fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: F
         let lacking = found.data.iter().filter(|group| !group.is_complete).map(|group| format!("\n  {group}"));
         let lacking = String::from_iter(lacking);
         if !lacking.is_empty() && !options.allow_empty {
-            bail!(
-                "nothing was changed, because records would be lost:{lacking}\nRestore a backup, recover another \
-                 member, or pass --allow-empty to continue without these records"
-            );
+            return Err(ContentsError::MissingReplicas(lacking));
         }
         Ok(Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)?)
     };
@@ -165,31 +229,33 @@ fn force_log(
     identity: &Identity,
     node: NodeId,
     is_exact: bool,
-    before_write: impl FnOnce(&Found) -> anyhow::Result<()>,
-) -> anyhow::Result<Found> {
-    data_dir::check_stores(identity, stores)?;
+    before_write: impl FnOnce(&Found) -> Result<(), ContentsError>,
+) -> Result<Found, ContentsError> {
+    StoresMismatch::check(&identity.stores, &stores.ids())?;
     let config = WalConfig { segment_bytes: SEGMENT_BYTES, salt: identity.log_salt(), ..WalConfig::default() };
     let opened = Wal::open(Arc::clone(disk), layout::WAL, config);
-    let (mut wal, found) = opened.map_err(|error: OpenError| anyhow::anyhow!("the log cannot be opened: {error}"))?;
+    let (mut wal, found) = opened.map_err(ContentsError::LogUnreadable)?;
     if found.is_doubtful() {
-        bail!("the log has lost whole writes: {DAMAGED}");
+        return Err(ContentsError::LostWrites);
     }
 
     let protocols = &identity.protocols;
-    let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
+    let protocols: Protocols =
+        protocols.parse().map_err(|reason| ContentsError::UnknownProtocols { protocols: protocols.clone(), reason })?;
     // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
-    let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Refuse).context(UNREADABLE)?;
+    let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Refuse)
+        .map_err(ContentsError::StateUnreadable)?;
     // The log has one *stream* for each group, under the group's number. Those of the data groups are the highest.
     let mut streams = found.streams;
     let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
     let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
     // This checks the files of every group, because the only member of the new cluster could not start without them.
     if global_groups > 1 {
-        files.open_shared(global_groups).context(UNREADABLE)?;
+        files.open_shared(global_groups).map_err(ContentsError::StateUnreadable)?;
     }
-    let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP)).context(UNREADABLE)?;
+    let (_, members) = read_state(&**files.get(FIRST_GROUP)).map_err(ContentsError::StateUnreadable)?;
     // A *mark* says how far a group's state file has applied its log.
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
@@ -200,11 +266,10 @@ fn force_log(
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
     let force = |group, from| {
         let context = forced_context(&identity.name, NodeId(identity.disk), is_exact);
-        let forced = protocols.of(group).force_sole_voter(group, from, node, context).map_err(|error| match error {
-            RecoverError::Faulty { .. } => anyhow::anyhow!("{error}: {DAMAGED}"),
-            error => error.into(),
-        });
-        forced.with_context(|| format!("group {group}"))
+        protocols.of(group).force_sole_voter(group, from, node, context).map_err(|error| match error {
+            RecoverError::Faulty { .. } => ContentsError::CorruptEntries(group, error),
+            error => ContentsError::Replica(group, error),
+        })
     };
     let mut groups = Vec::new();
     for (stream, recovered) in &streams {
@@ -221,7 +286,7 @@ fn force_log(
         let is_here = row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased;
         let mut entries = 0;
         if is_here {
-            let applied = applied_mark(&*files.add(id).context(UNREADABLE)?.view()?)?;
+            let applied = applied_mark(&*files.add(id).map_err(ContentsError::StateUnreadable)?.view()?)?;
             // The result is not written. It shows that the log can be forced. `at` is the position of the new
             // configuration, and all entries before it stay.
             entries = force(id, Recovered { applied, ..log.recovered() })?.at.index.0 - 1;
@@ -305,8 +370,8 @@ impl fmt::Display for Report {
     }
 }
 
-const UNREADABLE: &str = "the state cannot be opened; restore a copy of the directory, or recover another member";
-const DAMAGED: &str = "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
+const CORRUPT_LOG: &str =
+    "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
 
 /// The size of a segment that the recovery creates. Later segments use the member's own setting.
 const SEGMENT_BYTES: u64 = 8 << 20;
@@ -325,7 +390,7 @@ mod tests {
 
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
-    fn force(disk: &Arc<dyn Disk>, name: Option<&str>, ids: Forcing, dry_run: bool) -> anyhow::Result<Report> {
+    fn force(disk: &Arc<dyn Disk>, name: Option<&str>, ids: Forcing, dry_run: bool) -> Result<Report, ContentsError> {
         let options = Recover {
             data_dir: PathBuf::new(),
             name: name.map(str::to_owned),
@@ -479,8 +544,9 @@ mod tests {
             at.is_some_and(|at| disk.flip(path, at, 1))
         });
         assert!(damaged.count() > 0);
-        let message = format!("{:#}", force(&dyn_disk(&disk), None, IDS, false).unwrap_err());
-        assert!(message.contains("damaged") && message.contains("restore a copy"), "{message}");
+        let message = force(&dyn_disk(&disk), None, IDS, false).unwrap_err().to_string();
+        assert!(message.contains("damaged"), "{message}");
+        assert!(message.contains("restore a copy"), "{message}");
         assert_eq!(Identity::load(&disk).unwrap(), before);
     }
 

@@ -16,3 +16,7 @@ pub(crate) mod archiver;
 pub mod forced;
 pub mod restore;
 pub mod standby;
+mod start_error;
+
+pub use self::archiver::{ArchiveSettings, ArchiveStatus};
+pub(crate) use self::start_error::StartError;

@@ -21,21 +21,40 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::ensure;
 use triune_consensus::Configuration;
-use triune_storage::{Disk, DiskError, FileDisk, Identity, OpenMode, StoreError, layout};
+use triune_storage::{Disk, DiskError, FileDisk, Identity, LockError, OpenMode, StoreError, layout};
 use triune_transport::NodeId;
 
-use super::end::End;
-use super::settings::Settings;
+use super::StartError;
 use crate::api::FIRST_GROUP;
-use crate::error::{OlderFormat, StateError};
+use crate::error::{BoxError, OlderFormat, StateError};
 use crate::format::applied_state::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::state_files::StateFiles;
 use crate::system::founding::{self, Share};
 use crate::version::ClusterVersion;
+
+/// Why [`restore`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The directory is in use, or cannot be created.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// Nothing was changed. Choose another directory.
+    #[error("the directory already holds data; move its contents away, or choose another --data-dir")]
+    NotEmpty,
+    /// The disk failed or is full. Retry when it works.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The state files cannot be created.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The caller's `fill` failed.
+    #[error(transparent)]
+    Import(BoxError),
+}
 
 /// Creates the state files of `groups` groups in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
 ///
@@ -49,16 +68,15 @@ pub fn restore(
     stores: &StoreList,
     groups: u32,
     share: Option<Share>,
-    fill: impl FnOnce(&mut StateFiles) -> anyhow::Result<String>,
-) -> anyhow::Result<()> {
+    fill: impl FnOnce(&mut StateFiles) -> Result<String, BoxError>,
+) -> Result<(), RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
-    ensure!(
-        !has_data(&*disk)?,
-        "the directory already holds data; move its contents away, or choose another --data-dir"
-    );
-    let attempt = || -> anyhow::Result<()> {
+    if has_data(&*disk)? {
+        return Err(RestoreError::NotEmpty);
+    }
+    let attempt = || -> Result<(), RestoreError> {
         begin(&*disk)?;
-        let text = fill(&mut StateFiles::open(&disk, stores, groups)?)?;
+        let text = fill(&mut StateFiles::open(&disk, stores, groups)?).map_err(RestoreError::Import)?;
         Ok(complete(&*disk, &text, share)?)
     };
     let result = attempt();
@@ -107,45 +125,35 @@ pub(super) fn forget_standby(disk: &dyn Disk) -> Result<(), DiskError> {
 }
 
 /// Names the backup, if the directory was restored and has not run yet.
-pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
-    let Some(text) = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))? else { return Ok(None) };
+pub(crate) fn pending(disk: &dyn Disk) -> Result<Option<String>, StartError> {
+    let Some(text) = read_marker(disk)? else { return Ok(None) };
     let mut lines = text.split_inclusive('\n');
-    let Some(first) = lines.next() else {
-        return Err(End::refused(
-            "the restore of this data directory did not finish; run `triune restore` again. If it belongs to a \
-             standby, start with --standby and run `triune promote`"
-                .into(),
-        ));
-    };
+    let first = lines.next().ok_or(StartError::RestoreUnfinished)?;
     let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
     // A file without a format line counts as format 0, which is too old.
-    OlderFormat::check(format.unwrap_or(0)).map_err(|error| End::Refused(error.into()))?;
+    OlderFormat::check(format.unwrap_or(0))?;
     Ok(Some(lines.next().unwrap_or_default().to_owned()))
 }
 
 /// Refuses a directory that has another founder's data groups.
-pub(super) fn check_share(disk: &dyn Disk, settings: &Settings) -> Result<(), End> {
-    let text = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))?.unwrap_or_default();
-    let own = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
+pub(crate) fn check_share(disk: &dyn Disk, own: Option<Share>) -> Result<(), StartError> {
+    let text = read_marker(disk)?.unwrap_or_default();
     match text.lines().nth(2) {
-        Some(share) if own.is_none_or(|own| own.to_string() != share) => Err(End::refused(format!(
-            "this data directory has the data groups of {share}; start it with the --name and --initial-cluster that \
-             `triune restore` was given, or empty it and restore it again"
-        ))),
+        Some(share) if own.is_none_or(|own| own.to_string() != share) => {
+            Err(StartError::RestoredForOtherMember { share: share.to_owned() })
+        }
         _ => Ok(()),
     }
 }
 
 /// Fails if the directory was restored and has not run yet. Call it before asking an existing cluster for a place.
-pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
-    let message = "this data directory was restored from a backup, so it can only form a new cluster. Stop the old \
-                   cluster and use --initial-cluster, or empty the directory and start without --standby to join the running cluster";
-    if pending(disk)?.is_some() { Err(End::refused(message.into())) } else { Ok(()) }
+pub(crate) fn forbid_joining(disk: &dyn Disk) -> Result<(), StartError> {
+    if pending(disk)?.is_some() { Err(StartError::RestoredCannotJoin) } else { Ok(()) }
 }
 
 /// Makes the restored rows the state of the cluster that has just formed. It closes the files, because a member
 /// opens its data groups by itself.
-pub(super) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity) -> Result<(), StateError> {
+pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity) -> Result<(), StateError> {
     assert!(!identity.listed.is_empty(), "a restored directory never joins");
     let by_name: BTreeMap<_, _> = identity.listed.iter().map(|member| (&member.name, NodeId(member.disk))).collect();
     let founders = Vec::from_iter(by_name.into_values());
@@ -195,4 +203,4 @@ pub(super) const STANDBY_FILE: &str = "standby";
 const MARKER: &str = "restored";
 const FORMAT_LABEL: &str = "format ";
 /// What [`layout::retire`] calls the directories it makes.
-pub(super) const RETIRED: &str = "retired-";
+pub(crate) const RETIRED: &str = "retired-";

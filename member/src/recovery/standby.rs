@@ -9,20 +9,20 @@
 //! The file `standby` names the archive and a cut that all groups' rows have reached, so a restart goes on from there.
 //! Without that file, the rows are discarded.
 
+use std::io;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
 use parking_lot::Mutex;
 use prost::Message;
 use triune_storage::bucket::ObjectStore;
-use triune_storage::{Disk, DiskError, OpenMode, layout};
+use triune_storage::{Disk, DiskError, OpenMode, StoreError, layout};
 use triune_transport::ClusterId;
 
 use super::restore::{self, STANDBY_FILE};
-use super::settings::Settings;
 use crate::clock::wall_ms;
+use crate::error::{BoxError, StateError};
 use crate::formation::list_hash;
 use crate::list::StoreList;
 use crate::random::random_id;
@@ -34,12 +34,18 @@ use crate::system::founding::Share;
 pub struct Standby<'a> {
     /// The locked data directory.
     pub disk: Arc<dyn Disk>,
-    /// The bucket, and the cluster in it if the operator has chosen one.
-    pub source: (Arc<dyn ObjectStore>, Option<ClusterId>),
+    /// The bucket that holds the archive.
+    pub bucket: Arc<dyn ObjectStore>,
+    /// The cluster to follow, if the operator has chosen one.
+    pub cluster: Option<ClusterId>,
     /// Decrypts the archive.
     pub decrypt: Option<Codec>,
-    /// The settings with which the member starts after the promotion.
-    pub settings: &'a Settings,
+    /// This member's name.
+    pub name: &'a str,
+    /// The name and the peer address of each member of the standby, sorted by name.
+    pub initial_cluster: &'a [(String, String)],
+    /// The number of global groups, which must equal the primary's.
+    pub groups: u32,
     /// The stores of the cluster.
     pub stores: &'a StoreList,
     /// Is kept up to date, for the admin port.
@@ -70,6 +76,60 @@ pub struct Promoted<'a> {
     pub manifest: &'a Manifest,
     /// The old cluster.
     pub parent: ClusterId,
+}
+
+/// How [`Standby::run`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StandbyEnd {
+    /// The directory is restored, and the member can start.
+    Promoted,
+    /// [`Standby::is_stopped`] returned true before a promotion.
+    Stopped,
+}
+
+/// Why a standby cannot continue until the operator acts.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StandbyError {
+    /// The bucket holds several clusters. The text says how to choose one.
+    #[error("{0}")]
+    AmbiguousCluster(String),
+    /// The archive under this prefix belongs to the cluster that this standby became.
+    #[error(
+        "a standby with this --initial-cluster was promoted already. To rejoin it, start without --standby. To follow \
+         it as a new standby, add /{0} to the URL"
+    )]
+    ClusterPromoted(String),
+    /// This member lost its directory after its promotion.
+    #[error("a member of this name was promoted already. To rejoin its cluster, start without --standby")]
+    MemberPromoted,
+    /// The primary has another successor.
+    #[error("another standby was promoted; to follow it, empty the data directory and start again")]
+    OtherStandbyPromoted,
+    /// Set [`Standby::groups`] to this number.
+    #[error("the archive has {0} groups; start this member with --groups {0}")]
+    GroupCount(u32),
+    /// The archive cannot be decrypted or applied. Transient errors are retried instead.
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    /// The file `standby` is unreadable.
+    #[error("cannot read the standby's position")]
+    Position(#[source] DiskError),
+    /// The disk failed or is full.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The state files cannot be opened.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The state files cannot be compacted.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The operating system supplied no random numbers.
+    #[error(transparent)]
+    Random(io::Error),
+    /// The caller's `finish` failed.
+    #[error(transparent)]
+    Finish(BoxError),
 }
 
 /// The content of the file `standby`.
@@ -120,22 +180,28 @@ impl Standby<'_> {
     }
 
     /// Follows the archive. At a promotion, `finish` detaches the rows and returns what [`restore::restore`]'s `fill` does.
-    /// Returns `false` if the standby was stopped before that. It blocks its thread, and waits for a bucket that is down.
+    /// It blocks its thread, and waits for a bucket that is down.
     ///
     /// # Errors
     /// If the operator must act: the settings do not fit the archive, the disk fails, or this binary is too old.
-    pub fn run(&self, finish: impl FnOnce(Promoted<'_>) -> anyhow::Result<String>) -> anyhow::Result<bool> {
-        let Some(archive) = self.find_archive()? else { return Ok(false) };
+    pub fn run(
+        &self,
+        finish: impl FnOnce(Promoted<'_>) -> Result<String, BoxError>,
+    ) -> Result<StandbyEnd, StandbyError> {
+        let Some(archive) = self.find_archive()? else { return Ok(StandbyEnd::Stopped) };
         tracing::info!(cluster = %archive.cluster(), standby = %format_args!("{:016x}", self.id()), "running as a standby");
         let mut copy = None;
-        let mut announcer = Announcer::new(random_id()?);
+        let mut announcer = Announcer::new(random_id().map_err(StandbyError::Random)?);
         let manifest = match self.follow(&archive, &mut copy, &mut announcer) {
             Ok(Some(manifest)) => manifest,
             ended => {
                 self.status.lock().error = Some("it has stopped".into());
                 self.announce(&archive, &mut Announcer::new(0));
                 ended?;
-                return copy.map_or(Ok(()), |mut copy| self.save(&archive, &mut copy)).map(|()| false);
+                if let Some(copy) = &mut copy {
+                    self.save(&archive, copy)?;
+                }
+                return Ok(StandbyEnd::Stopped);
             }
         };
 
@@ -145,13 +211,14 @@ impl Standby<'_> {
         drop(restorer);
         // After a crash from here on, the rows may be detached in part. The next start must discard them.
         self.forget()?;
-        let text = finish(Promoted { files: &mut files, manifest: &manifest, parent: archive.cluster() })?;
+        let text = finish(Promoted { files: &mut files, manifest: &manifest, parent: archive.cluster() })
+            .map_err(StandbyError::Finish)?;
         let share = self.share().filter(|_| manifest.data_groups().next().is_some());
         restore::complete(&*self.disk, &text, share)?;
-        if let Err(error) = archive.put_promoted(&self.settings.name) {
+        if let Err(error) = archive.put_promoted(self.name) {
             tracing::warn!(%error, "cannot record the promotion in the bucket; remove --standby before the next start");
         }
-        Ok(true)
+        Ok(StandbyEnd::Promoted)
     }
 
     /// Applies cuts until the promotion, and returns the last one. `None` if the standby was stopped.
@@ -160,7 +227,7 @@ impl Standby<'_> {
         archive: &Archive,
         copy: &mut Option<Copy>,
         announcer: &mut Announcer,
-    ) -> anyhow::Result<Option<Box<Manifest>>> {
+    ) -> Result<Option<Box<Manifest>>, StandbyError> {
         let mut resume_at = Instant::now();
         let mut idle_since = Instant::now();
         let mut replacement = None;
@@ -188,7 +255,9 @@ impl Standby<'_> {
                 }
                 Err(error) => {
                     // The next attempt downloads the bases again, and will mostly end at the same object.
-                    if copy.is_none() && error.downcast_ref().and_then(ArchiveError::bad_object_ms).is_some() {
+                    if copy.is_none()
+                        && matches!(&error, StandbyError::Archive(error) if error.bad_object_ms().is_some())
+                    {
                         resume_at = Instant::now() + (began.elapsed() * REIMPORT_PAUSE_FACTOR).min(REIMPORT_PAUSE_MAX);
                     }
                     self.wait_after(error)?;
@@ -200,7 +269,7 @@ impl Standby<'_> {
 
     /// Returns advice if the primary seems idle because a restored or recovered cluster has taken its place.
     fn find_replacement(&self, archive: &Archive) -> Option<String> {
-        let timelines = Timeline::list(&self.source.0).ok()?;
+        let timelines = Timeline::list(&self.bucket).ok()?;
         let primary = timelines.iter().find(|timeline| timeline.archive.cluster() == archive.cluster())?;
         // A primary can have several children, as when its first restore went to the wrong time.
         let is_successor = |child: &&Timeline| child.has_succeeded(vec![primary.clone()]) == Ok(true);
@@ -211,9 +280,8 @@ impl Standby<'_> {
     }
 
     /// Returns the archive that the rows are from, or else waits for one. `None` if the standby was stopped.
-    fn find_archive(&self) -> anyhow::Result<Option<Archive>> {
-        let (store, chosen) = &self.source;
-        let mut cluster = chosen.or(self.read_saved()?.map(|saved| ClusterId(saved.cluster)));
+    fn find_archive(&self) -> Result<Option<Archive>, StandbyError> {
+        let mut cluster = self.cluster.or(self.read_saved()?.map(|saved| ClusterId(saved.cluster)));
         while cluster.is_none() && !(self.is_stopped)() {
             match self.choose_cluster() {
                 Ok(found) => cluster = Some(found),
@@ -221,35 +289,33 @@ impl Standby<'_> {
             }
         }
         Ok(cluster.map(|cluster| {
-            let mut archive = Archive::new(Arc::clone(store), cluster);
+            let mut archive = Archive::new(Arc::clone(&self.bucket), cluster);
             archive.decrypt.clone_from(&self.decrypt);
             archive.concurrency = Archive::DOWNLOADS_MAX;
             archive
         }))
     }
 
-    fn choose_cluster(&self) -> anyhow::Result<ClusterId> {
-        let store = &self.source.0;
+    fn choose_cluster(&self) -> Result<ClusterId, StandbyError> {
+        let store = &self.bucket;
         let timelines = Timeline::list(store)?;
         let is_ambiguous = timelines.len() > 1;
         let Timeline { archive, parent, .. } = match Timeline::choose(timelines, None) {
-            Err(ArchiveError::Unavailable(advice)) if is_ambiguous => bail!(advice),
+            Err(ArchiveError::Unavailable(advice)) if is_ambiguous => {
+                return Err(StandbyError::AmbiguousCluster(advice));
+            }
             result => result?,
         };
         // A member that has lost its disk after the promotion would otherwise become a standby of its own cluster.
         let parent_end = parent.map(|parent| Archive::new(Arc::clone(store), parent).end()).transpose()?.flatten();
         if parent_end.is_some_and(|end| end.standby == self.id()) {
-            bail!(
-                "a standby with this --initial-cluster was promoted already. To rejoin it, start without --standby. To \
-                 follow it as a new standby, add /{} to the URL",
-                archive.folder()
-            );
+            return Err(StandbyError::ClusterPromoted(archive.folder()));
         }
         Ok(archive.cluster())
     }
 
     /// Applies the cuts that are new, as far as a fence allows.
-    fn step(&self, archive: &Archive, copy: &mut Option<Copy>) -> anyhow::Result<Step> {
+    fn step(&self, archive: &Archive, copy: &mut Option<Copy>) -> Result<Step, StandbyError> {
         let reached = copy.as_ref().and_then(|copy| copy.restorer.reached());
         let newest = match reached {
             Some(reached) => archive.cuts_after(reached.log_ms)?.into_iter().rfind(|cut| cut.is_restorable()),
@@ -259,11 +325,11 @@ impl Standby<'_> {
         let (target, is_end) = if archive.is_fenced()? {
             let end = archive.end()?;
             if end.is_some_and(|end| end.standby != self.id()) {
-                bail!("another standby was promoted; to follow it, empty the data directory and start again");
+                return Err(StandbyError::OtherStandbyPromoted);
             }
             // A second cluster from the same end would lack the first one's writes, and issue its numbers again.
-            if archive.is_promoted(&self.settings.name)? {
-                bail!("a member of this name was promoted already. To rejoin its cluster, start without --standby");
+            if archive.is_promoted(self.name)? {
+                return Err(StandbyError::MemberPromoted);
             }
             (end.map(|end| end.cut), true)
         } else {
@@ -287,10 +353,10 @@ impl Standby<'_> {
     }
 
     /// Brings the rows to `target`. They start again from its bases if the entries since their last cut do not lead there.
-    fn advance(&self, archive: &Archive, slot: &mut Option<Copy>, target: &Manifest) -> anyhow::Result<()> {
+    fn advance(&self, archive: &Archive, slot: &mut Option<Copy>, target: &Manifest) -> Result<(), StandbyError> {
         let groups = target.global_groups();
-        if groups != self.settings.groups {
-            bail!("the archive has {groups} groups; start this member with --groups {groups}");
+        if groups != self.groups {
+            return Err(StandbyError::GroupCount(groups));
         }
         let mut copy = match slot.take() {
             Some(copy) => copy,
@@ -320,7 +386,7 @@ impl Standby<'_> {
     }
 
     /// Opens the rows that an earlier run has left, or else blank ones.
-    fn open(&self, archive: &Archive) -> anyhow::Result<Copy> {
+    fn open(&self, archive: &Archive) -> Result<Copy, StandbyError> {
         let is_own = |saved: &Saved| saved.cluster == archive.cluster().0 && saved.standby == self.id();
         let reached = self.read_saved()?.filter(is_own).map(|saved| saved.reached);
         if reached.is_none() {
@@ -330,13 +396,13 @@ impl Standby<'_> {
         archive.retries = DOWNLOAD_RETRIES;
         Ok(Copy {
             restorer: Restorer::new(archive, self.stores, self.share(), reached),
-            files: StateFiles::open(&self.disk, self.stores, self.settings.groups)?,
+            files: StateFiles::open(&self.disk, self.stores, self.groups)?,
             saved: reached.map(|reached| (reached, Instant::now())),
         })
     }
 
     /// Saves the rows if that is due, and frees some unused space.
-    fn tidy(&self, archive: &Archive, copy: &mut Copy) -> anyhow::Result<()> {
+    fn tidy(&self, archive: &Archive, copy: &mut Copy) -> Result<(), StandbyError> {
         if copy.saved.is_none_or(|(_, at)| at.elapsed() >= SAVE_INTERVAL) {
             self.save(archive, copy)?;
         }
@@ -346,7 +412,7 @@ impl Standby<'_> {
     }
 
     /// Flushes the rows, and records their cut.
-    fn save(&self, archive: &Archive, copy: &mut Copy) -> anyhow::Result<()> {
+    fn save(&self, archive: &Archive, copy: &mut Copy) -> Result<(), StandbyError> {
         let is_new = |reached: &CutKey| copy.saved.is_none_or(|(saved, _)| saved != *reached);
         let Some(reached) = copy.restorer.reached().filter(is_new) else { return Ok(()) };
         copy.restorer.flush()?;
@@ -363,12 +429,12 @@ impl Standby<'_> {
         Ok(())
     }
 
-    fn read_saved(&self) -> anyhow::Result<Option<Saved>> {
+    fn read_saved(&self) -> Result<Option<Saved>, StandbyError> {
         let mut bytes = [0; 128];
         match self.disk.open(STANDBY_FILE, OpenMode::Read).and_then(|file| file.read_at(0, &mut bytes)) {
             Ok(len) => Ok(bytes.get(..len).and_then(|bytes| Saved::decode(bytes).ok())),
             Err(DiskError::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error).context("cannot read the standby's position"),
+            Err(error) => Err(StandbyError::Position(error)),
         }
     }
 
@@ -382,9 +448,9 @@ impl Standby<'_> {
         let StandbyStatus { reached, error, .. } = self.status.lock().clone();
         let record = StandbyRecord {
             standby: self.id(),
-            member: self.settings.name.clone(),
+            member: self.name.to_owned(),
             cut: reached,
-            founders: self.settings.initial_cluster.len() as u32,
+            founders: self.initial_cluster.len() as u32,
             error,
             put_at_ms: wall_ms() / StandbyRecord::RENEWAL_MS * StandbyRecord::RENEWAL_MS,
             process: announcer.process,
@@ -396,11 +462,13 @@ impl Standby<'_> {
     }
 
     /// Pauses after an error that can pass, and returns any other.
-    fn wait_after(&self, error: anyhow::Error) -> anyhow::Result<()> {
+    fn wait_after(&self, error: StandbyError) -> Result<(), StandbyError> {
         use ArchiveError::{Bucket, Damaged, Diverged, Interrupted, Missing, Unavailable};
-        match error.downcast_ref() {
-            Some(Interrupted) => return Ok(()),
-            Some(Bucket { .. } | Missing { .. } | Damaged { .. } | Diverged { .. } | Unavailable(_)) => {}
+        match &error {
+            StandbyError::Archive(Interrupted) => return Ok(()),
+            StandbyError::Archive(
+                Bucket { .. } | Missing { .. } | Damaged { .. } | Diverged { .. } | Unavailable(_),
+            ) => {}
             _ => return Err(error),
         }
         let text = error.to_string();
@@ -413,11 +481,11 @@ impl Standby<'_> {
 
     /// The same for all members of one standby.
     fn id(&self) -> u64 {
-        list_hash(&self.settings.initial_cluster)
+        list_hash(self.initial_cluster)
     }
 
     fn share(&self) -> Option<Share> {
-        Share::of(&self.settings.name, self.settings.initial_cluster.iter().map(|(name, _)| name.as_str()))
+        Share::of(self.name, self.initial_cluster.iter().map(|(name, _)| name.as_str()))
     }
 }
 
@@ -453,7 +521,7 @@ impl Announcer {
 
 impl std::fmt::Debug for Standby<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Standby").field("name", &self.settings.name).finish_non_exhaustive()
+        f.debug_struct("Standby").field("name", &self.name).finish_non_exhaustive()
     }
 }
 

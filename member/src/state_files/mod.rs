@@ -12,7 +12,7 @@ pub(crate) mod group_stores;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use triune_consensus::Index;
+use triune_consensus::{Index, SnapshotMark};
 use triune_storage::{
     Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RecoveredStream, RedbConfig, RedbStore, StateFile, StoreError,
     StreamId, layout,
@@ -27,6 +27,7 @@ use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;
 use crate::random::random_id;
+use crate::system::{MemberRecord, member_table};
 
 /// The open state files of a member, and the disk they are on.
 #[derive(Debug)]
@@ -291,6 +292,14 @@ impl StateFiles {
     fn shared(&self) -> &GroupStores {
         self.shared.as_ref().expect("a member with several groups has the shared file")
     }
+}
+
+/// Returns group 0's applied position and its member table, if it has applied anything.
+pub(crate) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), StateError> {
+    let view = store.view()?;
+    let mark = applied_mark(&*view)?;
+    let members = if mark.is_some() { member_table(&*view)? } else { Vec::new() };
+    Ok((mark, members))
 }
 
 /// Whether a group has no state, although its log has released entries. A state from before `log_base` is an error.

@@ -20,6 +20,7 @@ mod replacements;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod user_store;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -45,6 +46,7 @@ pub use record::{ClientAddrs, MemberRecord, is_spare};
 pub(crate) use record::{FormedMember, Intent, first_records};
 pub use tables::System;
 pub(crate) use tables::{alarm_number, member_table};
+pub use user_store::{UserEvent, UserQuery, UserReply, UserStore};
 
 /// A read of the system tables.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,12 +1,9 @@
 //! The store that replicates the users and roles of all ports. It exists only in group 0.
 //!
 //! It never sees a password: the APIs hash and verify those. Each change is published as an immutable [`Accounts`]
-//! before any later answer leaves the member, so an API can check rights without a call.
+//! before any later answer leaves the member, so an API can check permissions without a call.
 //!
 //! Group 0 is the replicated log that every member has. The member's state machine calls the store through `Engine`.
-
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,15 +22,11 @@ use crate::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
 };
-use crate::users::RowKey;
-pub use crate::users::{
-    Access, Account, Accounts, Claims, Names, Op, Password, Permission, Principal, ROOT, Resource, Role,
-    SUBJECT_PREFIX, Scram, TABLE, Token, User,
-};
+use crate::users::{Accounts, Op, RowKey, TABLE, Token};
 
 /// A read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Query {
+pub enum UserQuery {
     /// Returns the table.
     Accounts,
 }
@@ -41,7 +34,7 @@ pub enum Query {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UserReply {
-    /// Answers [`Query::Accounts`].
+    /// Answers [`UserQuery::Accounts`].
     Accounts(Arc<Accounts>),
     /// Answers everything else.
     Done,
@@ -49,7 +42,7 @@ pub enum UserReply {
 
 /// A message for the APIs.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum UserEvent {
     /// The table has changed.
     Accounts(Arc<Accounts>),
     /// Some member issued this token at this log time, the cluster's measure of elapsed time in ms.
@@ -67,10 +60,10 @@ pub struct UserStore {
 
 impl Engine for UserStore {
     type Op = Op;
-    type Query = Query;
+    type Query = UserQuery;
     type Answer = UserReply;
     type Input = Infallible;
-    type Event = Event;
+    type Event = UserEvent;
     type Settings = ();
     type Stored = Accounts;
 
@@ -97,7 +90,7 @@ impl Engine for UserStore {
     }
 
     /// Admits every read: an operator must be able to log in while an alarm is active, in order to clear it.
-    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(_: &UserQuery, (): &(), _corrupt: bool) -> Result<(), Refusal> {
         Ok(())
     }
 
@@ -105,7 +98,7 @@ impl Engine for UserStore {
         // The log only carries a token to the APIs of all members. It is not stored, so a restart or a snapshot can
         // lose it. Its client then logs in again.
         if let Op::IssueToken(token) = op {
-            cx.emit(Event::Token(token, origin.stamp_ms));
+            cx.emit(UserEvent::Token(token, origin.stamp_ms));
         } else {
             let (accounts, changes) = self.accounts.after(op)?;
             accounts.check_growth(&self.accounts, self.records_max)?;
@@ -130,7 +123,7 @@ impl Engine for UserStore {
         unreachable!("`check` accepts nothing")
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query::Accounts: Query) -> Deferrable<UserReply> {
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, UserQuery::Accounts: UserQuery) -> Deferrable<UserReply> {
         Ok(Some(UserReply::Accounts(Arc::clone(&self.accounts))))
     }
 
@@ -151,7 +144,7 @@ impl Engine for UserStore {
 impl UserStore {
     fn publish(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
         self.accounts = Arc::new(accounts);
-        cx.emit(Event::Accounts(Arc::clone(&self.accounts)));
+        cx.emit(UserEvent::Accounts(Arc::clone(&self.accounts)));
     }
 }
 

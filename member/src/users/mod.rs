@@ -1,12 +1,14 @@
-//! Users, roles and what they allow, as plain data. The module `users` replicates this table, and exports these types.
+//! Users, roles and their permissions. [`UserStore`](crate::system::UserStore) replicates them.
 //!
-//! `records` has what is stored and logged, `table` the rules for changing it, `permissions` the check of a permission, and
-//! `rows` the layout on disk. It is apart from `users` so that `store` can name an [`Account`] without a circular import.
+//! `records` has what is stored and logged, `table` the rules for changing it, `permissions` the access checks, and
+//! `rows` the layout on disk.
 
-pub(crate) mod permissions;
+mod permissions;
 mod records;
 mod rows;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub use self::permissions::{Access, Names, Resource};
 pub use self::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, Scram, Token, User};

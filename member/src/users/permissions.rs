@@ -6,7 +6,7 @@
 //! | any other                    | a range of [keys](Resource::Keys)                         |
 //!
 //! Each store chooses its namespaces. A range that merely contains such keys grants no names, so a role that was
-//! imported from etcd gains no rights.
+//! imported from etcd gains no permissions.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -45,7 +45,7 @@ pub struct Names {
 
 /// A role, prepared for checks.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Rights {
+pub(crate) struct RolePermissions {
     pub(crate) role: Role,
     read: Grants,
     write: Grants,
@@ -66,7 +66,7 @@ enum RangeEnd<K> {
     Unbounded,
 }
 
-impl Rights {
+impl RolePermissions {
     pub(crate) fn new(role: Role) -> Self {
         let grants = |kind| {
             Grants::new(role.permissions.iter().filter(|p| [kind, Permission::READ_WRITE].contains(&p.kind)).collect())

@@ -24,7 +24,7 @@ pub struct User {
     /// The names of the user's roles, sorted. Each role exists, except that [`ROOT`] need not.
     #[prost(string, repeated, tag = "3")]
     pub roles: Vec<String>,
-    /// A disabled user cannot log in and has no rights.
+    /// A disabled user cannot log in and has no permissions.
     #[prost(bool, tag = "4")]
     pub disabled: bool,
     /// Rights beyond those of the roles, as text that a store interprets.

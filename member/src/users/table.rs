@@ -1,6 +1,6 @@
 //! The table of users and roles, and the rules for changing it.
 //!
-//! An [`Accounts`] is immutable. A change makes a new one, so the APIs can check rights on their copy without a lock.
+//! An [`Accounts`] is immutable. A change makes a new one, so the APIs can check permissions on their copy without a lock.
 //!
 //! 1. While authentication is enabled, the user [`ROOT`] exists, is not disabled and has the role [`ROOT`].
 //! 2. Every change raises the revision, so a login can be compared with the changes after it.
@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use prost::Message;
 
-use super::permissions::{self, Access, Names, Resource, Rights};
+use super::permissions::{self, Access, Names, Resource, RolePermissions};
 use super::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, User};
 use crate::error::{AuthError, Refusal};
 
@@ -25,17 +25,17 @@ pub struct Accounts {
     pub(crate) revision: u64,
     pub(crate) seed: u64,
     users: BTreeMap<Arc<[u8]>, Arc<Account>>,
-    roles: BTreeMap<Arc<str>, Arc<Rights>>,
+    roles: BTreeMap<Arc<str>, Arc<RolePermissions>>,
 }
 
-/// A user with the rights of its roles.
+/// A user with the permissions of its roles.
 #[derive(Debug)]
 pub struct Account {
     /// The stored record.
     pub user: User,
     is_root: bool,
-    rights: Vec<Arc<Rights>>,
-    /// The stores' own forms of the rights. They are built on first use, because a change of a role rebuilds its accounts.
+    permissions: Vec<Arc<RolePermissions>>,
+    /// The stores' own forms of the permissions. They are built on first use, because a change of a role rebuilds its accounts.
     derived: Derived,
 }
 
@@ -71,7 +71,7 @@ impl Account {
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
         match resource {
             _ if self.is_root => true,
-            Resource::Keys(key, end) => permissions::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
+            Resource::Keys(key, end) => permissions::cover(self.permissions.iter().map(|r| r.grants(access)), key, end),
             Resource::Named(space, name) => self.names(access, space).any(|names| names.contain(name.as_bytes())),
         }
     }
@@ -95,10 +95,11 @@ impl Account {
 
     /// Checks a right to each of these keys.
     pub fn allows_each(&self, access: Access, keys: &BTreeSet<Bytes>) -> bool {
-        self.is_root || permissions::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)
+        self.is_root
+            || permissions::contain(self.permissions.iter().map(|permissions| permissions.grants(access)), keys)
     }
 
-    /// Returns a store's own form of this user's rights. `derive` runs once for each type and version of the account.
+    /// Returns a store's own form of this user's permissions. `derive` runs once for each type and version of the account.
     pub fn derived<T: Any + Send + Sync>(&self, derive: impl Fn(&Self) -> T) -> &T {
         let mut slot = &self.derived;
         loop {
@@ -112,20 +113,21 @@ impl Account {
 
     /// Lists what the user's roles grant in a namespace. The role [`ROOT`] needs no grants.
     pub fn names(&self, access: Access, namespace: &str) -> impl Iterator<Item = &Names> {
-        self.rights.iter().flat_map(move |rights| rights.grants(access).names(namespace))
+        self.permissions.iter().flat_map(move |permissions| permissions.grants(access).names(namespace))
     }
 }
 
 impl PartialEq for Account {
     fn eq(&self, other: &Self) -> bool {
-        self.user == other.user && self.rights == other.rights
+        self.user == other.user && self.permissions == other.permissions
     }
 }
 
 impl Accounts {
     /// Builds a table from stored records.
     pub fn new(enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
-        let roles = roles.into_iter().map(|role| (role.name.as_str().into(), Arc::new(Rights::new(role)))).collect();
+        let roles =
+            roles.into_iter().map(|role| (role.name.as_str().into(), Arc::new(RolePermissions::new(role)))).collect();
         let mut accounts = Self { enabled, revision, seed: 0, users: BTreeMap::new(), roles };
         for user in users {
             accounts.insert(user);
@@ -153,7 +155,7 @@ impl Accounts {
         self.seed
     }
 
-    /// Finds a user, even a disabled one. To check rights, use [`Self::resolve`].
+    /// Finds a user, even a disabled one. To check permissions, use [`Self::resolve`].
     pub fn user(&self, name: impl AsRef<[u8]>) -> Option<&Arc<Account>> {
         self.users.get(name.as_ref())
     }
@@ -165,18 +167,18 @@ impl Accounts {
 
     /// Finds a role.
     pub fn role(&self, name: &str) -> Option<&Role> {
-        self.roles.get(name).map(|rights| &rights.role)
+        self.roles.get(name).map(|permissions| &permissions.role)
     }
 
     /// Lists the roles by name.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
-        self.roles.values().map(|rights| &rights.role)
+        self.roles.values().map(|permissions| &permissions.role)
     }
 
     /// Returns the account of a login that is still valid. That of a subject is built for each call.
     ///
     /// # Errors
-    /// The client is anonymous, its login is void, its certificate names no active user, or its token gives no rights.
+    /// The client is anonymous, its login is void, its certificate names no active user, or its token gives no permissions.
     pub fn resolve(&self, principal: &Principal) -> Result<Cow<'_, Arc<Account>>, AuthError> {
         match (&principal.claims, principal.name.starts_with(SUBJECT_PREFIX.as_bytes())) {
             (None, false) => self.resolve_local(principal).map(Cow::Borrowed),
@@ -207,7 +209,7 @@ impl Accounts {
         user.roles.retain(|role| if role == ROOT { claims.may_be_root } else { self.role(role).is_some() });
         user.roles.sort_unstable();
         user.roles.dedup();
-        // An issuer may give tokens to a whole company, and even a login without rights can list members and take leases.
+        // An issuer may give tokens to a whole company, and even a login without permissions can list members and take leases.
         let is_known = !user.roles.is_empty() || !user.rules.is_empty();
         require(is_known && !user.disabled, AuthError::PermissionDenied)?;
         Ok(self.account_of(user))
@@ -366,8 +368,8 @@ impl Accounts {
 
     fn put_role(&mut self, role: Role) -> Changes {
         let name = role.name.clone();
-        self.roles.insert(name.as_str().into(), Arc::new(Rights::new(role)));
-        // An account holds the rights of its roles, so it must be built again.
+        self.roles.insert(name.as_str().into(), Arc::new(RolePermissions::new(role)));
+        // An account holds the permissions of its roles, so it must be built again.
         for user in self.holders(&name) {
             self.insert(user);
         }
@@ -384,9 +386,9 @@ impl Accounts {
     }
 
     fn account_of(&self, user: User) -> Arc<Account> {
-        let rights = user.roles.iter().filter_map(|role| self.roles.get(role.as_str())).cloned().collect();
+        let permissions = user.roles.iter().filter_map(|role| self.roles.get(role.as_str())).cloned().collect();
         let is_root = user.roles.iter().any(|role| role == ROOT);
-        Arc::new(Account { user, is_root, rights, derived: Derived::default() })
+        Arc::new(Account { user, is_root, permissions, derived: Derived::default() })
     }
 }
 

@@ -1,9 +1,14 @@
 //! The rules of the user table, without a member.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+
 use super::*;
-use crate::error::AuthError;
+use crate::error::{AuthError, Refusal};
 use crate::rng::Rng;
 use crate::store::conformance;
+use crate::system::{UserQuery, UserStore};
 
 fn permission(kind: i32, key: &str, range_end: &str) -> Permission {
     Permission { kind, key: key.into(), range_end: range_end.into() }
@@ -46,7 +51,7 @@ fn the_user_table_conforms() {
             _ => Op::IssueToken(Token::default()),
         }
     };
-    conformance::run::<UserStore>(draw, &[Query::Accounts]);
+    conformance::run::<UserStore>(draw, &[UserQuery::Accounts]);
 }
 
 #[test]
@@ -142,7 +147,7 @@ fn a_login_ends_with_its_password_or_its_user_and_does_not_return() {
 }
 
 #[test]
-fn a_subject_and_a_local_user_never_share_rights() {
+fn a_subject_and_a_local_user_never_share_permissions() {
     let user = |name: &str, role: &str| User { name: name.into(), roles: vec![role.into()], ..User::default() };
     let imported = User { passwords: vec![password("p")], ..user("oidc:imported", "local") };
     let disabled = User { disabled: true, ..user("oidc:disabled", "own") };

@@ -122,7 +122,7 @@ impl Monitor {
     /// Adds a monitor to `host`. It also answers those that other members have added with the same `service`.
     pub(super) fn add(host: &mut Host, service: ServiceId) -> Self {
         let member_client = Arc::clone(host.member_client());
-        let relay = Relay::add(host, service);
+        let relay = host.add_relay(service);
         let shared = Arc::clone(&member_client);
         host.spawn(Arc::clone(&relay).serve(move |body| serve(Arc::clone(&shared), body)));
         Self { member_client, relay }

@@ -76,7 +76,7 @@ pub fn main() -> ExitCode {
                 output::print_line(&report.to_string());
                 ExitCode::SUCCESS
             }
-            Err(error) => run::start::fail(&error),
+            Err(error) => run::start::fail(&error.into()),
         },
         Action::Status(options) => client::run(status::run(options)),
         Action::Slow(options) => client::run(requests::slow(options)),

@@ -57,8 +57,8 @@ pub(crate) async fn assemble(
     connections_max: usize,
     stop: &watch::Receiver<bool>,
 ) -> Result<(Host, Arc<Certificates>), End> {
-    let mut listeners = settings::listeners(config, connections_max).map_err(End::Refused)?;
-    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::Refused)?;
+    let mut listeners = settings::listeners(config, connections_max).map_err(End::refused)?;
+    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::refused)?;
     listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
@@ -75,7 +75,7 @@ pub(crate) async fn assemble(
             // `add_parts` may have started services and opened ports. Wait until they are closed and the directory is
             // unlocked. The returns above come before any of that.
             host.abandon().await;
-            Err(End::Refused(error))
+            Err(End::refused(error))
         }
     }
 }

@@ -215,14 +215,14 @@ fn supervise(
             // A member that cannot start at all has a bad setting or a busy port, and stops the cluster. On a restart,
             // it tries again.
             End::Refused(error) if is_first_run => {
-                let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
+                let _gone = reporter.send(Report::Refused(member.node.name.clone(), anyhow::Error::from_boxed(error)));
                 break;
             }
             // The data is damaged, or the member was removed and added again. `retire` moves the data aside, so that it
             // restarts with an empty directory.
             End::Damaged(_) | End::AddedAgain => {
                 tracing::error!("{end}");
-                if let Err(error) = retire(&settings::member(&member)) {
+                if let Err(error) = retire(&settings::member(&member)).map_err(anyhow::Error::new) {
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
                 }
             }

@@ -41,7 +41,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     let folders = Vec::from_iter(folders.map(|(_, name)| Dev::folder_under(&dev.root, name)));
     let check_all = || {
         for dir in dirs.iter().chain(&folders) {
-            check(dir, &members, dev.fresh).map_err(End::Refused)?;
+            check(dir, &members, dev.fresh).map_err(End::refused)?;
         }
         Ok::<_, End>(())
     };
@@ -55,7 +55,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     check_all()?;
     for dir in locks.iter().map(triune_storage::FileDisk::root).chain(folders.iter().map(|folder| folder.as_path())) {
         let claimed = fs::create_dir_all(dir).and_then(|()| claim(dir, &members, dev.fresh));
-        claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::Refused)?;
+        claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::refused)?;
     }
     Ok(())
 }

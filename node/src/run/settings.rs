@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use triune_listener::login::{AuthSettings, Issuer, JwtKey, OidcSettings, Verifiers as _};
 use triune_listener::tls::Certificates;
 use triune_member::host;
+use triune_member::recovery::ArchiveSettings;
 use triune_member::users::Password;
 
 use crate::config::Resolved;
@@ -31,13 +32,13 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
 }
 
 /// Connects to the archive's bucket, without a request. Returns `None` if the member has no archive.
-pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Option<host::ArchiveSettings>> {
+pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Option<ArchiveSettings>> {
     let Some(url) = &archive.url else { return Ok(None) };
     let store = triune_storage::bucket::open(url, "--archive").map_err(anyhow::Error::msg);
     let recipients = archive.recipients.clone();
     let encrypt = (!recipients.is_empty()).then(|| Arc::new(move |plain: &[u8]| recipients.encrypt(plain)) as _);
     let store = store.context("cannot use --archive")?.into();
-    Ok(Some(host::ArchiveSettings { store, retention: archive.retention, lag_max: archive.lag_max, encrypt }))
+    Ok(Some(ArchiveSettings { store, retention: archive.retention, lag_max: archive.lag_max, encrypt }))
 }
 
 /// Reads the certificates and the secrets.

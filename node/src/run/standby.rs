@@ -21,7 +21,7 @@ use triune_listener::{bind_without_member, http};
 use triune_member::format::restore::Rewind;
 use triune_member::host::{End, lock};
 use triune_member::recovery::archive::DayTime;
-use triune_member::recovery::standby::{Promoted, Standby, StandbyStatus};
+use triune_member::recovery::standby::{Promoted, Standby, StandbyEnd, StandbyStatus};
 use triune_storage::Disk;
 
 use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX};
@@ -42,7 +42,7 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
         return Ok(());
     }
     let status = SharedStatus::default();
-    let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::Refused)?;
+    let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::refused)?;
 
     let (config, stop) = (config.clone(), stop.clone());
     let mut following = tokio::task::spawn_blocking(move || follow(&config, &url, disk, &status, &stop));
@@ -51,31 +51,35 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
         () = serving => following.await,
     };
     match result {
-        Ok(Ok(true)) => Ok(()),
-        Ok(Ok(false)) => Err(End::Stopped),
-        Ok(Err(error)) => Err(End::Refused(error.context("cannot run as a standby"))),
+        Ok(Ok(StandbyEnd::Promoted)) => Ok(()),
+        Ok(Ok(StandbyEnd::Stopped)) => Err(End::Stopped),
+        Ok(Err(error)) => Err(End::refused(error.context("cannot run as a standby"))),
         Err(panic) => Err(End::Panicked(panic.to_string())),
     }
 }
 
-/// Returns whether the standby was promoted. It blocks its thread.
+/// Runs the standby. It blocks its thread.
 fn follow(
     config: &Resolved,
     url: &ArchiveUrl,
     disk: Arc<dyn Disk>,
     status: &Mutex<StandbyStatus>,
     stop: &watch::Receiver<bool>,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<StandbyEnd> {
+    let member = settings::member(config);
     let standby = Standby {
         disk,
-        source: (url.connect("--standby")?, url.cluster),
+        bucket: url.connect("--standby")?,
+        cluster: url.cluster,
         decrypt: config.standby.identity.as_deref().map(archive::decryption).transpose()?,
-        settings: &settings::member(config),
+        name: &member.name,
+        initial_cluster: &member.initial_cluster,
+        groups: member.groups,
         stores: &stores::list(),
         status,
         is_stopped: &|| *stop.borrow(),
     };
-    standby.run(|Promoted { files, manifest, parent }| {
+    let end = standby.run(|Promoted { files, manifest, parent }| {
         let mut tiered = TieredCheck::new(None)?;
         tiered.check_groups(files)?;
         if tiered.has_objects() && config.mq.bucket.is_none() {
@@ -86,7 +90,8 @@ fn follow(
         let origin = archive::origin(parent, manifest);
         let revision = restore::detach_all(files, &origin, rewind)?;
         Ok(origin.describe(revision, rewind))
-    })
+    })?;
+    Ok(end)
 }
 
 /// Returns the server, which runs until `stop`.

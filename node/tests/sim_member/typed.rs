@@ -7,7 +7,7 @@ use triune_kv::store::{self as kv, KvStore};
 use triune_member::api::{self, Call, Consistency, GroupStatus, Status};
 use triune_member::store::{Engine, Query};
 use triune_member::testing::Member;
-use triune_member::{StoreList, system, users};
+use triune_member::{StoreList, system};
 use triune_mq::store::{self as mq, MqStore};
 
 /// [`api::Reply`], with a variant for each store.
@@ -63,8 +63,8 @@ impl StoreQuery for cache::Query {
     type Store = CacheStore;
 }
 
-impl StoreQuery for users::Query {
-    type Store = users::UserStore;
+impl StoreQuery for system::UserQuery {
+    type Store = system::UserStore;
 }
 
 pub(crate) fn read_call<Q: StoreQuery>(query: Q, consistency: Consistency) -> Call {

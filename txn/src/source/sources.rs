@@ -162,7 +162,7 @@ impl Sources {
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
         let member_client = Arc::clone(host.member_client());
         let store = StoreClient(host.add_store(()));
-        let relay = Relay::add(host, SERVICE);
+        let relay = host.add_relay(SERVICE);
         let sources = Self(Arc::new(Shared { member_client, store, relay: Arc::clone(&relay), databases }));
         let served = sources.clone();
         host.spawn(relay.serve(move |body| served.clone().respond(body)));

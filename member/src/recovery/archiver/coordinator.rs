@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,14 +13,13 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_transport::{GroupId, NodeId};
 
-use super::super::metrics::Metrics;
-use super::super::settings::ArchiveSettings;
+use super::settings::ArchiveSettings;
+use super::status::SharedStatus;
 use super::threads::{contain, on_archive};
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
 use crate::api::{Call, Refusal, Reply};
 use crate::cut::{Cut, CutOutcome};
-use crate::handle::Relay;
-use crate::handle::{MemberClient, Topology};
+use crate::handle::{MemberClient, Relay, Topology};
 use crate::ids::is_data_group;
 use crate::random::random_id;
 use crate::recovery::archive::{
@@ -32,7 +32,9 @@ pub(super) struct Coordinator<'a> {
     pub(super) member_client: &'a MemberClient,
     pub(super) relay: &'a Relay,
     pub(super) uploader: &'a Arc<Uploader>,
-    pub(super) metrics: &'a Metrics,
+    pub(super) status: &'a SharedStatus,
+    /// Whether the current series of failures has been logged.
+    pub(super) is_failing: AtomicBool,
 }
 
 /// Why a round has archived nothing.
@@ -64,6 +66,7 @@ impl Coordinator<'_> {
     }
 
     async fn lead(&self) {
+        self.is_failing.store(false, Ordering::Relaxed);
         let work = async || {
             let chain = Mutex::new(self.read_chain().await);
             tokio::join!(self.take_cuts(&chain), self.order_bases(&chain), self.prune(&chain), self.follow_standbys());
@@ -86,7 +89,7 @@ impl Coordinator<'_> {
             base_interval_ms: (self.settings.retention / 4).min(BASE_INTERVAL).as_millis() as u64,
             lag_ms_max: self.settings.lag_max.as_millis() as u64,
         };
-        let mut chain = Chain::new(settings, last, self.metrics.archive().map_or(0, |status| status.current_at_ms));
+        let mut chain = Chain::new(settings, last, self.status.get().map_or(0, |status| status.current_at_ms));
         if has_skipped {
             chain.on_object_lost();
         }
@@ -106,7 +109,7 @@ impl Coordinator<'_> {
                 }
                 Err(Failure::NoCut(refusal)) => {
                     tracing::debug!(%refusal, "cannot take a cut for the archive");
-                    self.metrics.update_archive(|status| status.error = Some(NO_CUT.into()));
+                    self.status.update(|status| status.error = Some(NO_CUT.into()));
                     // Each attempt can hold the writes of the healthy groups, so only an election is worth the hurry.
                     if succeeded_at.elapsed() < ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }
                 }
@@ -136,7 +139,7 @@ impl Coordinator<'_> {
         // `promote` relies on this order: without a fence now, it had not begun at the time of the cut. Other members
         // may need that even if this one has no limit on the lag, as during a rolling restart.
         if !on_archive(&self.archive, Archive::is_fenced).await? {
-            self.metrics.update_archive(|status| status.unfenced_at_ms = status.restorable_at_ms);
+            self.status.update(|status| status.unfenced_at_ms = status.restorable_at_ms);
         }
         Ok(())
     }
@@ -150,7 +153,7 @@ impl Coordinator<'_> {
 
         let mut chain = chain.lock();
         // The time in which the whole cluster was down is a gap too, but one that the operator knows of.
-        let was_down = manifest.key.is_restorable() && self.metrics.archive().is_some_and(|it| it.current_at_ms == 0);
+        let was_down = manifest.key.is_restorable() && self.status.get().is_some_and(|it| it.current_at_ms == 0);
         if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
             tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
             self.member_client.note_failure(GAP);
@@ -261,7 +264,7 @@ impl Coordinator<'_> {
     async fn follow_standbys(&self) {
         loop {
             if let Ok(standbys) = on_archive(&self.archive, Archive::standbys).await {
-                self.metrics.update_archive(|status| status.standbys = standbys);
+                self.status.update(|status| status.standbys = standbys);
             }
             sleep(STANDBY_INTERVAL).await;
         }
@@ -297,10 +300,11 @@ impl Coordinator<'_> {
     /// Shows the end of the chain to this member, and to those that ask.
     fn publish(&self, chain: &Chain) {
         let Some(last) = chain.last() else { return };
-        self.metrics.update_archive(|status| {
-            if status.error.take().is_some_and(|error| error != NO_CUT) {
-                tracing::info!("the archive works again");
-            }
+        if self.is_failing.swap(false, Ordering::Relaxed) {
+            tracing::info!("the archive works again");
+        }
+        self.status.update(|status| {
+            status.error = None;
             status.indexes = chain.indexes().into_iter().map(|(group, index)| (group.0, index)).collect();
             status.last_cut = Some(last.key);
             status.current_at_ms = chain.current_at_ms();
@@ -315,12 +319,10 @@ impl Coordinator<'_> {
 
     /// Logs the first of a series of failures.
     fn report_failure(&self, cause: String) {
-        self.metrics.update_archive(|status| {
-            if status.error.as_ref().is_none_or(|error| error == NO_CUT) {
-                tracing::error!(cause, "cannot write the archive; trying again");
-            }
-            status.error = Some(cause);
-        });
+        if !self.is_failing.swap(true, Ordering::Relaxed) {
+            tracing::error!(cause, "cannot write the archive; trying again");
+        }
+        self.status.update(|status| status.error = Some(cause));
     }
 }
 

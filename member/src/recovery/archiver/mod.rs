@@ -11,10 +11,13 @@
 //! nor its shutdown.
 
 mod coordinator;
+mod settings;
+mod status;
 mod threads;
 mod uploader;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,69 +29,54 @@ use triune_storage::{Disk, DiskError, OpenMode, WalReader};
 use triune_transport::{Channel, ClusterId, GroupId, Nanos, ServiceId};
 
 use self::coordinator::Coordinator;
+pub use self::settings::ArchiveSettings;
+pub use self::status::ArchiveStatus;
+pub(crate) use self::status::SharedStatus;
 use self::threads::{on_archive, on_thread};
 use self::uploader::{PeerRequest, Uploader};
-use super::end::End;
-use super::metrics::{ArchiveStatus, Metrics};
-use super::settings::ArchiveSettings;
-use super::setup::Host;
+use super::StartError;
 use crate::api::{Fatal, Request};
-use crate::handle::MemberClient;
-use crate::handle::Relay;
 use crate::handle::clock::boot_time;
+use crate::handle::{MemberClient, Relay};
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::archive::Archive;
 
 /// A member's part in the archive, before the member runs.
-pub(super) struct Archiver {
-    settings: ArchiveSettings,
-    member_client: Arc<MemberClient>,
-    relay: Arc<Relay>,
-    metrics: Arc<Metrics>,
-    disk: Arc<dyn Disk>,
-    stores: StoreList,
+pub(crate) struct Archiver {
+    pub(crate) settings: ArchiveSettings,
+    pub(crate) member_client: Arc<MemberClient>,
+    pub(crate) relay: Arc<Relay>,
+    pub(crate) status: Arc<SharedStatus>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) stores: StoreList,
 }
 
 impl Archiver {
-    /// Returns `None` if the member has no archive.
-    pub(super) fn add(host: &mut Host) -> Option<Self> {
-        let settings = host.archive.clone()?;
-        host.metrics.update_archive(|_| {});
-        Some(Self {
-            settings,
-            relay: Relay::add(host, SERVICE),
-            member_client: Arc::clone(&host.member_client),
-            metrics: Arc::clone(&host.metrics),
-            disk: Arc::clone(&host.disk),
-            stores: host.stores.clone(),
-        })
-    }
-
     /// Fails unless the bucket does all that the archive needs. Only a new cluster is refused for that: any other must
     /// be able to start while the bucket is down.
-    pub(super) async fn probe(&self) -> Result<(), End> {
+    pub(crate) async fn probe(&self) -> Result<(), StartError> {
         let store = Arc::clone(&self.settings.store);
-        let id = random_id().map_err(End::Refused)?;
+        let id = random_id().map_err(|error| StartError::BucketUnusable(error.to_string()))?;
         match timeout(PROBE_TIMEOUT, on_thread(move || probe(&*store, id))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(cause)) => Err(End::refused(format!("cannot use --archive: {cause}"))),
-            Err(_) => Err(End::refused(format!("cannot use --archive: no answer within {PROBE_TIMEOUT:?}"))),
+            Ok(Err(cause)) => Err(StartError::BucketUnusable(cause)),
+            Err(_) => Err(StartError::BucketUnusable(format!("no answer within {PROBE_TIMEOUT:?}"))),
         }
     }
 
     /// Fails if a standby has taken over while this member was down. If the bucket does not answer, the member starts.
-    pub(super) async fn check_not_succeeded(&self, cluster: ClusterId) -> Result<(), End> {
+    pub(crate) async fn check_not_succeeded(&self, cluster: ClusterId) -> Result<(), StartError> {
         let archive = self.archive(cluster);
         if let Ok(Ok(Some(_))) = timeout(FENCE_TIMEOUT, on_thread(move || archive.end())).await {
             record_fence(&*self.disk, cluster);
-            return Err(End::Refused(Fatal::Fenced.into()));
+            return Err(StartError::Fenced);
         }
         Ok(())
     }
 
     /// Runs all tasks until it is dropped. It sends to `fatal` when the member must stop.
-    pub(super) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
+    pub(crate) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
         let archive = self.archive(cluster);
         let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.member_client)));
         let coordinator = Coordinator {
@@ -97,9 +85,10 @@ impl Archiver {
             member_client: &self.member_client,
             relay: &self.relay,
             uploader: &uploader,
-            metrics: &self.metrics,
+            status: &self.status,
+            is_failing: AtomicBool::new(false),
         };
-        let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.metrics), request);
+        let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.status), request);
         tokio::join!(
             coordinator.run(),
             Arc::clone(&self.relay).serve(respond),
@@ -119,7 +108,7 @@ impl Archiver {
         let started = boot_time();
         loop {
             self.fetch_report().await;
-            let status = self.metrics.archive().unwrap_or_default();
+            let status = self.status.get().unwrap_or_default();
             let now = boot_time();
             let log_ms = self.member_client.clock.known().map(|time| time.log_ms);
             // Until a report says otherwise, the archive is as old as this process.
@@ -128,7 +117,7 @@ impl Archiver {
                 None => now.since(started),
             };
             let age_ms = age(status.restorable_at_ms).as_millis();
-            self.metrics.update_archive(|status| status.age_ms = age_ms);
+            self.status.update(|status| status.age_ms = age_ms);
 
             let is_known = log_ms.is_some() && status.unfenced_at_ms != 0;
             let time_left = self.lag_max(&status).since(age(status.unfenced_at_ms));
@@ -163,7 +152,7 @@ impl Archiver {
         if let Ok(response) = timeout(REPORT_INTERVAL, self.relay.ask(leader, request)).await
             && let Ok(report) = ArchiveStatus::decode(response)
         {
-            self.metrics.update_archive(|status| {
+            self.status.update(|status| {
                 // A leader that has just started knows less than this member.
                 if report.current_at_ms >= status.current_at_ms {
                     *status = report;
@@ -203,11 +192,11 @@ impl Archiver {
 }
 
 /// Fails if this directory's cluster has been succeeded by a standby, even if the member has no archive any more.
-pub(super) fn check_not_fenced(disk: &dyn Disk, cluster: ClusterId) -> Result<(), End> {
+pub(crate) fn check_not_fenced(disk: &dyn Disk, cluster: ClusterId) -> Result<(), StartError> {
     match disk.open(&fence_file(cluster), OpenMode::Read) {
-        Ok(_) => Err(End::Refused(Fatal::Fenced.into())),
+        Ok(_) => Err(StartError::Fenced),
         Err(DiskError::NotFound { .. }) => Ok(()),
-        Err(error) => Err(End::Poisoned(error.to_string())),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -222,10 +211,10 @@ fn fence_file(cluster: ClusterId) -> String {
     format!("fenced-{cluster}")
 }
 
-async fn respond(uploader: Arc<Uploader>, metrics: Arc<Metrics>, request: Bytes) -> Bytes {
+async fn respond(uploader: Arc<Uploader>, status: Arc<SharedStatus>, request: Bytes) -> Bytes {
     match PeerRequest::decode(request).ok().and_then(|request| request.job) {
         Some(job) => uploader.poll(job).await.encode_to_vec().into(),
-        None => metrics.archive().unwrap_or_default().encode_to_vec().into(),
+        None => status.get().unwrap_or_default().encode_to_vec().into(),
     }
 }
 
@@ -242,7 +231,8 @@ fn probe(store: &dyn ObjectStore, id: u64) -> Result<(), String> {
     }
 }
 
-const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Service };
+/// The service of [`Archiver::relay`].
+pub(crate) const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Service };
 /// Objects that one job puts at once.
 const UPLOADS_MAX: usize = 3;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);

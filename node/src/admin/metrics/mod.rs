@@ -27,7 +27,8 @@ use triune_listener::metrics::{Collectors, MemberStatus, Page};
 use triune_listener::tls::{Certificates, Validity};
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmKind, Header, Status};
-use triune_member::host::{ArchiveStatus, Host, Metrics};
+use triune_member::host::{Host, Metrics};
+use triune_member::recovery::ArchiveStatus;
 
 use self::peers::PeerMetrics;
 use crate::stderr;

@@ -215,7 +215,7 @@ struct OpenSource {
 
 /// Makes the member serve the backups of others. Returns the relay through which its own backups ask them.
 pub(super) fn add(host: &mut Host) -> Arc<Relay> {
-    let relay = Relay::add(host, SERVICE);
+    let relay = host.add_relay(SERVICE);
     let sources = Arc::new(OpenSources {
         member_client: Arc::clone(host.member_client()),
         disk: Arc::clone(host.disk()),

@@ -1,0 +1,72 @@
+//! The archive's progress, which the coordinator reports to all members.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::recovery::archive::{CutKey, Gap, StandbyRecord};
+
+/// How far the archive is, as the leader of group 0 has last told this member. Times are log times, or 0 if unknown.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ArchiveStatus {
+    /// A restore would lack the writes of this many ms. It stays small in an idle cluster, although that makes no cuts.
+    #[prost(uint64, tag = "1")]
+    pub age_ms: u64,
+    /// The newest cut in the bucket.
+    #[prost(message, optional, tag = "2")]
+    pub last_cut: Option<CutKey>,
+    /// Why the last attempt has failed, unless one has succeeded since.
+    #[prost(string, optional, tag = "3")]
+    pub error: Option<String>,
+    /// How many gaps the cluster's archive has had.
+    #[prost(uint64, tag = "4")]
+    pub gaps: u64,
+    /// The last of them.
+    #[prost(message, optional, tag = "5")]
+    pub last_gap: Option<Gap>,
+    /// The members of all standbys.
+    #[prost(message, repeated, tag = "6")]
+    pub standbys: Vec<StandbyRecord>,
+    /// The last archived entry of each group.
+    #[prost(btree_map = "uint32, uint64", tag = "7")]
+    pub(super) indexes: BTreeMap<u32, u64>,
+    /// When the bucket last had all entries.
+    #[prost(uint64, tag = "8")]
+    pub(super) current_at_ms: u64,
+    /// The last such time that can also be restored.
+    #[prost(uint64, tag = "9")]
+    pub(super) restorable_at_ms: u64,
+    /// The last such time after which no fence was found.
+    #[prost(uint64, tag = "10")]
+    pub(super) unfenced_at_ms: u64,
+    /// The coordinator's `--archive-lag-max`, or 0.
+    #[prost(uint64, tag = "11")]
+    pub(super) lag_ms_max: u64,
+}
+
+impl ArchiveStatus {
+    /// Returns how far a standby's member is behind the last cut, or `None` while it imports the bases.
+    pub fn lag_ms_of(&self, record: &StandbyRecord) -> Option<u64> {
+        Some(self.last_cut.map_or(0, |cut| cut.log_ms).saturating_sub(record.cut?.log_ms))
+    }
+}
+
+/// This member's copy of the status, which its metrics read.
+#[derive(Debug, Default)]
+pub(crate) struct SharedStatus(Mutex<Option<ArchiveStatus>>);
+
+impl SharedStatus {
+    /// Marks the member as having an archive, whose progress is still unknown.
+    pub(crate) fn enable(&self) {
+        *self.0.lock() = Some(ArchiveStatus::default());
+    }
+
+    /// Returns `None` if the member has no archive.
+    pub(crate) fn get(&self) -> Option<ArchiveStatus> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn update(&self, update: impl FnOnce(&mut ArchiveStatus)) {
+        update(self.0.lock().get_or_insert_default());
+    }
+}

@@ -1,0 +1,33 @@
+//! Why a restore or the archive prevents a member from starting.
+
+use triune_storage::DiskError;
+
+use crate::error::{Fatal, OlderFormat};
+
+/// A failed check at startup. Except after `Disk`, the operator must act before the member can start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(transparent)]
+    OlderFormat(#[from] OlderFormat),
+    #[error(
+        "the restore of this data directory did not finish; run `triune restore` again. If it belongs to a standby, \
+         start with --standby and run `triune promote`"
+    )]
+    RestoreUnfinished,
+    #[error(
+        "this data directory has the data groups of {share}; start it with the --name and --initial-cluster that \
+         `triune restore` was given, or empty it and restore it again"
+    )]
+    RestoredForOtherMember { share: String },
+    #[error(
+        "this data directory was restored from a backup, so it can only form a new cluster. Stop the old cluster and \
+         use --initial-cluster, or empty the directory and start without --standby to join the running cluster"
+    )]
+    RestoredCannotJoin,
+    #[error("cannot use --archive: {0}")]
+    BucketUnusable(String),
+    #[error("{}", Fatal::Fenced)]
+    Fenced,
+}

@@ -123,7 +123,8 @@ impl DurableCall {
             Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),
-            Err(refusal) => error_text(&refusal, self.writes).map_or(DurableResult::Unknown, DurableResult::Refused),
+            Err(refusal) if self.writes && is_in_doubt(&refusal) => DurableResult::Unknown,
+            Err(refusal) => DurableResult::Refused(error_text(&refusal)),
         })
     }
 }
@@ -154,13 +155,17 @@ fn member(record: &MemberRecord) -> Member {
     Member { node: NodeId(record.disk), cluster_addr, standalone_addr }
 }
 
-/// The Redis error for a refusal, or `None` if a write may have taken effect.
+/// Whether a write may have taken effect despite this error.
+pub(crate) fn is_in_doubt(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::TimedOut | Refusal::Unknown | Refusal::Stopped)
+}
+
+/// The Redis error for a request that had no effect.
 ///
 /// Clients decide by the first word whether to retry. It is the one that Redis uses in the same situation, if any.
-pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
+pub(crate) fn error_text(refusal: &Refusal) -> String {
     use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
-    Some(match refusal {
-        TimedOut | Unknown | Stopped if writes => return None,
+    match refusal {
         TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
@@ -168,7 +173,7 @@ pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
         Refusal::TooLarge { .. } => format!("LIMIT {refusal}; raise --cache-request-size-max"),
         other => format!("REJECTED {other}"),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -178,8 +183,10 @@ mod tests {
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {
         for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Stopped] {
-            assert!(error_text(&refusal, true).is_none());
-            assert!(error_text(&refusal, false).is_some());
+            let write = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
+            let read = DurableCall { writes: false, ..write };
+            assert!(matches!(write.answered(Err(refusal.clone())), Break(DurableResult::Unknown)));
+            assert!(matches!(read.answered(Err(refusal)), Break(DurableResult::Refused(error)) if error == LOADING));
         }
     }
 }

@@ -51,7 +51,7 @@ impl Losses {
         match refusal {
             Some(reply) if has_keys && is_about_size(reply) => {
                 let reason = format!("a string or an element is too large, so the whole key is left out: {reply}");
-                self.add((database, name), Loss::Key, &reason, report);
+                self.add(database, name, Loss::Key, &reason, report);
             }
             Some(reply) => self.skip(database, name, reply, report),
             None => {}
@@ -61,13 +61,13 @@ impl Losses {
         let Some(lost) = self.0.get(&database) else { return };
         let Some(loss) = transfer.inputs.iter().filter_map(|key| lost.get(key).copied()).max() else { return };
         for key in &transfer.outputs {
-            self.add((transfer.output_database, key), loss, "it was made from a key that was skipped", report);
+            self.add(transfer.output_database, key, loss, "it was made from a key that was skipped", report);
         }
     }
 
     /// Takes note of a key that is missing or lacks a change.
     pub(super) fn skip(&mut self, database: u8, key: &[u8], reason: &str, report: &mut dyn FnMut(Event<'_>)) {
-        self.add((database, key), Loss::Change, reason, report);
+        self.add(database, key, Loss::Change, reason, report);
     }
 
     /// Follows a `SWAPDB`.
@@ -88,7 +88,7 @@ impl Losses {
         all.filter(|(.., loss)| *loss == Loss::Key).map(|(database, key, _)| (database, key.clone())).collect()
     }
 
-    fn add(&mut self, (database, key): (u8, &[u8]), loss: Loss, reason: &str, report: &mut dyn FnMut(Event<'_>)) {
+    fn add(&mut self, database: u8, key: &[u8], loss: Loss, reason: &str, report: &mut dyn FnMut(Event<'_>)) {
         let keys = self.0.entry(database).or_default();
         if let Some(known) = keys.get_mut(key) {
             *known = loss.max(*known);

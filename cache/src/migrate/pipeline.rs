@@ -78,8 +78,7 @@ impl<'a> Pipeline<'a> {
         let databases = footprint.databases();
         let earlier = self.lanes.iter().filter(|(id, lane)| id.database != database && lane.databases & databases != 0);
         for id in earlier.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let unanswered_max = 0;
-            self.flush(id, unanswered_max, on_wait)?;
+            self.drain_lane(id, on_wait)?;
         }
 
         let number = if self.is_unordered { crate::slot(key) % SNAPSHOT_LANES } else { 0 };
@@ -102,8 +101,7 @@ impl<'a> Pipeline<'a> {
             lane.send_batch()?;
         }
         for id in self.lanes.keys().copied().collect::<Vec<_>>() {
-            let unanswered_max = 0;
-            self.flush(id, unanswered_max, on_wait)?;
+            self.drain_lane(id, on_wait)?;
         }
         self.lanes.retain(|_, lane| !lane.is_stale());
         Ok(())
@@ -125,6 +123,11 @@ impl<'a> Pipeline<'a> {
             self.lanes.insert(id, Lane::open(self.triune, id.database)?);
         }
         Ok(self.lanes.get_mut(&id).expect("the lane is open"))
+    }
+
+    /// Sends the lane's batch, and reads all outstanding replies.
+    fn drain_lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+        self.flush(id, 0, on_wait)
     }
 
     /// Sends the lane's batch, and reads replies until at most `unanswered_max` are outstanding.

@@ -84,6 +84,15 @@ pub enum Interruption {
     Refused(Error),
 }
 
+/// Who issues a command during a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallOrigin {
+    /// A script, through `redis.call` or `redis.pcall`.
+    Script,
+    /// The client in the same `MULTI`, or the server itself.
+    Direct,
+}
+
 impl Draft {
     /// Begins a commit. The commands see the time `now_ms`, or that of the log if it is later. If one of them covers
     /// all keys, the group must have the slots with `slots_digest`.
@@ -130,9 +139,9 @@ impl Draft {
     ///
     /// # Errors
     /// If the loan has been recalled or a limit is exceeded. The command may have written its reply even then.
-    pub fn execute(&mut self, call: Call<'_>, in_script: bool, out: &mut Writer<'_>) -> Result<(), Interruption> {
+    pub fn execute(&mut self, call: Call<'_>, origin: CallOrigin, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.with_keyspace(|draft, keyspace| {
-            keyspace.in_script = in_script;
+            keyspace.in_script = origin == CallOrigin::Script;
             let result = draft.run(keyspace, call, out);
             keyspace.in_script = false;
             result

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::runtime::catalog::{Catalog, read_dump};
-use super::runtime::{Running, header};
+use super::runtime::catalog::{Catalog, CatalogSize, read_dump};
+use super::runtime::{Running, RunningFunction, header};
 use super::session::{Session, Store};
 use super::workspace::INTERRUPTED;
 use super::{Engine, is_flush_mode};
@@ -54,7 +54,8 @@ impl Engine {
         let shortened: Vec<_> = args.iter().take(32).map(|arg| arg.get(..128).unwrap_or(arg)).collect();
         let mut command = Vec::new();
         encode_request(&shortened, &mut command);
-        let function = Some((name.to_owned(), command, self.catalog.decoded.size()));
+        let function =
+            Some(RunningFunction { name: name.to_owned(), command, catalog_size: self.catalog.decoded.size() });
         Running { job: session.job, function, ..Running::default() }
     }
 
@@ -69,7 +70,7 @@ impl Engine {
         match (subcommand, operands) {
             ("list", _) => catalog.list(operands, out)?,
             ("dump", _) => out.bulk(&catalog.dump()),
-            ("stats", _) => write_stats(None, catalog.size(), out),
+            ("stats", _) => write_idle_stats(catalog.size(), out),
             ("load" | "restore", _) if !session.make_room() => return Err(Error::OOM),
             ("load", [options @ .., code]) => {
                 if let Some(option) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
@@ -161,25 +162,36 @@ fn remove_libraries(catalog: &mut Catalog, subcommand: &str, operands: &[&[u8]])
     Ok(added)
 }
 
-/// `running` is the name of a function, its encoded command and its duration in ms.
-pub(crate) fn write_stats(running: Option<(&str, &[u8], u64)>, size: (usize, usize), out: &mut Writer<'_>) {
+/// Answers `FUNCTION STATS` while a function runs.
+pub(crate) fn write_stats(function: &RunningFunction, duration_ms: u64, out: &mut Writer<'_>) {
     out.map(2);
     out.bulk(b"running_script");
-    out.or_null(running, |out, (name, command, duration_ms)| {
-        out.map(3);
-        ["name", name, "command"].iter().for_each(|text| out.bulk(text.as_bytes()));
-        out.raw(command);
-        out.bulk(b"duration_ms");
-        out.int(duration_ms as i64);
-    });
+    out.map(3);
+    out.bulk(b"name");
+    out.bulk(function.name.as_bytes());
+    out.bulk(b"command");
+    out.raw(&function.command);
+    out.bulk(b"duration_ms");
+    out.int(duration_ms as i64);
+    write_engines(function.catalog_size, out);
+}
+
+fn write_idle_stats(size: CatalogSize, out: &mut Writer<'_>) {
+    out.map(2);
+    out.bulk(b"running_script");
+    out.null();
+    write_engines(size, out);
+}
+
+fn write_engines(size: CatalogSize, out: &mut Writer<'_>) {
     out.bulk(b"engines");
     out.map(1);
     out.bulk(b"LUA");
     out.map(2);
     out.bulk(b"libraries_count");
-    out.count(size.0);
+    out.count(size.libraries);
     out.bulk(b"functions_count");
-    out.count(size.1);
+    out.count(size.functions);
 }
 
 const UNREADABLE: Error = Error::new("REJECTED the stored functions cannot be read");

@@ -42,7 +42,7 @@ mod workspace;
 
 use triune_transport::GroupId;
 
-pub use self::draft::{Draft, Interruption};
+pub use self::draft::{CallOrigin, Draft, Interruption};
 use self::functions::KnownCatalog;
 pub(crate) use self::functions::write_stats;
 pub use self::round::Round;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::draft::Draft;
+use super::draft::{CallOrigin, Draft};
 use super::report::Reporter;
 use super::runtime::header::ScriptFlags;
 use super::runtime::{Control, Host, KILLED};
@@ -46,8 +46,8 @@ pub(super) struct Session<'a> {
     /// No key expires during a job.
     now_ms: u64,
     script: Script,
-    /// Whether a script has called the running command.
-    in_script: bool,
+    /// Who has issued the running command.
+    origin: CallOrigin,
 
     /// The messages that the job's scripts have published. The owner delivers them together with the reply.
     pub(super) publications: Vec<Publication>,
@@ -114,7 +114,7 @@ impl<'a> Session<'a> {
             mode: if context.is_cluster { Mode::Cluster } else { Mode::Standalone },
             rules: context.rules.as_ref().map(PackedRules::unpack),
             script: Script::default(),
-            in_script: false,
+            origin: CallOrigin::Direct,
             publications: Vec::new(),
             published_bytes: 0,
             reporter: Reporter::default(),
@@ -180,12 +180,12 @@ impl<'a> Session<'a> {
             _ if command.is_data() => match self.store {
                 Store::Memory(keyspace) => {
                     keyspace.no_touch = self.batch.no_touch;
-                    keyspace.in_script = self.in_script;
+                    keyspace.in_script = self.origin == CallOrigin::Script;
                     keyspace.execute(call, out);
                     keyspace.in_script = false;
                     keyspace.no_touch = false;
                 }
-                Store::Durable(workspace) => workspace.execute(call, self.in_script, out),
+                Store::Durable(workspace) => workspace.execute(call, self.origin, out),
             },
             ("select", [_, index]) => self.select(index, out),
             ("ping", [_]) => out.simple("PONG"),
@@ -299,9 +299,9 @@ impl Host for Session<'_> {
             self.reporter.monitor(self.db, args);
         }
         let began = self.host.read().now;
-        self.in_script = true;
+        self.origin = CallOrigin::Script;
         self.execute(command, args, out);
-        self.in_script = false;
+        self.origin = CallOrigin::Direct;
         self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
         if self.store.failure().is_some() {
             self.control.interrupt();

@@ -7,7 +7,7 @@
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use super::draft::{Draft, Interruption};
+use super::draft::{CallOrigin, Draft, Interruption};
 use super::receipts::{Receipt, Receipts};
 use crate::messages::{Context, DurableRequest, DurableResult, Reply};
 use crate::model::partition::SlotSet;
@@ -160,16 +160,15 @@ impl Workspace {
     pub(super) fn write(&mut self, db: u8, args: &[&[u8]]) {
         let command = Command::resolve(args).expect("the command is valid");
         let call = Call { command, args, db, now_ms: self.draft().now_ms(), in_multi: true };
-        let in_script = false;
-        self.execute(call, in_script, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
+        self.execute(call, CallOrigin::Direct, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
     }
 
-    pub(super) fn execute(&mut self, call: Call<'_>, in_script: bool, out: &mut Writer<'_>) {
+    pub(super) fn execute(&mut self, call: Call<'_>, origin: CallOrigin, out: &mut Writer<'_>) {
         if self.reaches_other_group(call) {
             return out.error(Error::OTHER_GROUP);
         }
         let start = out.buffer.len();
-        if self.with_draft(|draft| draft.execute(call, in_script, out)).is_none() {
+        if self.with_draft(|draft| draft.execute(call, origin, out)).is_none() {
             out.buffer.truncate(start);
             out.error(INTERRUPTED);
         }

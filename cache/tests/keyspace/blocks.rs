@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use triune_cache::Batch;
+use triune_cache::testing::ReplyPolicy;
 use triune_sim::Rng;
 
 use crate::costs::{allocated_bytes, live_bytes};
@@ -19,8 +20,8 @@ struct Pair {
 impl Pair {
     fn run(&mut self, command: &str) -> String {
         let batch = Batch { commands: request(&command.split(' ').collect::<Vec<_>>()).into(), ..batch("") };
-        let replies = self.steady.state.apply(&batch, STAMP, true);
-        assert!(replies == self.reloaded.state.apply(&batch, STAMP, true), "{command:.60}");
+        let replies = self.steady.state.apply(&batch, STAMP, ReplyPolicy::Collect);
+        assert!(replies == self.reloaded.state.apply(&batch, STAMP, ReplyPolicy::Collect), "{command:.60}");
         readable(&replies.bytes)
     }
 

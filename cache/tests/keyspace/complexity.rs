@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_cache::testing::{BatchExecution, Call, Draft, Durable, Stamp, estimate};
+use triune_cache::testing::{BatchExecution, Call, CallOrigin, Draft, Durable, ReplyPolicy, Stamp, estimate};
 use triune_cache::{Batch, Budget, Command, End, Protocol, Writer};
 
 use crate::costs::allocated_bytes;
@@ -164,7 +164,7 @@ impl Database {
     }
 
     fn prepare(&mut self, commands: &str) {
-        let replies = self.state.apply(&batch(commands), self.stamp, true);
+        let replies = self.state.apply(&batch(commands), self.stamp, ReplyPolicy::Collect);
         assert!(!replies.bytes.starts_with(b"-"), "{commands:.60}: {}", readable(&replies.bytes));
     }
 
@@ -220,16 +220,15 @@ impl Database {
     fn call_from_script(&mut self, call: Call<'_>) -> Vec<u8> {
         let mut reply = Vec::new();
         let mut draft = Draft::new(&self.state.lend(1), call.now_ms, self.stamp.seed, 0).unwrap();
-        let in_script = true;
         let mut out = Writer::new(&mut reply, Protocol::Resp2);
-        draft.execute(Call { in_multi: true, ..call }, in_script, &mut out).unwrap();
+        draft.execute(Call { in_multi: true, ..call }, CallOrigin::Script, &mut out).unwrap();
         self.apply(draft.finish(&Batch::default()));
         reply
     }
 
     /// Applies a batch as a member does, and returns its replies.
     fn apply(&mut self, batch: Batch) -> Vec<u8> {
-        let mut run = BatchExecution::new(batch, self.stamp, true);
+        let mut run = BatchExecution::new(batch, self.stamp, ReplyPolicy::Collect);
         // With any budget but the unlimited one, the replica computes the estimate, which is work too.
         assert!(self.state.resume(&mut run, &mut Budget(u64::MAX - 1)));
         let replies = run.into_replies();

@@ -5,7 +5,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use triune_cache::Batch;
-use triune_cache::testing::Durable;
+use triune_cache::testing::{Durable, ReplyPolicy};
 
 use crate::durable::{STAMP, batch};
 use crate::request;
@@ -72,7 +72,7 @@ fn a_set_of_64_bytes_takes_few_allocations_and_one_short_row() {
     for allocations_per_key in [4, 2] {
         let (before, mut bytes) = (ALLOCATIONS.get(), 0);
         for batch in &batches {
-            state.apply(batch, STAMP, true);
+            state.apply(batch, STAMP, ReplyPolicy::Collect);
             state.take_changes(None);
         }
         state.take_rows(|key, value| bytes += key.len() + value.unwrap().len());

@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{self, Child, Stdio};
 use std::time::UNIX_EPOCH;
 
-use triune_cache::testing::Stamp;
+use triune_cache::testing::{ReplyPolicy, Stamp};
 use triune_cache::{Batch, Command, Flags, Protocol};
 
 use crate::durable::Replica;
@@ -282,7 +282,7 @@ impl Pair {
             revision: Batch::REVISION,
             ..Batch::default()
         };
-        replica.state.apply(&batch, stamp, true).bytes
+        replica.state.apply(&batch, stamp, ReplyPolicy::Collect).bytes
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use triune_cache::partition::Step;
-use triune_cache::testing::{BatchExecution, Durable, Loader, Stamp};
+use triune_cache::testing::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
 use triune_cache::txn::{self, Txn, TxnError};
 use triune_cache::{Batch, Budget, Classes, End, ReadSet, Watch};
 use triune_sim::Rng;
@@ -19,7 +19,7 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn run(&mut self, commands: &str) -> String {
-        readable(&self.state.apply(&batch(commands), STAMP, true).bytes)
+        readable(&self.state.apply(&batch(commands), STAMP, ReplyPolicy::Collect).bytes)
     }
 
     /// Returns the number of changed rows.
@@ -36,9 +36,9 @@ impl Replica {
     /// Afterwards, rows are encoded only when they are taken.
     pub(crate) fn fill_journal(&mut self) {
         let commands = request(&[b"RPUSH".to_vec(), b"filler".to_vec(), vec![0; 48 << 20]]).into();
-        self.state.apply(&Batch { commands, ..batch("") }, STAMP, false);
+        self.state.apply(&Batch { commands, ..batch("") }, STAMP, ReplyPolicy::Discard);
         assert!(self.state.has_many_rows());
-        self.state.apply(&batch("LTRIM filler 1 0"), STAMP, false);
+        self.state.apply(&batch("LTRIM filler 1 0"), STAMP, ReplyPolicy::Discard);
     }
 
     pub(crate) fn restart(&mut self) {
@@ -73,8 +73,8 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
         for step in 0..600 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
             let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
-            let (expected, wanted) = (steady.state.apply(&batch, stamp, true), rng.coin());
-            let mut run = BatchExecution::new(batch.clone(), stamp, wanted);
+            let (expected, wanted) = (steady.state.apply(&batch, stamp, ReplyPolicy::Collect), rng.coin());
+            let mut run = BatchExecution::new(batch.clone(), stamp, ReplyPolicy::collect_if(wanted));
             while !busy.state.resume(&mut run, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
             assert!(run.into_replies() == expected || !wanted, "seed {seed}, {batch:?}");
             busy.state.read(&draw(1), stamp.now_ms + (1 << rng.below(50)), &mut Budget(10_000));
@@ -123,9 +123,9 @@ fn a_flush_is_not_deferred_while_it_has_long_strings_to_copy() {
 
 #[test]
 fn a_read_that_blocks_ends_the_batch_on_every_replica() {
-    for replies_wanted in [true, false] {
+    for reply_policy in [ReplyPolicy::Collect, ReplyPolicy::Discard] {
         let mut replica = Replica::default();
-        replica.state.apply(&batch("XREAD BLOCK 0 STREAMS x $;SET k v"), STAMP, replies_wanted);
+        replica.state.apply(&batch("XREAD BLOCK 0 STREAMS x $;SET k v"), STAMP, reply_policy);
         assert_eq!(replica.run("EXISTS k"), ":0");
     }
 }
@@ -214,14 +214,14 @@ fn the_payload_of_a_stream_has_times_of_day() {
     let mut replica = Replica::default();
     replica.state.set_day_offset(STAMP.now_ms, 50_000);
     replica.run("XADD s 1 a b; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >");
-    let reply = replica.state.apply(&batch("DUMP s"), STAMP, true).bytes.to_vec();
+    let reply = replica.state.apply(&batch("DUMP s"), STAMP, ReplyPolicy::Collect).bytes.to_vec();
     let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     let payload = &reply[start..reply.len() - 2];
 
     // It is restored when the time of day is 400 ms later.
     replica.state.set_day_offset(STAMP.now_ms, 50_400);
     let words: [&[u8]; 4] = [b"RESTORE", b"copy", b"0", payload];
-    replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, false);
+    replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
     assert_eq!(replica.run("XPENDING copy g - + 1"), "*1 *4 $3 1-0 $1 c :400 :1");
     assert!(replica.run("XINFO CONSUMERS copy g").contains("idle :400"));
 }
@@ -252,7 +252,7 @@ fn a_watch_survives_a_restart_and_notices_a_key_that_came_and_went() {
     for (between, end) in [("SET other 1", End::Complete), ("SET k 1; DEL k", End::WatchFailed)] {
         replica.run(between);
         replica.restart();
-        assert_eq!(replica.state.apply(&guarded, STAMP, true).end, end);
+        assert_eq!(replica.state.apply(&guarded, STAMP, ReplyPolicy::Collect).end, end);
     }
     assert_eq!(replica.run("GET n"), "$1 1");
 }
@@ -267,7 +267,7 @@ fn a_pipeline_stops_at_a_blocked_command_and_a_transaction_runs_whole_or_not_at_
         (&transaction, ":2 *-1 +OK :1 :2", End::Complete),
         (&transaction, "", End::OutOfMemory),
     ] {
-        let replies = state.apply(batch, STAMP, true);
+        let replies = state.apply(batch, STAMP, ReplyPolicy::Collect);
         assert_eq!((readable(&replies.bytes).as_str(), replies.end), (text, end));
     }
 }
@@ -287,7 +287,7 @@ fn a_string_grows_beyond_32_mib_except_in_an_entry_of_revision_7() {
         ("SETBIT k 268435472 1", ":0"),
         ("BITFIELD k SET u8 #33554435 1", "*1 :0"),
     ] {
-        let old = replica.state.apply(&Batch { revision: 7, ..batch(command) }, STAMP, true);
+        let old = replica.state.apply(&Batch { revision: 7, ..batch(command) }, STAMP, ReplyPolicy::Collect);
         assert!(old.bytes.starts_with(b"-LIMIT"), "{command}");
         assert_eq!(replica.run(command), reply);
     }
@@ -299,7 +299,11 @@ fn a_short_entry_cannot_allocate_without_bound() {
     replica.run("SETRANGE large 4194304 x; RPUSH l large");
     assert!(replica.run(&format!("SORT l ALPHA STORE l{}", " GET *".repeat(130))).contains("512 MiB"));
     let copies: Vec<_> = (0..40).map(|n| format!("COPY large {n}")).collect();
-    replica.state.apply(&Batch { multi: true, bytes_max: 6 << 20, ..batch(&copies.join(";")) }, STAMP, false);
+    replica.state.apply(
+        &Batch { multi: true, bytes_max: 6 << 20, ..batch(&copies.join(";")) },
+        STAMP,
+        ReplyPolicy::Discard,
+    );
     assert_eq!(replica.run("EXISTS 32; EXISTS 33"), ":1 :0");
 }
 
@@ -308,7 +312,7 @@ fn a_short_entry_cannot_allocate_without_bound() {
 fn logged_commands_keep_their_meaning() {
     let mut state = Durable::default();
     let mut run = |commands| {
-        state.apply(&batch(commands), STAMP, true);
+        state.apply(&batch(commands), STAMP, ReplyPolicy::Collect);
         state.digest()
     };
     run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
@@ -323,7 +327,7 @@ fn logged_commands_keep_their_meaning() {
 const REGISTRATIONS: [&[u8]; 2] = [b"\x3a\x05\x08\x01\x18\xff\x01", b"\x3a\x04\x08\x02\x18\x00"];
 
 fn register_owner(state: &mut Durable, bytes: &'static [u8]) -> String {
-    state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, true);
+    state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, ReplyPolicy::Collect);
     state.classes().unwrap().to_string()
 }
 
@@ -350,7 +354,7 @@ fn functions_and_receipts_have_rows_but_are_hidden_from_clients() {
     let mut replica = Replica::default();
     let mut run = |commands: &str, reads| {
         let read_set = Some(Box::new(ReadSet { reads, ..ReadSet::default() }));
-        replica.state.apply(&Batch { read_set, ..batch(commands) }, STAMP, true).end
+        replica.state.apply(&Batch { read_set, ..batch(commands) }, STAMP, ReplyPolicy::Collect).end
     };
     run("SELECT 16; SET f 1; SELECT 17; SET r 1", vec![]);
     assert_eq!(run("SET k 1", vec![Watch { db: 17, key: "r".into(), version: 0 }]), End::WatchFailed);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use triune_cache::testing::{DeadRows, Draft, Loader};
+use triune_cache::testing::{DeadRows, Draft, Loader, ReplyPolicy};
 use triune_cache::{Batch, End};
 use triune_sim::Rng;
 
@@ -219,7 +219,11 @@ fn a_transaction_pays_for_the_part_of_a_string_that_it_writes_again() {
             }
             replica.state.set_work_max(work_max);
             let transaction = Batch { multi: true, ..batch(commands) };
-            assert_eq!(replica.state.apply(&transaction, STAMP, true).end, end, "{commands} within {work_max}");
+            assert_eq!(
+                replica.state.apply(&transaction, STAMP, ReplyPolicy::Collect).end,
+                end,
+                "{commands} within {work_max}"
+            );
         }
     }
 }
@@ -229,7 +233,7 @@ fn a_long_read_loads_the_fragments_of_its_strings() {
     let mut replica = Replica::default();
     replica.run("SETRANGE whole 999999 x; SETRANGE split 999999 y; SETBIT split 7 1; SETRANGE other 9999 z");
     let read = Batch { multi: true, ..batch("GET whole; GET split; KEYS *") };
-    let expected = replica.state.apply(&read, STAMP, true);
+    let expected = replica.state.apply(&read, STAMP, ReplyPolicy::Collect);
     assert!(apply_within(&mut replica, read, 20_000) == (expected, true));
 }
 
@@ -305,7 +309,7 @@ mod written {
                 let set = |_| request(&[b"SET".to_vec(), format!("key:{:012}", rng.below(keys)).into(), vec![7; 64]]);
                 let commands = Vec::from_iter((0..64).map(set)).concat();
                 logged += commands.len();
-                replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, false);
+                replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
             }
             written += flush(&mut replica, &store);
         }
@@ -333,7 +337,7 @@ mod written {
             let set = |_| request(&[b"SET".to_vec(), format!("key:{}", rng.below(4_000)).into(), vec![7; 16 << 10]]);
             let commands = Vec::from_iter((0..64).map(set)).concat();
             logged += commands.len();
-            replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, false);
+            replica.state.apply(&Batch { commands: commands.into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
             bytes += flush(&mut replica, &store);
         }
         assert!(bytes < logged * 9 / 8, "{bytes} bytes for {logged} in the log");

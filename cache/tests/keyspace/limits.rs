@@ -1,6 +1,6 @@
 //! A short request must not multiply the work or the memory that one value takes.
 
-use triune_cache::testing::BatchExecution;
+use triune_cache::testing::{BatchExecution, ReplyPolicy};
 use triune_cache::{Batch, Budget};
 
 use super::Client;
@@ -37,7 +37,9 @@ fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
         )
     });
     let mut fits = |commands: &str| {
-        replica.state.resume(&mut BatchExecution::new(batch(commands), STAMP, true), &mut Budget(100_000))
+        replica
+            .state
+            .resume(&mut BatchExecution::new(batch(commands), STAMP, ReplyPolicy::Collect), &mut Budget(100_000))
     };
     let long = "KEYS *;SCAN 0 COUNT 9999;COPY l m;SORT l;LRANGE l 0 -1;\
                 LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x;\
@@ -52,12 +54,12 @@ fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
 
 #[test]
 fn a_pipeline_with_large_replies_ends_at_the_same_command_on_every_replica() {
-    for replies_wanted in [true, false] {
+    for reply_policy in [ReplyPolicy::Collect, ReplyPolicy::Discard] {
         let mut replica = Replica::default();
         replica.run("SETRANGE a 600000 x; COPY a b; COPY a c");
         let read = replica.state.read(&batch("GET a;GET b;GET c"), 0, &mut Budget(700_000));
         assert_eq!(read.unwrap().ends.len(), 1);
-        let replies = replica.state.apply(&batch("GET a;GETDEL a;GETDEL b;GETDEL c"), STAMP, replies_wanted);
+        let replies = replica.state.apply(&batch("GET a;GETDEL a;GETDEL b;GETDEL c"), STAMP, reply_policy);
         assert_eq!((replies.ends.len(), replica.run("KEYS *").as_str()), (3, "*1 $1 c"));
     }
 }
@@ -66,7 +68,7 @@ fn a_pipeline_with_large_replies_ends_at_the_same_command_on_every_replica() {
 fn replies_end_at_512_mib() {
     let (mut replica, value) = (Replica::default(), "x".repeat(1 << 20));
     for fill in [&["SET", "k", &value][..], &["HSET", "h", "k", &value]] {
-        replica.state.apply(&Batch { commands: crate::request(fill).into(), ..batch("") }, STAMP, false);
+        replica.state.apply(&Batch { commands: crate::request(fill).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
     }
     for command in ["MGET", "HMGET h"] {
         assert!(
@@ -76,6 +78,6 @@ fn replies_end_at_512_mib() {
     }
     let transaction = Batch { multi: true, ..batch(&format!("{}INCR n", "GET k;".repeat(513))) };
     let tail = b"x\r\n-LIMIT the replies exceed 512 MiB\r\n-LIMIT the command ran, but the replies exceed 512 MiB\r\n";
-    assert!(replica.state.apply(&transaction, STAMP, true).bytes.ends_with(tail));
+    assert!(replica.state.apply(&transaction, STAMP, ReplyPolicy::Collect).bytes.ends_with(tail));
     assert_eq!(replica.run("GET n"), "$1 1");
 }

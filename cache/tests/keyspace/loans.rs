@@ -1,6 +1,6 @@
 //! Commands on a lent keyspace: they leave no trace, and their commit does what they did.
 
-use triune_cache::testing::{Call, Draft, Interruption, Stamp};
+use triune_cache::testing::{Call, CallOrigin, Draft, Interruption, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, Command, End, Loan, Protocol, Writer};
 use triune_sim::Rng;
 
@@ -21,7 +21,7 @@ fn call(draft: &mut Draft, words: &[impl AsRef<[u8]>]) -> Result<String, Interru
     let mut reply = Vec::new();
     if let Ok(command) = Command::resolve(args) {
         let call = Call { command, args, db: 8, now_ms: draft.now_ms(), in_multi: true };
-        draft.execute(call, true, &mut Writer::new(&mut reply, Protocol::Resp2))?;
+        draft.execute(call, CallOrigin::Script, &mut Writer::new(&mut reply, Protocol::Resp2))?;
     }
     Ok(readable(&reply))
 }
@@ -37,8 +37,11 @@ fn a_replica_that_lends_its_keyspace_equals_one_that_does_not() {
         for step in 0..500 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(14)), seed: rng.next_u64() };
             let batch = Batch { commands: (0..6).flat_map(|_| request(&grammar.command())).collect(), ..batch("") };
-            let expected = twin.state.apply(&batch, stamp, true);
-            assert!(lender.state.apply(&batch, stamp, true) == expected, "seed {seed}, step {step}: {batch:?}");
+            let expected = twin.state.apply(&batch, stamp, ReplyPolicy::Collect);
+            assert!(
+                lender.state.apply(&batch, stamp, ReplyPolicy::Collect) == expected,
+                "seed {seed}, step {step}: {batch:?}"
+            );
 
             let mut draft = Draft::new(&lender.state.lend(1), stamp.now_ms + (1 << rng.below(20)), step, 0).unwrap();
             for _ in 0..rng.below(60) {
@@ -94,7 +97,7 @@ fn a_small_change_to_a_large_key_costs_little() {
     let mut replica = Replica::default();
     let members: String = (0..20_000).map(|n| format!(" {n} m{n}")).collect::<Vec<_>>().concat();
     let words: Vec<_> = format!("ZADD z{members}").split(' ').map(str::to_owned).collect();
-    replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, false);
+    replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
     let mut writer = draft(&replica.state.lend(1));
     assert_eq!(run(&mut writer, "ZPOPMIN z").unwrap(), "*2 $2 m0 $1 0");
     assert_eq!(run(&mut writer, "DBSIZE").unwrap(), ":1");
@@ -112,7 +115,7 @@ fn an_entry_recalls_the_loan_and_fails_the_commit_only_if_it_changes_what_was_re
         assert_eq!(run(&mut draft, "INCR k").unwrap(), ":2");
         assert_eq!(replica.run(&format!("GET k; {entry}")), "$1 1 +OK");
         assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
-        assert_eq!(replica.state.apply(&draft.finish(&Batch::default()), STAMP, true).end, end);
+        assert_eq!(replica.state.apply(&draft.finish(&Batch::default()), STAMP, ReplyPolicy::Collect).end, end);
         assert_eq!(replica.run("GET k"), value);
     }
 }
@@ -134,6 +137,6 @@ fn a_commit_with_too_many_keys_to_list_still_fails_if_one_has_changed() {
         assert!(commit.read_set.as_ref().unwrap().reads.is_empty());
 
         replica.run(entry);
-        assert_eq!(replica.state.apply(&commit, STAMP, true).end, end, "{entry}");
+        assert_eq!(replica.state.apply(&commit, STAMP, ReplyPolicy::Collect).end, end, "{entry}");
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::partition::{self, SlotMap};
-use triune_cache::testing::Commit;
+use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
 use triune_cache::{Batch, Budget, End, Protocol};
@@ -117,9 +117,9 @@ fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_s
                 assert_eq!(leader.check(&txn, true, stamp.now_ms), Err(TxnError::OutOfMemory), "seed {seed}, {txn:?}");
                 continue;
             };
-            let reference = expected.apply(&multi, stamp, true);
+            let reference = expected.apply(&multi, stamp, ReplyPolicy::Collect);
             assert_eq!((replies(&results), End::Complete), (reference.bytes, reference.end), "seed {seed}, {txn:?}");
-            let mut commit = Commit::new(txn, true, stamp, false);
+            let mut commit = Commit::new(txn, true, stamp, ReplyPolicy::Discard);
             while !follower.resume_commit(&mut commit, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
             assert_eq!([leader.digest(), follower.digest()], [expected.digest(); 2], "seed {seed}");
         }
@@ -253,7 +253,7 @@ fn a_refusal_of_rights_names_the_key_of_a_command() {
 #[test]
 fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
     let mut first = Durable::default();
-    first.step(partition::Step::Rebalance(3), STAMP, false);
+    first.step(partition::Step::Rebalance(3), STAMP, ReplyPolicy::Discard);
     let map = first.ownership().goal.clone();
     let (mut whole, mut groups) = (Durable::default(), [(); 3].map(|()| Durable::default()));
     let all = commands("8 MSET a 1 b 2 c 3 a 4; 8 MGET c x a b; 8 EXISTS a a b x; 8 DEL a b a; 8 MGET a c; 8 GET c");

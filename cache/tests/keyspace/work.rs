@@ -1,6 +1,6 @@
 //! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
 
-use triune_cache::testing::{BatchExecution, DeadRows, Stamp};
+use triune_cache::testing::{BatchExecution, DeadRows, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
@@ -47,7 +47,7 @@ pub(crate) fn free(replica: &mut Replica) {
 
 /// Applies a batch with this budget for one turn, and answers a long read from the rows.
 pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, bool) {
-    let mut run = BatchExecution::new(batch, STAMP, true).with_read_budget(Budget(budget));
+    let mut run = BatchExecution::new(batch, STAMP, ReplyPolicy::Collect).with_read_budget(Budget(budget));
     assert!(replica.state.resume(&mut run, &mut Budget(budget)), "the entry takes more than one turn");
     let read = match run.finish() {
         Ok(replies) => return (replies, false),
@@ -89,8 +89,8 @@ fn a_long_transaction_is_refused_before_it_changes_anything() {
         "SETBIT new 8000000 1;".to_owned() + &"BITOP NOT out new;".repeat(10),
     ] {
         let (digest, refused) = (replica.state.digest(), transaction(&format!("SET first 1; {commands}")));
-        for replies_wanted in [true, false] {
-            assert_eq!(replica.state.apply(&refused, STAMP, replies_wanted).end, End::TooMuchWork, "{commands:.60}");
+        for reply_policy in [ReplyPolicy::Collect, ReplyPolicy::Discard] {
+            assert_eq!(replica.state.apply(&refused, STAMP, reply_policy).end, End::TooMuchWork, "{commands:.60}");
         }
         assert_eq!(replica.state.digest(), digest);
     }
@@ -105,7 +105,11 @@ fn what_job_queues_do_is_not_refused_however_long_the_queue() {
     let others = "SINTERSTORE out set set-small; ZINTERSTORE out 2 zset-small zset; RENAME list other; LREM other 0 x";
     let searches = "LPOS list w5; LPOS list w19990 RANK -1; SINTERCARD 2 set set LIMIT 1;".repeat(100) + "INCR n";
     for commands in [searches.as_str(), job.repeat(40).as_str(), others, "INCR n; SET k v;".repeat(1_500).as_str()] {
-        assert_eq!(replica.state.apply(&transaction(commands), STAMP, true).end, End::Complete, "{commands:.60}");
+        assert_eq!(
+            replica.state.apply(&transaction(commands), STAMP, ReplyPolicy::Collect).end,
+            End::Complete,
+            "{commands:.60}"
+        );
     }
 }
 
@@ -121,7 +125,11 @@ fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
     let after_add = "XADD x * f v; XREADGROUP GROUP g c STREAMS x >";
     for commands in [many.as_str(), after_add, "XGROUP SETID x g 0", "SWAPDB 9 10", "SET k v; SRANDMEMBER set 1000000"]
     {
-        assert_eq!(replica.state.apply(&transaction(commands), STAMP, true).end, End::Complete, "{commands}");
+        assert_eq!(
+            replica.state.apply(&transaction(commands), STAMP, ReplyPolicy::Collect).end,
+            End::Complete,
+            "{commands}"
+        );
     }
     for command in ["XREADGROUP GROUP g c STREAMS x >", "SWAPDB 9 8"] {
         assert!(replica.run(command).contains(REFUSED), "{command}");
@@ -152,7 +160,7 @@ fn an_entry_of_revision_7_keeps_its_estimate_of_keys() {
     replica.state.set_work_max(1_000_000);
     for (revision, end) in [(7, End::TooMuchWork), (8, End::Complete)] {
         let entry = Batch { revision, ..transaction("KEYS *; INCR n") };
-        assert_eq!(replica.state.apply(&entry, STAMP, true).end, end);
+        assert_eq!(replica.state.apply(&entry, STAMP, ReplyPolicy::Collect).end, end);
     }
 }
 
@@ -167,8 +175,8 @@ fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_refuse
         ("SMEMBERS set; INCR n".into(), 1, "*20000"),
         ("ZREMRANGEBYRANK zset 0 9999".into(), 1, ":10000"),
     ] {
-        let replies = replica.state.apply(&batch(&commands), STAMP, true);
-        other.state.apply(&batch(&commands), STAMP, false);
+        let replies = replica.state.apply(&batch(&commands), STAMP, ReplyPolicy::Collect);
+        other.state.apply(&batch(&commands), STAMP, ReplyPolicy::Discard);
         assert!(replies.ends.len() == count && readable(&replies.bytes).starts_with(first), "{commands:.60}");
         assert_eq!(replica.state.digest(), other.state.digest());
     }
@@ -182,7 +190,7 @@ fn one_large_element_cannot_be_copied_without_bound() {
     assert_eq!(replica.run("EXISTS out; SORT one BY nosort GET * STORE out"), ":0 :1");
     replica.run("LMOVE out list LEFT LEFT");
     let rotations = transaction(&"LMOVE list list LEFT LEFT;".repeat(100));
-    assert!(replica.state.apply(&rotations, STAMP, true).bytes.len() < 10_000_000);
+    assert!(replica.state.apply(&rotations, STAMP, ReplyPolicy::Collect).bytes.len() < 10_000_000);
 }
 
 #[test]
@@ -239,7 +247,10 @@ fn trimming_most_of_a_stream_keeps_its_groups() {
     (0..6).rev().for_each(|step| drop(old.run(&format!("XTRIM x MAXLEN {}", 500 * step + 3))));
     replica.restart();
     let read = batch("XINFO STREAM x FULL; MEMORY USAGE x");
-    assert_eq!(replica.state.apply(&read, STAMP, true), old.state.apply(&read, STAMP, true));
+    assert_eq!(
+        replica.state.apply(&read, STAMP, ReplyPolicy::Collect),
+        old.state.apply(&read, STAMP, ReplyPolicy::Collect)
+    );
 }
 
 #[test]
@@ -260,7 +271,7 @@ fn a_long_read_runs_on_the_rows_and_gets_the_same_replies() {
         transaction("SELECT 9; DBSIZE; KEYS *; SELECT 8; SCAN 0 TYPE zset COUNT 9999; ZRANGE zset 0 -1; GET k7"),
         Batch { watches: vec![watch("list", version)], ..transaction("SUNION set set-small") },
     ] {
-        let expected = replica.state.apply(&read, STAMP, true);
+        let expected = replica.state.apply(&read, STAMP, ReplyPolicy::Collect);
         assert!(expected.bytes.len() > 1_000);
         assert!(apply_within(&mut replica, read.clone(), 200_000) == (expected, true), "{read:?}");
     }
@@ -280,9 +291,9 @@ fn the_leader_picks_victims_and_every_replica_deletes_them() {
         let writes = (0..1_000).map(|n| format!("SET k{n} v EX {}", 2_000 - n));
         for command in ["MSET cold v hot v".to_owned()].into_iter().chain(writes) {
             let write = Batch { bytes_max: BYTES_MAX, ..batch(&command) };
-            replicas
-                .iter_mut()
-                .for_each(|replica| assert_eq!(replica.state.apply(&write, STAMP, true).bytes, b"+OK\r\n"));
+            replicas.iter_mut().for_each(|replica| {
+                assert_eq!(replica.state.apply(&write, STAMP, ReplyPolicy::Collect).bytes, b"+OK\r\n")
+            });
             replicas[0].state.read(&batch("GET hot"), 0, &mut Budget(10_000));
             while replicas[0].state.needs_eviction(policy, BYTES_MAX) {
                 let eviction = replicas[0].state.plan_eviction(policy, BYTES_MAX);
@@ -305,7 +316,11 @@ fn a_write_gets_oom_if_the_policy_finds_nothing_to_evict() {
         replica.state.evict(&eviction, STAMP);
         assert!(!replica.state.needs_eviction(policy, 100));
         assert!(
-            replica.state.apply(&Batch { bytes_max: 100, ..batch("SET k v") }, STAMP, true).bytes.starts_with(b"-OOM")
+            replica
+                .state
+                .apply(&Batch { bytes_max: 100, ..batch("SET k v") }, STAMP, ReplyPolicy::Collect)
+                .bytes
+                .starts_with(b"-OOM")
         );
     }
 }

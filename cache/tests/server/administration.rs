@@ -1,7 +1,7 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
 use triune_cache::testing::server::{Effect, Input, Member, Server, Settings};
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Command, Mode};
 use triune_transport::NodeId;
 
@@ -75,7 +75,7 @@ fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
     cluster.expect(subscriber, &messages(0));
 
     let (mut replica, commands) = (Durable::default(), "RPUSH k a\nPEXPIRE k 50\n".into());
-    replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Discard);
     replica.expire(Stamp { now_ms: 99, seed: 2 }, 10);
     assert!(cluster.nodes[2].server.wants_durable_changes());
     cluster.step(2, Input::DurableChanges(replica.take_changes(None).unwrap()));

@@ -1,7 +1,7 @@
 //! Durable pipelines of several connections in one request.
 
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, End, Replies, Splices};
 
 use crate::cluster::{Cluster, Conn};
@@ -47,7 +47,7 @@ impl Busy {
     }
 
     fn run(&mut self, (call, batch): (u64, Batch)) {
-        let replies = self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, true);
+        let replies = self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Collect);
         self.answer(call, DurableResult::Replies(replies));
     }
 
@@ -296,7 +296,11 @@ fn each_pipelined_transaction_gets_its_own_refusal() {
     let conn = busy.send("MULTI;INCR n;EXEC;MULTI;DEL big;EXEC;MULTI;INCR n;EXEC");
     let [(call, batch)] = busy.requests();
     let set = format!("SET big {}\r\n", "x".repeat(50_000));
-    busy.state.apply(&Batch { db: 8, commands: set.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    busy.state.apply(
+        &Batch { db: 8, commands: set.into(), ..Batch::default() },
+        Stamp { now_ms: 1, seed: 1 },
+        ReplyPolicy::Discard,
+    );
     busy.run((call, Batch { bytes_max: 20_000, ..batch }));
     let output = busy.cluster.output(conn);
     assert!(output.starts_with(&format!("{aborted} OOM")), "{output}");

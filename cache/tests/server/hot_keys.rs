@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
-use triune_cache::testing::{BatchExecution, Durable, Stamp};
+use triune_cache::testing::{BatchExecution, Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, Replies};
 use triune_sim::Rng;
 
@@ -89,12 +89,12 @@ impl World {
     fn apply(&mut self, proposer: usize, batch: &Batch) -> Replies {
         self.entries += 1;
         let stamp = Stamp { now_ms: 1, seed: self.entries };
-        let mut run = BatchExecution::new(batch.clone(), stamp, true);
+        let mut run = BatchExecution::new(batch.clone(), stamp, ReplyPolicy::Collect);
         for (member, replica) in self.replicas.iter_mut().enumerate() {
             if member == proposer {
                 (1..).find(|turn| replica.resume(&mut run, &mut Budget(turn * 500)));
             } else {
-                replica.apply(batch, stamp, false);
+                replica.apply(batch, stamp, ReplyPolicy::Discard);
             }
             self.cluster.step(member, Input::DurableReady(replica.take_ready()));
         }

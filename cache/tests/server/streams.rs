@@ -1,7 +1,7 @@
 //! Blocking reads of streams, at the owner and through the log.
 
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 
 use crate::cluster::{Cluster, Conn, id};
 
@@ -19,7 +19,7 @@ impl Log {
             let (DurableRequest::Read(batch) | DurableRequest::Write(batch)) = request else { panic!("{request:?}") };
             self.requests += 1;
             let (replies, ready) =
-                (self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, true), self.state.take_ready());
+                (self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Collect), self.state.take_ready());
             (0..3).for_each(|member| cluster.step(member, Input::DurableReady(ready.clone())));
             cluster.step(member, Input::Durable(call, DurableResult::Replies(replies)));
         }

@@ -1,6 +1,6 @@
 //! The payload of `RESTORE`, to which the target adds the version and the checksum, and the files of an import.
 
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, encode_request};
 
 use super::cap::Cap;
@@ -78,12 +78,11 @@ fn dump(replica: &mut Durable, key: &[u8]) -> Vec<u8> {
 }
 
 fn run(replica: &mut Durable, commands: Vec<u8>) -> Vec<u8> {
-    let replies_wanted = true;
     replica
         .apply(
             &Batch { db: 8, commands: commands.into(), ..Batch::default() },
             Stamp { now_ms: 1, seed: 1 },
-            replies_wanted,
+            ReplyPolicy::Collect,
         )
         .bytes
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
-use triune_cache::testing::{Durable, Loader, Parser, ProtocolError, Stamp};
+use triune_cache::testing::{Durable, Loader, Parser, ProtocolError, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Command, encode_request};
 
 use super::cap::Cap;
@@ -19,8 +19,7 @@ pub(super) fn stream(input: &[u8]) -> bool {
 
     let mut replica = Durable::default();
     let batch = Batch { db: 8, commands: commands.into(), bytes_max: 1 << 16, ..Batch::default() };
-    let replies_wanted = true;
-    replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, replies_wanted);
+    replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, ReplyPolicy::Collect);
     let before = replica.keyspace().stats();
     let after = reloaded(&mut replica).keyspace().stats();
     assert_eq!((after.used_bytes, after.databases), (before.used_bytes, before.databases));
@@ -89,11 +88,10 @@ pub(super) fn rows(input: &[u8]) -> bool {
 
 pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
     let mut replica = Durable::default();
-    let replies_wanted = false;
     replica.apply(
         &Batch { db: 8, commands: FILL.into(), ..Batch::default() },
         Stamp { now_ms: 1, seed: 1 },
-        replies_wanted,
+        ReplyPolicy::Discard,
     );
     vec![super::join(&rows_of(&mut replica).flat_map(<[_; 2]>::from).collect::<Vec<_>>())]
 }

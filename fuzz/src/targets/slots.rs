@@ -8,7 +8,7 @@ use triune_cache::partition::{GROUPS_MAX, Step};
 use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Classes};
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -22,7 +22,7 @@ pub(super) fn records(input: &[u8]) -> bool {
     let mut parts = super::split(&input).into_iter();
     let mut server = server();
     let mut replica = Durable::default();
-    let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, RESULT_WANTED)).is_some();
+    let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, ReplyPolicy::Collect)).is_some();
     // Each group's keyspace has tables of a fixed size.
     let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || {
         if selector == 0 { parts.all(|part| server.load(part)) } else { parts.all(apply) }
@@ -51,11 +51,11 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let Effect::Durable(call, group, DurableRequest::Step(step)) = effect else { continue };
             let replica = &mut replicas[group.0 as usize];
             records[1 + group.0 as usize].push(step.clone().into_bytes());
-            let result = replica.step(step.clone(), STAMP, RESULT_WANTED);
+            let result = replica.step(step.clone(), STAMP, ReplyPolicy::Collect);
             if let (GroupId(0), Step::RegisterOwner(_)) = (group, step) {
-                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, !RESULT_WANTED);
+                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, ReplyPolicy::Discard);
                 records[1].push(Step::Rebalance(2).into_bytes());
-                replica.step(Step::Rebalance(2), STAMP, RESULT_WANTED);
+                replica.step(Step::Rebalance(2), STAMP, ReplyPolicy::Collect);
             }
             server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
             server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
@@ -82,6 +82,4 @@ impl Clock for Leader {
     }
 }
 
-/// Makes a replica compute the result, as at the member that proposed the entry.
-const RESULT_WANTED: bool = true;
 const STAMP: Stamp = Stamp { now_ms: 1, seed: 1 };

@@ -2,7 +2,7 @@
 
 use triune_cache::acl::Rules;
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::txn::{Step, Txn};
 use triune_cache::{Classes, partition};
 use triune_member::api::{Call, Header, Refusal, Reply};
@@ -48,7 +48,7 @@ fn the_user_needs_the_rights_for_the_command_and_no_others() {
 /// Returns a coordinator that waits for the votes on these prepares.
 fn preparing() -> (Coordinator, Vec<Call>) {
     let (mut replica, stamp) = (Durable::default(), Stamp { now_ms: 0, seed: 0 });
-    replica.step(partition::Step::Rebalance(3), stamp, false);
+    replica.step(partition::Step::Rebalance(3), stamp, ReplyPolicy::Discard);
     replica.commit(&Txn::new(vec![], vec![Step::set(8, "c".into(), "v".into(), None)], vec![]), true, stamp).unwrap();
     let mut transaction = Transaction::default();
     transaction.push::<Txn>(Branch::Success, Step::command(8, &["RENAME", "c", "a"].map(Into::into)).unwrap());

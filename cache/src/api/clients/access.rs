@@ -136,8 +136,9 @@ impl Clients {
             return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
         };
         // Only a password proves who the client is.
-        let proven = needs_password;
-        self.set_login(conn, Login::new(&self.users, &user, proven));
+        let mut login = Login::new(&self.users, &user);
+        login.proven = needs_password;
+        self.set_login(conn, login);
         Ok(())
     }
 

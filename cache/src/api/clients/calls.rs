@@ -40,8 +40,8 @@ impl Clients {
 
         self.tracking.begin_call(&batch);
         let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
-        let call =
-            self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, action == Action::Write, Some(&batch))));
+        let writes = action == Action::Write;
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: batch.request_bytes() }));
         if self.router.by_group[conn.pending.group].owner.is_none() {
             self.counters.forwarded += 1;
         }
@@ -75,7 +75,8 @@ impl Clients {
         if let Some(batch) = batch {
             self.router.settings.request_limit.check(batch.commands.len())?;
         }
-        let call = self.start_call(conn, |call| Progress::InLog(Sent::new(call, writes, batch)));
+        let bytes = batch.map_or(0, Batch::request_bytes);
+        let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes, bytes }));
         if let Some(batch) = batch {
             self.tracking.begin_call(batch);
         }

@@ -183,7 +183,7 @@ impl Clients {
         conn.pending.kind = CommandKind::Pipeline(SentPipeline { sizes: vec![consumed], ..SentPipeline::default() });
         conn.pending.group = group;
 
-        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: 0 }));
         let caller = (self.router.settings.node, call);
         let reply = Reply::single(conn.split_output(output_start));
         self.router.with_owner(group, |owner, _| owner.reply(caller, reply));
@@ -284,7 +284,8 @@ impl Clients {
             self.counters.near_hits += 1;
             return Ok(());
         }
-        self.send_pipeline(conn, class, command, args, input.split_at(size))
+        let (own_input, later_input) = input.split_at(size);
+        self.send_pipeline(conn, class, PipelineHead { command, args, own_input }, later_input)
     }
 
     /// Sends the command to its owner or its log, together with the following ones that can go the same way.
@@ -292,10 +293,10 @@ impl Clients {
         &mut self,
         conn: &mut Connection,
         class: Class,
-        command: &Command,
-        args: &[&[u8]],
-        (own_input, later_input): (&[u8], &[u8]),
+        head: PipelineHead<'_>,
+        later_input: &[u8],
     ) -> Result<(), Stop> {
+        let PipelineHead { command, args, own_input } = head;
         let mut pipeline = Pipeline::default();
         pipeline.push(command, args, own_input);
         if command.may_block(args) {
@@ -440,6 +441,15 @@ impl Clients {
             _ => Ok(()),
         }
     }
+}
+
+/// The first command of a pipeline.
+#[derive(Clone, Copy)]
+struct PipelineHead<'a> {
+    command: &'a Command,
+    args: &'a [&'a [u8]],
+    /// Its bytes in the connection's input.
+    own_input: &'a [u8],
 }
 
 /// Commands that travel in one batch.

@@ -47,16 +47,16 @@ impl Expiry {
 }
 
 impl Login {
-    pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
+    /// The login of a client that has shown its credentials.
+    pub(super) fn new(users: &Users, user: &Arc<User>) -> Self {
         let unrestricted = user.is_root || user.rules.get().allows_everything();
         let may_manage_users = user.is_root || !users.login_required;
-        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users, expiry: None, has_expired: false }
+        Self { user: Arc::clone(user), proven: true, unrestricted, may_manage_users, expiry: None, has_expired: false }
     }
 
     /// The login of a token's subject, or `None` if that has no rights.
     pub(super) fn of_subject(users: &Users, subject: &Arc<Subject>, expiry: Option<Expiry>) -> Option<Self> {
-        let proven = true;
-        Some(Self { expiry, ..Self::new(users, &users.of_subject(subject)?, proven) })
+        Some(Self { expiry, ..Self::new(users, &users.of_subject(subject)?) })
     }
 
     /// The login of a client that has not sent `AUTH`.
@@ -71,7 +71,7 @@ impl Login {
         };
         // While a login is required, the name comes from a verified certificate.
         let proven = users.login_required;
-        user.filter(|user| user.enabled).map(|user| Self::new(users, user, proven))
+        user.filter(|user| user.enabled).map(|user| Self { proven, ..Self::new(users, user) })
     }
 
     #[inline]
@@ -100,7 +100,7 @@ impl Login {
         let user = users.by_name.get(&self.user.name)?;
         // The generation changes when the user's earlier logins become invalid.
         let proven = self.proven && user.enabled && user.generation == self.user.generation;
-        (proven || !users.login_required).then(|| Self::new(users, user, proven))
+        (proven || !users.login_required).then(|| Self { proven, ..Self::new(users, user) })
     }
 }
 

@@ -23,7 +23,7 @@ use crate::leader::owner::Owner;
 use crate::leader::router::EVICTED_PART;
 use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
 use crate::store::txn::Watched;
-use crate::{Parser, Splices};
+use crate::{Parser, Policy, Splices};
 
 impl Clients {
     #[inline]
@@ -46,29 +46,27 @@ impl Clients {
 
     /// Whether the connections can take `bytes` more, without an eviction and without one of them being closed.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        let can_evict = false;
-        self.router.settings.maxmemory == 0 || self.client_bytes + bytes <= self.room_for_clients(can_evict)
+        self.router.settings.maxmemory == 0 || self.client_bytes + bytes <= self.room_for_clients(Policy::NO_EVICTION)
     }
 
-    /// The bytes that the connections may use together. If the policy `can_evict`, some values count as free.
-    fn room_for_clients(&self, can_evict: bool) -> u64 {
+    /// The bytes that the connections may use together. If `policy` evicts, some values count as free.
+    fn room_for_clients(&self, policy: Policy) -> u64 {
         let limit = self.router.settings.maxmemory;
         let MemoryUsage { values, links, .. } = self.memory_usage();
-        let kept = if can_evict { values.min(limit - limit / EVICTED_PART) } else { values };
+        let kept = if policy.evicts() { values.min(limit - limit / EVICTED_PART) } else { values };
         limit.saturating_sub(kept + links).max(limit / RESERVED_PART).max(CLIENT_BYTES_MIN)
     }
 
     #[cold]
     fn free_memory(&mut self) {
         // Closing comes first, so that nothing is evicted for a connection that is too large anyway.
-        self.close_largest(self.room_for_clients(self.router.settings.policy.evicts()));
+        self.close_largest(self.room_for_clients(self.router.settings.policy));
         if self.memory_usage().total() <= self.router.settings.maxmemory {
             return;
         }
         let has_room = self.router.evict_for_buffers(self.client_bytes);
         if !has_room {
-            let can_evict = false;
-            self.close_largest(self.room_for_clients(can_evict));
+            self.close_largest(self.room_for_clients(Policy::NO_EVICTION));
         }
     }
 

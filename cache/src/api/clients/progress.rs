@@ -17,7 +17,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
 use crate::messages::{LogTimes, Reply, Report, UserResult};
-use crate::{Batch, Class, Command, Splices};
+use crate::{Class, Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -250,14 +250,6 @@ impl UnknownWrites {
         if self.commands == 0 {
             self.calls.clear();
         }
-    }
-}
-
-impl Sent {
-    pub(super) fn new(call: u64, writes: bool, batch: Option<&Batch>) -> Self {
-        let size =
-            |batch: &Batch| batch.commands.len() + batch.watches.iter().map(|watch| watch.key.len()).sum::<usize>();
-        Self { call, writes, bytes: batch.map_or(0, size) }
     }
 }
 

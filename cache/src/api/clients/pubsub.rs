@@ -47,7 +47,12 @@ impl Clients {
                 confirm(conn, command, kind, None);
             }
             for name in names {
-                self.set_subscription(conn, (kind, name.clone()), !command.ends_with("unsubscribe"));
+                let topic = (kind, name.clone());
+                if command.ends_with("unsubscribe") {
+                    self.remove_subscription(conn, &topic);
+                } else {
+                    self.add_subscription(conn, &topic);
+                }
                 confirm(conn, command, kind, Some(&name));
             }
         }
@@ -69,8 +74,7 @@ impl Clients {
     pub(super) fn unsubscribe_all(&mut self, conn: &mut Connection) {
         for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
             for name in mem::take(conn.subscriptions.of(kind)) {
-                let subscribed = false;
-                self.set_subscription(conn, (kind, name), subscribed);
+                self.remove_subscription(conn, &(kind, name));
             }
         }
     }
@@ -174,24 +178,28 @@ impl Clients {
         }
     }
 
-    fn set_subscription(&mut self, conn: &mut Connection, topic: Topic, subscribed: bool) {
-        let names = conn.subscriptions.of(topic.0);
-        let ids = self.subscribers.entry(topic.clone()).or_default();
-        let bytes = topic.1.len() + SUBSCRIPTION_BYTES;
-        if subscribed {
-            names.insert(topic.1.clone());
-            if ids.insert(conn.id) {
-                conn.subscriptions.bytes += bytes;
-            }
-        } else {
-            names.remove(&topic.1);
+    fn add_subscription(&mut self, conn: &mut Connection, topic: &Topic) {
+        conn.subscriptions.of(topic.0).insert(topic.1.clone());
+        if self.subscribers.entry(topic.clone()).or_default().insert(conn.id) {
+            conn.subscriptions.bytes += topic.1.len() + SUBSCRIPTION_BYTES;
+        }
+        self.register_with_owners(topic);
+    }
+
+    fn remove_subscription(&mut self, conn: &mut Connection, topic: &Topic) {
+        conn.subscriptions.of(topic.0).remove(&topic.1);
+        if let Some(ids) = self.subscribers.get_mut(topic) {
             if ids.remove(&conn.id) {
-                conn.subscriptions.bytes -= bytes;
+                conn.subscriptions.bytes -= topic.1.len() + SUBSCRIPTION_BYTES;
+            }
+            if ids.is_empty() {
+                self.subscribers.remove(topic);
             }
         }
-        if ids.is_empty() {
-            self.subscribers.remove(&topic);
-        }
+        self.register_with_owners(topic);
+    }
+
+    fn register_with_owners(&mut self, topic: &Topic) {
         for group in self.router.groups() {
             self.register(group, topic.clone());
         }

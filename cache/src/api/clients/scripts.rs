@@ -83,8 +83,8 @@ impl Clients {
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.pending.has_run();
         // Only the owner knows whether a script writes.
-        let may_write = true;
-        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, may_write, Some(&batch))));
+        let call =
+            self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes: true, bytes: batch.request_bytes() }));
         let first = Attempts {
             class,
             group,
@@ -98,15 +98,17 @@ impl Clients {
         attempts.group = group;
         attempts.class = class;
 
+        let mut sources = BTreeMap::new();
+        self.scripts.exchange_sources(&batch, self.router.settings.capacities.script_bytes, |sha, source| {
+            if attempts.sends_sources {
+                sources.insert(sha, source);
+            }
+        });
         let context = Context {
             rules: rules_of_scripts(conn.login.as_ref()),
             is_cluster: conn.client.mode == Mode::Cluster,
             has_sources: attempts.sends_sources,
-            sources: self.scripts.exchange_sources(
-                &batch,
-                attempts.sends_sources,
-                self.router.settings.capacities.script_bytes,
-            ),
+            sources: sources.into_values().collect(),
             receipt_key: [self.router.settings.node.0, self.router.settings.seed, conn.id.0]
                 .map(u64::to_be_bytes)
                 .concat()
@@ -157,9 +159,12 @@ impl Clients {
             return None;
         }
         // The owner cannot ask for a source that it lacks, so they all go along.
-        let are_wanted = true;
         let batch = Batch { commands: requests.into(), ..Batch::default() };
-        let sources = self.scripts.exchange_sources(&batch, are_wanted, self.router.settings.capacities.script_bytes);
+        let mut named = BTreeMap::new();
+        self.scripts.exchange_sources(&batch, self.router.settings.capacities.script_bytes, |sha, source| {
+            named.insert(sha, source);
+        });
+        let sources = named.into_values().collect();
         let rules = rules_of_scripts(conn.login.as_ref());
         let is_cluster = conn.client.mode == Mode::Cluster;
         Some(Box::new(Scripts { rules, sources, is_cluster, ..Scripts::default() }))
@@ -263,7 +268,7 @@ impl Clients {
             && let Ok(Some(args)) = parser.parse(rest)
             && let Ok(command) = Command::lookup(&args)
         {
-            self.show_to_monitors((db, "lua"), command, &args);
+            self.show_to_monitors(db, "lua", command, &args);
             rest = rest.split_at(args.consumed).1;
         }
     }
@@ -276,9 +281,8 @@ impl KnownScripts {
         self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
     }
 
-    /// Remembers the sources in the batch. If `wanted`, returns those that the batch names.
-    fn exchange_sources(&mut self, batch: &Batch, wanted: bool, bytes_max: usize) -> Vec<Bytes> {
-        let mut named = BTreeMap::new();
+    /// Remembers the sources in the batch, and passes those that it names by SHA-1 to `on_named`.
+    fn exchange_sources(&mut self, batch: &Batch, bytes_max: usize, mut on_named: impl FnMut(String, Bytes)) {
         for_each_command::<()>(batch, |command, args| {
             if let ("eval" | "eval_ro", [_, source, ..]) = (command.name, args)
                 && source.len() <= SOURCE_BYTES_MAX
@@ -286,15 +290,12 @@ impl KnownScripts {
                 self.sources.insert(&sha1(source), source, bytes_max);
             }
             for sha in named_scripts(command.name, args).iter().map(|sha| Sources::name(sha)) {
-                if let Some(source) = self.sources.get(&sha)
-                    && wanted
-                {
-                    named.insert(sha, source);
+                if let Some(source) = self.sources.get(&sha) {
+                    on_named(sha, source);
                 }
             }
             Continue(())
         });
-        named.into_values().collect()
     }
 }
 

@@ -12,7 +12,7 @@ use triune_listener::login::{Issuer, Logins, Verifiers as _, random, time_left};
 use triune_member::api::{AuthError, Refusal};
 use triune_member::users::{Account, Accounts, Claims, Op, Password, Principal, ROOT, User};
 
-use crate::api::hosting::error_text;
+use crate::api::hosting::{error_text, is_in_doubt};
 use crate::api::server::{UserRequest, UserResult};
 use crate::model::acl::{self, PasswordChange, Secret, Subject, Subjects, Update, Users};
 
@@ -67,10 +67,8 @@ pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     changed.unwrap_or_else(|refusal| match refusal {
         Refusal::Auth(AuthError::Conflict) => UserResult::Conflict,
         Refusal::Auth(AuthError::InvalidChange) => UserResult::Refused(ROOT_IS_NEEDED.into()),
-        _ => {
-            let writes = true;
-            error_text(&refusal, writes).map_or(UserResult::Unknown, UserResult::Refused)
-        }
+        _ if is_in_doubt(&refusal) => UserResult::Unknown,
+        _ => UserResult::Refused(error_text(&refusal)),
     })
 }
 

@@ -66,7 +66,7 @@ use crate::messages::{
     Action, CLOSE_AFTER, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
     ToClients, ToOwner, TxnId, for_each_command,
 };
-use crate::model::partition::SlotMap;
+use crate::model::partition::{SlotMap, SlotSet};
 use crate::model::waiters::{WaitQueue, Waiters, queues_of};
 use crate::store::txn::Txn;
 use crate::{
@@ -251,13 +251,12 @@ impl Owner {
     /// block. Returns false if it has to wait. The caller is responsible for invariant 2.
     pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
-        // A command on all keys, such as `KEYS`, runs here only if this group has all slots. The digest 0 says that.
-        let all_slots_digest = 0;
+        // A command on all keys, such as `KEYS`, runs here only if this group has all slots.
         if !self.serves(time)
             || self.scripts.lent.is_some()
             || self.key_locks.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
-            || !self.keyspace.serves_command(call.command, call.args, all_slots_digest)
+            || !self.keyspace.serves_command(call.command, call.args, SlotSet::DIGEST_OF_ALL)
         {
             return false;
         }

@@ -446,9 +446,7 @@ impl Owner {
         let mut bytes = Vec::new();
         let out = &mut Writer::new(&mut bytes, if job.batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
         match (command.name, script.function) {
-            ("function|stats", Some((name, command, size))) => {
-                write_stats(Some((&name, &command, time.now.since(round.began).as_millis())), size, out);
-            }
+            ("function|stats", Some(function)) => write_stats(&function, time.now.since(round.began).as_millis(), out),
             ("function|kill", Some(_)) | ("script|kill", None) => {
                 if round.control.stop(Error::new(KILLED)) {
                     out.ok()

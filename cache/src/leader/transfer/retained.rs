@@ -26,6 +26,7 @@ use super::{STALL_TIMEOUT, Succession, Transfers};
 use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
 use crate::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
+use crate::model::keyspace::ExportPhase;
 use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
@@ -78,19 +79,15 @@ impl Transfers {
         write: &mut impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(mut retained) = self.successions[group].retained.take() else { return Ok(()) };
-        // The file has the same chunks as a stream to another member. It needs no ID for the stream and no term.
-        let stream = 0;
-        let epoch = 0;
-        // No command uses retained values, so the last chunk may follow at any time.
-        let is_ending = true;
-        let mut message = ChunkMessage::of_retained(stream, &mut retained);
+        // The file has the same chunks as a stream to another member.
+        let mut message = ChunkMessage::of_retained(FILE_STREAM, &mut retained);
         // The file is written even if there are no keys, so that the next owner does not report a loss.
         let mut next = Some(message.chunk.clone()).filter(|_| has_memory_class(router, group));
         while let Some(chunk) = next {
             message.unanswered = if chunk.is_last { retained.unanswered.encode() } else { Vec::new() };
             message.chunk = chunk;
-            write(&Frame::with_chunk(group, epoch, message.clone()))?;
-            next = retained.keyspace.export(stream, router.time.unix_ms, is_ending);
+            write(&Frame::with_chunk(group, FILE_EPOCH, message.clone()))?;
+            next = retained.keyspace.export(FILE_STREAM, router.time.unix_ms, ExportPhase::Final);
         }
         Ok(())
     }
@@ -457,3 +454,6 @@ const SHORTAGE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
 /// How long the first owner after a start waits for an offer, and for its end. Clients expect `LOADING` then.
 const COLD_WAITS: [Nanos; 2] = [Nanos::from_secs(1), Nanos::from_secs(300)];
+/// The stream ID and the term in the frames of a saved file, which needs neither.
+const FILE_STREAM: u64 = 0;
+const FILE_EPOCH: u64 = 0;

@@ -14,6 +14,7 @@ use crate::Keyspace;
 use crate::leader::owner::{Effect, RetainedValues, Unanswered};
 use crate::leader::router::{Frame, Router};
 use crate::messages::{ChunkAck, ChunkMessage, ChunkProbe, Reading, TICK};
+use crate::model::keyspace::ExportPhase;
 use crate::model::partition::StepResult;
 
 /// The receiver of a stream: a member, in one term of one group.
@@ -108,8 +109,9 @@ impl Sender {
         if self.state != State::Confirmed || is_idle {
             return;
         }
+        let phase = if ending.is_some() { ExportPhase::Final } else { ExportPhase::Live };
         // A keyspace has one export at a time. `None` means that this one has failed or was replaced.
-        let Some(chunk) = keyspace.export(self.message.chunk.stream, time.unix_ms, ending.is_some()) else {
+        let Some(chunk) = keyspace.export(self.message.chunk.stream, time.unix_ms, phase) else {
             return self.fail();
         };
         self.message.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();

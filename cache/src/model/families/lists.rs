@@ -61,13 +61,13 @@ pub(crate) fn lmpop(cx: &mut Context, args: Args) -> Result {
 /// `LMOVE` and `BLMOVE`.
 pub(crate) fn lmove(cx: &mut Context, args: Args) -> Result {
     let ([source, destination, from, to], timeout) = leading(args)?;
-    transfer(cx, (source, parse_side(from)?), (destination, parse_side(to)?), timeout.0)
+    transfer(cx, Move { source, from: parse_side(from)?, destination, to: parse_side(to)? }, timeout.0)
 }
 
 /// `RPOPLPUSH` and `BRPOPLPUSH`.
 pub(crate) fn rpoplpush(cx: &mut Context, args: Args) -> Result {
     let ([source, destination], timeout) = leading(args)?;
-    transfer(cx, (source, Side::Right), (destination, Side::Left), timeout.0)
+    transfer(cx, Move { source, from: Side::Right, destination, to: Side::Left }, timeout.0)
 }
 
 pub(crate) fn llen(cx: &mut Context, args: Args) -> Result {
@@ -244,13 +244,17 @@ fn pop_elements(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) 
     })
 }
 
+/// The operands of `LMOVE`.
+#[derive(Clone, Copy)]
+struct Move<'a> {
+    source: &'a [u8],
+    from: Side,
+    destination: &'a [u8],
+    to: Side,
+}
+
 /// Moves one element between two lists, or blocks if there is a timeout and the source is empty.
-fn transfer(
-    cx: &mut Context,
-    (source, from): (&[u8], Side),
-    (destination, to): (&[u8], Side),
-    timeout: Args,
-) -> Result {
+fn transfer(cx: &mut Context, Move { source, from, destination, to }: Move<'_>, timeout: Args) -> Result {
     let timeout_ms = timeout.first().copied().map(timeout_ms).transpose()?;
     // With `awaited`, a command that has already blocked goes on waiting if the source now has another type.
     let element = cx.db.awaited::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());

@@ -201,7 +201,7 @@ impl<'a> Cut<'a> {
         match *self {
             Self::Start => 0,
             Self::End => set.len(),
-            Self::Score { score, after } => set.count_scores_below(score, after),
+            Self::Score { score, after } => set.partition_by_score(|other| other < score || (after && other == score)),
             Self::Name { name, after } => set.count_names_below(name, after),
         }
     }

@@ -17,7 +17,7 @@ use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
 use super::fragments::long_len;
 use super::garbage::Garbage;
-use super::journal::Journal;
+use super::journal::{Journal, KeyChange};
 use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
 use super::loading::{Loading, fill_key};
 use super::outflow::Outflow;
@@ -157,8 +157,7 @@ impl Accounting {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            let exists = true;
-            journal.key_changed(db, entry, exists);
+            journal.key_changed(db, entry, KeyChange::Stored);
         }
     }
 
@@ -179,8 +178,7 @@ impl Accounting {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            let exists = false;
-            journal.key_changed(db, entry, exists);
+            journal.key_changed(db, entry, KeyChange::Removed);
             journal.buckets.insert(bucket);
         }
     }

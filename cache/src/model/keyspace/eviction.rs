@@ -75,6 +75,8 @@ impl Eviction {
 }
 
 impl Policy {
+    pub(crate) const NO_EVICTION: Self = Self { name: "noeviction", victims: Victims::None };
+
     pub(crate) fn evicts(self) -> bool {
         self.victims != Victims::None
     }
@@ -82,7 +84,7 @@ impl Policy {
 
 impl Default for Policy {
     fn default() -> Self {
-        NO_EVICTION
+        Self::NO_EVICTION
     }
 }
 
@@ -100,7 +102,6 @@ impl fmt::Display for Policy {
     }
 }
 
-const NO_EVICTION: Policy = Policy { name: "noeviction", victims: Victims::None };
 const POLICIES: [Policy; 8] = [
     Policy { name: "volatile-lru", victims: Victims::Volatile },
     Policy { name: "volatile-lfu", victims: Victims::Volatile },
@@ -109,7 +110,7 @@ const POLICIES: [Policy; 8] = [
     Policy { name: "allkeys-lru", victims: Victims::All },
     Policy { name: "allkeys-lfu", victims: Victims::All },
     Policy { name: "allkeys-random", victims: Victims::All },
-    NO_EVICTION,
+    Policy::NO_EVICTION,
 ];
 
 #[cfg(test)]

@@ -66,6 +66,12 @@ impl hash::Hasher for Spread {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyChange {
+    Stored,
+    Removed,
+}
+
 impl Journal {
     pub(super) fn new(digest: u64, taken_id: u64) -> Self {
         Self { digest, taken_id, ..Self::default() }
@@ -82,7 +88,7 @@ impl Journal {
         self.unencoded_bytes + self.element_bytes < WAITING_BYTES_MAX
     }
 
-    pub(super) fn key_changed(&mut self, db: u8, entry: &Entry, exists: bool) {
+    pub(super) fn key_changed(&mut self, db: u8, entry: &Entry, change: KeyChange) {
         let facts = [db.into(), entry.hash().into(), entry.version(), entry.bytes(), entry.deadline().unwrap_or(0)];
         self.chain(facts.map(u64::to_le_bytes).as_flattened());
         self.chain(entry.string().unwrap_or_default());
@@ -94,7 +100,7 @@ impl Journal {
             return;
         }
         let (place, earlier) = self.reserve_key_row(db, entry);
-        let value = exists.then(|| self.encode_record(entry, earlier));
+        let value = (change == KeyChange::Stored).then(|| self.encode_record(entry, earlier));
         self.key_rows.get_mut(place).expect("the row was reserved").1 = value;
     }
 
@@ -262,9 +268,10 @@ mod tests {
 
     #[test]
     fn keys_with_the_same_hash_keep_their_own_last_rows() {
+        use KeyChange::{Removed, Stored};
         let mut journal = Journal::default();
-        for (name, exists) in [(b"a", true), (b"b", true), (b"a", true), (b"a", false), (b"b", true)] {
-            journal.key_changed(0, &Entry::with_string(Key { name, hash: 7 }, b"value", None), exists);
+        for (name, change) in [(b"a", Stored), (b"b", Stored), (b"a", Stored), (b"a", Removed), (b"b", Stored)] {
+            journal.key_changed(0, &Entry::with_string(Key { name, hash: 7 }, b"value", None), change);
         }
         let last_rows: BTreeMap<_, _> = journal.key_rows.iter().map(|(key, row)| (key.last(), row.is_some())).collect();
         assert_eq!(last_rows, [(Some(&b'a'), false), (Some(&b'b'), true)].into());

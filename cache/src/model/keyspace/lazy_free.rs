@@ -68,6 +68,7 @@ const SLICE_STEPS: usize = 16_384;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::keyspace::ExportPhase;
     use crate::model::keyspace::{Access, View};
     use crate::model::value::Set;
 
@@ -112,7 +113,7 @@ mod tests {
         slices_after(|db| {
             db.keyspace.begin_export(7, db.keyspace.slots());
             db.clear();
-            assert!(db.keyspace.export(7, 0, false).is_some());
+            assert!(db.keyspace.export(7, 0, ExportPhase::Live).is_some());
         });
     }
 }

@@ -68,6 +68,7 @@ pub(crate) use saved::{Figures, RowLoader};
 pub(crate) use share::Intake;
 use share::Share;
 pub(crate) use speculation::Speculation;
+pub(crate) use transfer::ExportPhase;
 pub(crate) use view::{LiveHash, View};
 
 use crate::model::classes::{Classes, DATABASES, TABLES};

@@ -58,6 +58,15 @@ pub(crate) struct ExportPlan {
     pub(crate) bytes: u64,
 }
 
+/// Whether commands still use the keys that are being exported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExportPhase {
+    /// The keys can still change, and are then sent again.
+    Live,
+    /// No command uses the keys any more, so the stream can end.
+    Final,
+}
+
 impl Keyspace {
     /// Begins a stream of the keys in these slots, in place of any earlier one. Returns chunk 0.
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
@@ -88,10 +97,9 @@ impl Keyspace {
         })
     }
 
-    /// Returns the next chunk, or `None` if the stream has failed or was replaced. `is_ending` promises that no command
-    /// uses its keys any more.
-    pub(crate) fn export(&mut self, stream: u64, now_ms: u64, is_ending: bool) -> Option<Chunk> {
-        let plan = self.plan_export(now_ms, is_ending);
+    /// Returns the next chunk, or `None` if the stream has failed or was replaced.
+    pub(crate) fn export(&mut self, stream: u64, now_ms: u64, phase: ExportPhase) -> Option<Chunk> {
+        let plan = self.plan_export(now_ms, phase);
         let mut outflow = self.accounting.outflow.take_if(|outflow| outflow.stream == stream)?;
         if outflow.has_failed() {
             return None;
@@ -102,7 +110,7 @@ impl Keyspace {
             let mut bytes = Vec::new();
             for _ in 0..plan.keys {
                 let Some((db, key)) = outflow.queue.pop_first() else { break };
-                self.pack_next(&mut outflow, (db, key), now_ms, &mut bytes);
+                self.pack_next(&mut outflow, db, key, now_ms, &mut bytes);
             }
             outflow.unsent = bytes.into();
         }
@@ -115,7 +123,7 @@ impl Keyspace {
             bytes,
             is_partial: !outflow.unsent.is_empty(),
             has_caught_up: outflow.is_drained() || outflow.passes > PASSES_MAX,
-            is_last: is_ending && outflow.is_drained(),
+            is_last: phase == ExportPhase::Final && outflow.is_drained(),
         };
         // The last chunk ends the stream.
         self.accounting.outflow = (!chunk.is_last).then_some(outflow);
@@ -123,12 +131,12 @@ impl Keyspace {
     }
 
     /// Chooses the keys that the next chunk encodes. There are none while the rest of a large element waits to be sent.
-    pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> ExportPlan {
+    pub(crate) fn plan_export(&mut self, now_ms: u64, phase: ExportPhase) -> ExportPlan {
         let mut plan = ExportPlan::default();
         let Some(mut outflow) = self.accounting.outflow.take_if(|outflow| outflow.unsent.is_empty()) else {
             return plan;
         };
-        if is_ending && !outflow.is_ending {
+        if phase == ExportPhase::Final && !outflow.is_ending {
             outflow.is_ending = true;
             // A key that was copied may have expired since, and a client may have seen it as missing. If the target's
             // clock is a little behind, the key would come back there. So it is queued again, and goes as a deletion.
@@ -236,7 +244,7 @@ impl Keyspace {
     }
 
     /// Encodes a key that has left the queue, or its next piece. It is queued again if more pieces follow.
-    fn pack_next(&self, outflow: &mut Outflow, (db, key): (u8, Vec<u8>), now_ms: u64, out: &mut Vec<u8>) {
+    fn pack_next(&self, outflow: &mut Outflow, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
         let begun = outflow.large[db].remove(&key);
         let is_large = |entry: &&Entry| begun.is_some() || entry.expanded_bytes() > PIECE_BYTES;
@@ -359,13 +367,13 @@ mod tests {
     fn a_stream_that_falls_behind_fails_instead_of_growing() {
         let mut keyspace = Keyspace::new(1);
         keyspace.begin_export(7, SlotSet::all());
-        assert!(keyspace.export(7, 0, false).unwrap().has_caught_up);
+        assert!(keyspace.export(7, 0, ExportPhase::Live).unwrap().has_caught_up);
         keyspace.accounting.outflow.as_mut().unwrap().changed_max = 3;
         assert!(!keyspace.is_export_behind());
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
         assert!(keyspace.is_export_behind());
         assert_eq!(keyspace.accounting.outflow.as_ref().unwrap().changed.len(), 4);
-        assert_eq!(keyspace.export(7, 0, true), None);
+        assert_eq!(keyspace.export(7, 0, ExportPhase::Final), None);
     }
 
     #[test]
@@ -374,7 +382,7 @@ mod tests {
         source.view(0, 0, Access::Write).set(b"k", b"", None);
         target.loaded_at_ms = Some(0);
         target.import(&source.begin_export(7, SlotSet::all()));
-        target.import(&source.export(7, 0, true).unwrap());
+        target.import(&source.export(7, 0, ExportPhase::Final).unwrap());
         let db = target.view(0, 60_000, Access::Read);
         assert_eq!(db.idle_ms(db.peek(b"k").unwrap()), 0);
     }
@@ -384,9 +392,9 @@ mod tests {
         let (mut source, mut target) = (Keyspace::new(1), Keyspace::new(2));
         source.view(0, 0, Access::Write).set(b"k", b"", Some(10));
         target.import(&source.begin_export(7, SlotSet::all()));
-        for (now_ms, is_ending) in [(5, false), (11, true)] {
-            target.import(&source.export(7, now_ms, is_ending).unwrap());
-            assert_eq!(target.stored(0, b"k").is_none(), is_ending);
+        for (now_ms, phase) in [(5, ExportPhase::Live), (11, ExportPhase::Final)] {
+            target.import(&source.export(7, now_ms, phase).unwrap());
+            assert_eq!(target.stored(0, b"k").is_none(), phase == ExportPhase::Final);
         }
     }
 }

@@ -338,7 +338,11 @@ impl View<'_> {
 
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
         let is_exported = accounting.outflow.as_ref().is_some_and(|outflow| outflow.wants_rows(db, key.name));
-        let mut edit = Edit::new(collection, *hasher, accounting.journal.is_some() || is_exported);
+        let mut edit = if accounting.journal.is_some() || is_exported {
+            Edit::recorded(collection, *hasher)
+        } else {
+            Edit::unrecorded(collection, *hasher)
+        };
         edit.changes.old_rows = to_restore.map(|_| Vec::new());
         let result = change(&mut edit);
         let is_empty = edit.len() == 0;
@@ -393,8 +397,7 @@ impl View<'_> {
         }
         let deadline = old.deadline();
         self.keyspace.accounting.dispose(db, old);
-        let is_new = false;
-        self.notify_change(key, is_new);
+        self.notify_write(key);
         if value.collection().is_none_or(|kept| kept.len() == 0) {
             return self.notify(DELETED, key);
         }
@@ -440,8 +443,8 @@ impl View<'_> {
         }
         self.keyspace.replace(self.number, entry.used_at(self.now_ms));
         // The value that is replaced counts as deleted first.
-        let is_new = true;
-        self.notify_change(key.name, is_new);
+        self.notify(CREATED, key.name);
+        self.notify_write(key.name);
     }
 
     /// Deletes the key, and returns whether it existed.
@@ -531,6 +534,11 @@ impl View<'_> {
         if is_new {
             self.notify(CREATED, key);
         }
+        self.notify_write(key);
+    }
+
+    /// Reports a write as the running command's event.
+    fn notify_write(&mut self, key: &[u8]) {
         if let Some(event) = self.keyspace.notifications.current {
             self.notify(event, key);
         }

@@ -180,6 +180,9 @@ impl From<Span> for SlotSet {
 }
 
 impl SlotSet {
+    /// The [digest](Self::digest) of the set of all slots.
+    pub(crate) const DIGEST_OF_ALL: u64 = 0;
+
     pub(crate) fn all() -> Self {
         EVERYTHING.into()
     }

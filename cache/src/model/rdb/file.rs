@@ -106,9 +106,17 @@ impl<R: BufRead> FileReader<R> {
     }
 
     fn new(input: R, version: u16) -> Self {
-        let taken = Vec::new();
-        let key = None;
-        Self { input, version, taken, offset: 0, checksum: 0, inflation: 0, database: 0, key, stream_database: 0 }
+        Self {
+            input,
+            version,
+            taken: Vec::new(),
+            offset: 0,
+            checksum: 0,
+            inflation: 0,
+            database: 0,
+            key: None,
+            stream_database: 0,
+        }
     }
 
     fn error(&mut self, cause: io::Error) -> FileError {

@@ -104,15 +104,16 @@ pub(crate) struct Changes {
 }
 
 impl<'a, T> Edit<'a, T> {
-    pub(crate) fn new(value: &'a mut T, hasher: Hasher, record_rows: bool) -> Self {
-        let rows = record_rows.then(Vec::new);
-        Self { value, hasher, changes: Changes { any: false, wakes_readers: false, rows, old_rows: None } }
+    /// Edits a collection and records its changed rows.
+    pub(crate) fn recorded(value: &'a mut T, hasher: Hasher) -> Self {
+        let mut edit = Self::unrecorded(value, hasher);
+        edit.changes.rows = Some(Vec::new());
+        edit
     }
 
-    /// Edits a collection that is not in a keyspace yet, so that its changed rows need not be recorded.
+    /// Edits a collection whose changed rows are neither saved nor exported.
     pub(crate) fn unrecorded(value: &'a mut T, hasher: Hasher) -> Self {
-        let record_rows = false;
-        Self::new(value, hasher, record_rows)
+        Self { value, hasher, changes: Changes { any: false, wakes_readers: false, rows: None, old_rows: None } }
     }
 }
 

@@ -68,9 +68,8 @@ impl SortedSet {
         }
     }
 
-    /// Counts the leading members whose score is below `bound`, or also equal to it.
-    pub(crate) fn count_scores_below(&self, bound: f64, or_equal: bool) -> usize {
-        let is_below = |score: f64| score < bound || (or_equal && score == bound);
+    /// Counts the leading members whose score satisfies `is_below`.
+    pub(crate) fn partition_by_score(&self, is_below: impl Fn(f64) -> bool) -> usize {
         match &self.0 {
             Form::Packed(packed) => packed.iter::<Scored>().take_while(|member| is_below(member.score)).count(),
             Form::Large(large) => large.ranking.partition_point(|member| is_below(member.score)),

@@ -43,6 +43,12 @@ pub(crate) struct Signature {
     pub(crate) flags: u32,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CatalogSize {
+    pub(crate) libraries: usize,
+    pub(crate) functions: usize,
+}
+
 impl Catalog {
     pub(crate) fn find(&self, name: &[u8]) -> Option<(&Library, &Signature)> {
         self.functions().find(|(_, function)| function.name.as_bytes().eq_ignore_ascii_case(name))
@@ -70,9 +76,9 @@ impl Catalog {
         if names.len() > FUNCTIONS_MAX || self.encoded_len() > BYTES_MAX { Err(FULL) } else { Ok(()) }
     }
 
-    /// The number of libraries and of functions.
-    pub(crate) fn size(&self) -> (usize, usize) {
-        (self.libraries.len(), self.libraries.iter().map(|library| library.functions.len()).sum())
+    pub(crate) fn size(&self) -> CatalogSize {
+        let functions = self.libraries.iter().map(|library| library.functions.len()).sum();
+        CatalogSize { libraries: self.libraries.len(), functions }
     }
 
     /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::catalog::CatalogSize;
 use crate::Error;
 
 #[derive(Debug, Default)]
@@ -23,14 +24,23 @@ pub(crate) struct Control {
 pub(crate) struct Running {
     /// Which request the script belongs to, as its position among those that the thread was given to run together.
     pub(crate) job: usize,
-    /// For a function, the reply to `FUNCTION STATS` in parts: its name, its command, and the size of the catalog.
-    pub(crate) function: Option<(String, Vec<u8>, (usize, usize))>,
+    /// `None` for a script that is not a function.
+    pub(crate) function: Option<RunningFunction>,
     /// Whether the script has made a change that cannot be undone.
     pub(crate) has_written: bool,
     /// Why the script must stop.
     pub(crate) stop: Option<Error>,
     /// The text of `stop`, if it comes from [`Control::fail`]. The interpreter raises it in place of "Script killed".
     pub(crate) failure: Option<&'static str>,
+}
+
+/// What `FUNCTION STATS` reports while a function runs.
+#[derive(Clone, Debug)]
+pub(crate) struct RunningFunction {
+    pub(crate) name: String,
+    /// The request that called it, in RESP.
+    pub(crate) command: Vec<u8>,
+    pub(crate) catalog_size: CatalogSize,
 }
 
 impl Control {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use triune_transport::Nanos;
 
 use self::catalog::{Catalog, Library, Signature};
-pub(crate) use self::control::{Control, Running};
+pub(crate) use self::control::{Control, Running, RunningFunction};
 use self::header::ScriptFlags;
 pub(crate) use self::lua::sha1;
 use self::lua::{Compiled, Interpreter};

@@ -86,6 +86,11 @@ impl Batch {
         Classes::from_field(self.memory_databases)
     }
 
+    /// The bytes of commands and watched keys.
+    pub(crate) fn request_bytes(&self) -> usize {
+        self.commands.len() + self.watches.iter().map(|watch| watch.key.len()).sum::<usize>()
+    }
+
     /// The database that a number in this batch stands for. Only scripts can reach the two hidden databases, which have
     /// the functions and the outcome of each connection's last script.
     pub(crate) fn database(&self, number: i64) -> Option<u8> {

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::steps::STATE;
-use super::{Batch, BatchExecution, Budget, Durable, Loader, LockedKeys, Replies, Stamp};
+use super::{Batch, BatchExecution, Budget, Durable, Loader, LockedKeys, Replies, ReplyPolicy, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
 use crate::model::keyspace::{Figures, Watch, key_row};
@@ -71,8 +71,7 @@ impl Checkpoint {
         // The temporary replica has only some keys, so it takes the totals of the real one.
         replica.keyspace.adopt_figures(&self.figures);
         let now_ms = replica.clock_ms();
-        let replies_wanted = true;
-        let mut execution = BatchExecution::new(batch, Stamp { now_ms, seed }, replies_wanted);
+        let mut execution = BatchExecution::new(batch, Stamp { now_ms, seed }, ReplyPolicy::Collect);
         execution.begin(&mut replica.keyspace, &self.locked_keys, now_ms);
         execution.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
         Ok(execution.into_replies())

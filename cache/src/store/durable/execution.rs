@@ -66,6 +66,22 @@ pub struct BatchExecution {
     sections: Option<Box<Sections>>,
 }
 
+/// Whether a replica computes the replies of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplyPolicy {
+    /// A client waits at this member.
+    Collect,
+    /// Nobody waits here, so reads are skipped and the replies are empty.
+    Discard,
+}
+
+impl ReplyPolicy {
+    /// Collects the replies only if a client waits for them.
+    pub const fn collect_if(client_waits: bool) -> Self {
+        if client_waits { Self::Collect } else { Self::Discard }
+    }
+}
+
 /// What commands may still [spend](crate::model::keyspace::View::spend) on work that no estimate foresees.
 ///
 /// Reads count separately, because only one replica runs them and the writes must do the same on all.
@@ -107,8 +123,8 @@ impl SpareWork {
 }
 
 impl BatchExecution {
-    /// Prepares to run a batch. Without `replies_wanted`, reads are skipped and the replies are empty.
-    pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
+    /// Prepares to run a batch.
+    pub fn new(batch: Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
         let seed = batch.read_set.as_ref().map_or(stamp.seed, |read_set| read_set.seed);
         let selected = batch.database(batch.db.into());
         let seeds = command_seeds(seed);
@@ -117,7 +133,7 @@ impl BatchExecution {
             batch,
             stamp,
             has_begun: false,
-            replies_wanted,
+            replies_wanted: reply_policy == ReplyPolicy::Collect,
             makes_splices: false,
             replies,
             write_reply_bytes: 0,
@@ -132,8 +148,8 @@ impl BatchExecution {
     }
 
     /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
-    pub(crate) fn checked(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
-        Self { kind: Kind::Checked, ..Self::new(batch, stamp, replies_wanted) }
+    pub(crate) fn checked(batch: Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
+        Self { kind: Kind::Checked, ..Self::new(batch, stamp, reply_policy) }
     }
 
     /// Leaves a read that takes more than `budget` to the caller: see [`Self::finish`].

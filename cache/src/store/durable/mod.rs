@@ -37,7 +37,7 @@ pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
-pub use execution::BatchExecution;
+pub use execution::{BatchExecution, ReplyPolicy};
 pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow, command_seeds};
 use loan::Lent;
 pub use loan::Loan;
@@ -108,9 +108,9 @@ impl Durable {
         self.keyspace = Self::default().keyspace;
     }
 
-    /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
-    pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
-        let mut execution = BatchExecution::new(batch.clone(), stamp, replies_wanted);
+    /// Applies a logged batch.
+    pub fn apply(&mut self, batch: &Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Replies {
+        let mut execution = BatchExecution::new(batch.clone(), stamp, reply_policy);
         self.resume(&mut execution, &mut { Budget::UNLIMITED });
         execution.into_replies()
     }
@@ -160,8 +160,8 @@ impl Durable {
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         // While the commands run, the keyspace records here the deadline of keys that they treat as expired.
         self.keyspace.hidden_deadline.set(None);
-        let replies_wanted = true;
-        let mut execution = BatchExecution::new(batch.clone(), stamp, replies_wanted).on_this_replica(&self.keyspace);
+        let mut execution =
+            BatchExecution::new(batch.clone(), stamp, ReplyPolicy::Collect).on_this_replica(&self.keyspace);
         let is_complete = execution.proceed(&mut self.keyspace, budget);
         // The budget has run out. A pipeline may return the replies so far, and its sender then sends the rest again.
         if !is_complete && !execution.may_end_early() {

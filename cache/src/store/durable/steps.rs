@@ -20,10 +20,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::cost::removal_cost;
-use super::{Durable, Stamp};
+use super::{Durable, ReplyPolicy, Stamp};
 use crate::model::classes::Classes;
 use crate::model::error::FormatError;
-use crate::model::keyspace::Intake;
+use crate::model::keyspace::{ExportPhase, Intake};
 use crate::model::partition::{
     Export, Import, Layout, OwnerRegistration, Ownership, Phase, Reclassify, Step, StepResult,
 };
@@ -69,8 +69,8 @@ impl Durable {
         }
     }
 
-    /// Applies a logged step. `result_wanted` is true at the member that proposed it.
-    pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
+    /// Applies a logged step.
+    pub fn step(&mut self, step: Step, stamp: Stamp, reply_policy: ReplyPolicy) -> StepResult {
         self.advance(stamp);
         // A slot cannot leave while a transaction across groups has one of its keys locked.
         if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
@@ -85,7 +85,7 @@ impl Durable {
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
             Step::Assign(_) | Step::Advance(_) => return StepResult::Refused,
             Step::Rebalance(groups) => *goal = goal.balanced(groups),
-            Step::Export(export) if result_wanted => return self.export(&export),
+            Step::Export(export) if reply_policy == ReplyPolicy::Collect => return self.export(&export),
             // Another member reads the chunks now, so a stream that this one has begun is obsolete.
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
@@ -101,10 +101,7 @@ impl Durable {
     /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
     pub(crate) fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
         match step {
-            Step::Export(_) => {
-                let is_ending = false;
-                16 * self.keyspace.plan_export(stamp.now_ms, is_ending).bytes
-            }
+            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, ExportPhase::Live).bytes,
             // A part of a large element is only kept. The chunk that completes it pays for decoding all parts.
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
@@ -173,8 +170,9 @@ impl Durable {
             // Only the first export of a stream names the slots.
             Some(span) => Some(self.keyspace.begin_export(stream, span.into())),
             None => {
-                let is_ending = self.ownership.layout.is_at(move_number, Phase::Released);
-                self.keyspace.export(stream, self.clock_ms(), is_ending)
+                let is_released = self.ownership.layout.is_at(move_number, Phase::Released);
+                let phase = if is_released { ExportPhase::Final } else { ExportPhase::Live };
+                self.keyspace.export(stream, self.clock_ms(), phase)
             }
         };
         chunk.map_or(StepResult::Refused, StepResult::Chunk)

@@ -18,7 +18,7 @@ use super::long_read::Reading;
 use super::{CacheReply, CacheStore, Input, TABLE};
 use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
-use crate::store::durable::{BatchExecution, Durable, Stamp};
+use crate::store::durable::{BatchExecution, Durable, ReplyPolicy, Stamp};
 use crate::store::txn::Commit;
 use crate::{Budget, Eviction, Loan, Replies};
 
@@ -31,7 +31,7 @@ pub(super) enum Work {
     Txn(Box<Commit>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
-    Step { step: Step, stamp: Stamp, result_wanted: bool },
+    Step { step: Step, stamp: Stamp, reply_policy: ReplyPolicy },
 }
 
 /// Work for another thread.
@@ -121,8 +121,8 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
     Some(match work.take()? {
         Work::Batch(execution) => Applied::Batch(execution),
         Work::Txn(commit) => Applied::Txn(commit),
-        Work::Step { step, stamp, result_wanted } => {
-            Applied::Other(CacheReply::Step(durable.step(step, stamp, result_wanted)))
+        Work::Step { step, stamp, reply_policy } => {
+            Applied::Other(CacheReply::Step(durable.step(step, stamp, reply_policy)))
         }
         Work::Expire(keys_max, stamp) => {
             durable.expire(stamp, keys_max);

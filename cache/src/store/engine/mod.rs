@@ -60,7 +60,7 @@ use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
-use crate::store::durable::{BatchExecution, Durable, Loader, Stamp};
+use crate::store::durable::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
 use background::Background;
@@ -282,6 +282,7 @@ impl Engine for CacheStore {
             self.lock_queue.close(cx.now);
         }
 
+        let reply_policy = ReplyPolicy::collect_if(origin.ticket.is_some());
         self.work = Some(match op {
             Op::Finish(finish) => return Ok(self.finish_prepared(cx, origin, finish)),
             // Phase 1 of two-phase commit only votes and locks the keys. `Op::Finish` runs the branch later.
@@ -296,14 +297,13 @@ impl Engine for CacheStore {
                     self.has_turned_away = true;
                     self.wake_turned_away(cx);
                 }
-                let execution =
-                    BatchExecution::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget);
+                let execution = BatchExecution::new(batch, stamp, reply_policy).with_read_budget(self.turn_budget);
                 Work::Batch(Box::new(execution))
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
-            Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, origin.ticket.is_some()))),
+            Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))),
             // This `Step` changes slots or owners. It is unrelated to the member's `Step::Done` and `Step::Paused`.
-            Op::Step(step) => Work::Step { step, stamp, result_wanted: origin.ticket.is_some() },
+            Op::Step(step) => Work::Step { step, stamp, reply_policy },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
         Ok(self.advance(cx))

@@ -50,8 +50,12 @@ pub struct Finish {
 }
 
 impl Finish {
-    pub(super) fn new(id: u64, outcome: Option<Branch>, is_from_coordinator: bool) -> Self {
-        Self { id, succeeded: outcome.map(|branch| branch == Branch::Success), is_from_coordinator }
+    pub(super) fn by_coordinator(id: u64, outcome: Option<Branch>) -> Self {
+        Self { is_from_coordinator: true, ..Self::by_recovery(id, outcome) }
+    }
+
+    pub(super) fn by_recovery(id: u64, outcome: Option<Branch>) -> Self {
+        Self { id, succeeded: outcome.map(|branch| branch == Branch::Success), is_from_coordinator: false }
     }
 }
 

@@ -182,8 +182,7 @@ impl Shares for SlotShares {
     }
 
     fn finish(&self, id: u64, outcome: Option<Branch>) -> store::Op {
-        let is_from_coordinator = true;
-        Op::Finish(Finish::new(id, outcome, is_from_coordinator)).into()
+        Op::Finish(Finish::by_coordinator(id, outcome)).into()
     }
 
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply> {

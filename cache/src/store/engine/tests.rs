@@ -97,7 +97,7 @@ impl Replica {
     }
 
     fn commit(&mut self, is_from_coordinator: bool) -> Option<Bytes> {
-        let finish = Op::Finish(Finish::new(1, Some(Branch::Success), is_from_coordinator));
+        let finish = Op::Finish(Finish { id: 1, succeeded: Some(true), is_from_coordinator });
         if let Ok(CacheReply::Txn(mut results)) = self.apply(finish) { Some(results.remove(0).reply) } else { None }
     }
 }
@@ -146,9 +146,13 @@ fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
     replica.commit(true).unwrap();
     let value = "v".repeat(200);
     for n in 0..5_000 {
-        replica.0.durable.apply(&batch(format!("SET {n} {value}\n")), Stamp { now_ms: 50, seed: 1 }, false);
+        replica.0.durable.apply(
+            &batch(format!("SET {n} {value}\n")),
+            Stamp { now_ms: 50, seed: 1 },
+            ReplyPolicy::Discard,
+        );
     }
-    replica.0.durable.apply(&batch("FLUSHDB\n".into()), Stamp { now_ms: 50, seed: 1 }, false);
+    replica.0.durable.apply(&batch("FLUSHDB\n".into()), Stamp { now_ms: 50, seed: 1 }, ReplyPolicy::Discard);
     let garbage = replica.0.durable.take_garbage().unwrap();
     replica.0.background.on_freed(&mut cx, garbage.free());
     assert!(replica.0.is_removing_rows());
@@ -186,7 +190,7 @@ fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_ou
 fn a_new_leader_learns_the_time_with_one_sweep_and_then_waits_for_the_deadline() {
     let (mut durable, mut sweeper, at) = (Durable::default(), Sweeper::default(), Nanos::from_millis);
     assert_eq!(sweeper.next_tick(&durable), None);
-    durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, false);
+    durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, ReplyPolicy::Discard);
 
     let op = sweeper.tick(at(50), &durable).unwrap();
     assert_eq!(sweeper.next_tick(&durable), Some(at(1_050)), "a lost proposal is repeated");

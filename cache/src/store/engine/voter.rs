@@ -21,7 +21,7 @@ use super::prepared::{Prepared, Uncollected};
 use super::{CacheReply, CacheStore, Event, Op, refusal};
 use crate::Class;
 use crate::model::partition::{self, GROUPS_MAX};
-use crate::store::durable::Stamp;
+use crate::store::durable::{ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Txn, TxnError};
 
 impl Voter for CacheStore {
@@ -36,9 +36,7 @@ impl Voter for CacheStore {
     }
 
     fn finish(id: u64, outcome: Option<Branch>) -> Op {
-        // Recovery calls this.
-        let is_from_coordinator = false;
-        Op::Finish(Finish::new(id, outcome, is_from_coordinator))
+        Op::Finish(Finish::by_recovery(id, outcome))
     }
 }
 
@@ -55,8 +53,7 @@ impl CacheStore {
         };
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
-        let is_success_branch = false;
-        match self.durable.check(txn, is_success_branch, now_ms) {
+        match self.durable.check(txn, Branch::Failure.is_success(), now_ms) {
             // The owner does not evaluate a transaction that meets a key lock and is not allowed to wait.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
@@ -115,8 +112,8 @@ impl CacheStore {
         self.tracker = txn.tracker;
         // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
-        let replies_wanted = is_own || origin.ticket.is_some();
-        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, replies_wanted))));
+        let reply_policy = ReplyPolicy::collect_if(is_own || origin.ticket.is_some());
+        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))));
         self.advance(cx)
     }
 

@@ -11,12 +11,12 @@
 
 use bytes::Bytes;
 
-use super::preview::Part;
+use super::preview::{Memory, Part};
 use super::{StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
 use crate::model::publication::Publication;
-use crate::store::durable::{BatchExecution, Budget, Durable, KEY, Replies, Stamp, removal_cost};
+use crate::store::durable::{BatchExecution, Budget, Durable, KEY, Replies, ReplyPolicy, Stamp, removal_cost};
 
 /// A checked branch on its way through [`Durable::resume_commit`].
 #[derive(Debug)]
@@ -43,17 +43,24 @@ struct Commands {
 impl Commit {
     /// Prepares to run a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
-    /// Without `replies_wanted`, durable commands that only read are skipped, and no step has a result.
-    pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, replies_wanted: bool) -> Self {
+    /// With [`ReplyPolicy::Discard`], durable commands that only read are skipped, and no step has a result.
+    pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
         let batch = match txn.script_outcome(succeeded) {
             Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
             None => txn.batch(succeeded),
         };
         let commands = batch.map(|(batch, positions)| Commands {
-            execution: BatchExecution::checked(batch, stamp, replies_wanted),
+            execution: BatchExecution::checked(batch, stamp, reply_policy),
             positions,
         });
-        Self { txn, succeeded, stamp, replies_wanted, commands, results: Vec::new() }
+        Self {
+            txn,
+            succeeded,
+            stamp,
+            replies_wanted: reply_policy == ReplyPolicy::Collect,
+            commands,
+            results: Vec::new(),
+        }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
@@ -104,9 +111,9 @@ impl Durable {
     /// Evaluates the compares and the watches of both classes.
     pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
         // A watch counts only if this group gave its version. `None` says that no leader's term is involved.
-        let place = (self.ownership().layout.home().0, None);
+        let group = self.ownership().layout.home().0;
         txn.memory.as_ref().is_none_or(|memory| memory.succeeded)
-            && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), place)
+            && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), group, None)
     }
 
     /// Finds out whether a branch can run, without running it.
@@ -154,7 +161,8 @@ impl Durable {
             }
         } else if is_full || txn.steps(succeeded, Class::Durable).any(|(_, step)| step.reads) {
             // Only the memory limit and a read can make such steps fail.
-            Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, is_full)?;
+            let memory = if is_full { Memory::Full } else { Memory::Available };
+            Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, memory)?;
         }
 
         // The leader must have logged one result for each step of the memory class.
@@ -168,8 +176,7 @@ impl Durable {
     /// Exactly when [`Self::check`] fails.
     pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
         self.check(txn, succeeded, stamp.now_ms)?;
-        let replies_wanted = true;
-        let mut commit = Commit::new(txn.clone(), succeeded, stamp, replies_wanted);
+        let mut commit = Commit::new(txn.clone(), succeeded, stamp, ReplyPolicy::Collect);
         self.resume_commit(&mut commit, &mut { Budget::UNLIMITED });
         Ok(commit.finish())
     }
@@ -200,8 +207,8 @@ impl Durable {
         let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
         if *replies_wanted {
             // `check` has applied the memory limit, and the branch can no longer be refused.
-            let is_full = false;
-            *results = part.preview(self.keyspace(), *succeeded, is_full).expect("the branch was checked").results;
+            *results =
+                part.preview(self.keyspace(), *succeeded, Memory::Available).expect("the branch was checked").results;
         }
         part.write(self.advance(*stamp), *succeeded, &[]);
         true

@@ -29,7 +29,7 @@ use triune_transport::GroupId;
 pub use self::commit::Commit;
 pub(crate) use self::optimistic::Optimistic;
 pub use self::optimistic::{Copies, Writeback};
-use self::preview::Part;
+use self::preview::{Memory, Part};
 pub use self::scripts::Scripts;
 pub(crate) use self::scripts::SpeculativeResult;
 use crate::model::acl::{Denial, Rules};
@@ -499,8 +499,9 @@ impl Keyspace {
     pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
         let part = Part { txn, class: Class::Memory, now_ms };
         let refused = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
-        let preview = |succeeded| part.preview(self, succeeded, self.is_full()).unwrap_or_else(refused);
-        let succeeded = part.compares_hold(self, (group.0, Some(epoch)));
+        let memory = if self.is_full() { Memory::Full } else { Memory::Available };
+        let preview = |succeeded| part.preview(self, succeeded, memory).unwrap_or_else(refused);
+        let succeeded = part.compares_hold(self, group.0, Some(epoch));
         Evaluation { succeeded, success: preview(true), failure: preview(false) }
     }
 

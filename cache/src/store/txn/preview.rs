@@ -49,12 +49,20 @@ struct Found<'a> {
     deadline: Option<u64>,
 }
 
+/// Whether the keyspace is within its memory limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Memory {
+    Available,
+    /// A step that adds data is an error.
+    Full,
+}
+
 impl Part<'_> {
     /// Whether the compares and watches of this class hold.
     ///
-    /// `place` is the keyspace's group and, in the memory class, the term of its owner. A watch from another place
+    /// `epoch` is the owner's term, which only the memory class has. A watch from another group or term
     /// fails, because its version means nothing here.
-    pub(super) fn compares_hold(&self, keyspace: &Keyspace, place: (u32, Option<u64>)) -> bool {
+    pub(super) fn compares_hold(&self, keyspace: &Keyspace, group: u32, epoch: Option<u64>) -> bool {
         let Self { txn, class, now_ms } = *self;
         // `in_class` returns the same database number, or `None` for the other class, which is not checked here.
         let holds = |compare: &Compare| {
@@ -62,20 +70,22 @@ impl Part<'_> {
         };
         let is_unchanged = |watch: &Watched| {
             txn.in_class(watch.db, class).is_none_or(|db| {
-                (watch.group, watch.epoch) == place && keyspace.version(db, &watch.key, now_ms) == watch.version
+                watch.group == group
+                    && watch.epoch == epoch
+                    && keyspace.version(db, &watch.key, now_ms) == watch.version
             })
         };
         txn.compares.iter().all(holds) && txn.watches.iter().all(is_unchanged)
     }
 
-    /// Returns what the steps of a branch would return. With `is_full`, a step that adds data is an error.
-    pub(super) fn preview(&self, keyspace: &Keyspace, succeeded: bool, is_full: bool) -> Result<Preview, TxnError> {
+    /// Returns what the steps of a branch would return.
+    pub(super) fn preview(&self, keyspace: &Keyspace, succeeded: bool, memory: Memory) -> Result<Preview, TxnError> {
         let bytes_left = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
         let mut overlay = Overlay { keyspace, now_ms: self.now_ms, written: BTreeMap::new(), bytes_left, sets: vec![] };
         let protocol = if self.txn.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut results = Vec::new();
         for (db, step) in self.txn.steps(succeeded, self.class) {
-            if is_full && step.adds_data() {
+            if memory == Memory::Full && step.adds_data() {
                 return Err(TxnError::OutOfMemory);
             }
             let result = if step.is_command() { overlay.command(db, step, protocol) } else { overlay.step(db, step) };
@@ -149,7 +159,7 @@ impl<'a> Overlay<'a> {
                 value.map(|value| out.optional(value))
             }
             ("set", [_, key, value, options @ ..]) => {
-                let outcome = allowed.and_then(|()| self.set((db, key), value, options, &mut out));
+                let outcome = allowed.and_then(|()| self.set(db, key, value, options, &mut out));
                 self.count_read(out.buffer.len())?;
                 self.sets.push(outcome.clone().unwrap_or_default());
                 outcome.map(drop)
@@ -173,7 +183,8 @@ impl<'a> Overlay<'a> {
     /// Plays a `SET`. It must decide and reply like [`strings::set`](crate::model::families::strings::set).
     fn set(
         &mut self,
-        (db, key): (u8, &'a [u8]),
+        db: u8,
+        key: &'a [u8],
         value: &'a [u8],
         options: &[&[u8]],
         out: &mut Writer<'_>,

@@ -12,7 +12,7 @@ use std::thread;
 use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Reading, Round, ScriptHost, Server, ServerCommand, Settings,
 };
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, encode_request};
 use triune_transport::{GroupId, Nanos};
 
@@ -143,7 +143,7 @@ impl Log {
         DurableResult::Replies(replies.unwrap_or_else(|| {
             let stamp = Stamp { now_ms, seed: self.entries.len() as u64 + 1 };
             self.entries.push((batch.clone(), stamp));
-            self.replica.apply(&batch, stamp, true)
+            self.replica.apply(&batch, stamp, ReplyPolicy::Collect)
         }))
     }
 

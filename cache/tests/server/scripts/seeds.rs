@@ -6,8 +6,8 @@ mod grammar;
 
 use std::collections::BTreeMap;
 
-use triune_cache::testing::Durable;
 use triune_cache::testing::server::{DurableResult, Effect, Input};
+use triune_cache::testing::{Durable, ReplyPolicy};
 use triune_sim::Rng;
 
 use self::grammar::Grammar;
@@ -99,7 +99,7 @@ fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {
             assert!(is_right, "seed {seed}: {token} got {reply} and is at {positions:?}");
         }
         let mut follower = Durable::default();
-        world.log.entries.iter().for_each(|(batch, stamp)| drop(follower.apply(batch, *stamp, false)));
+        world.log.entries.iter().for_each(|(batch, stamp)| drop(follower.apply(batch, *stamp, ReplyPolicy::Discard)));
         assert_eq!(follower.digest(), world.log.replica.digest(), "seed {seed}");
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
-use triune_cache::testing::Commit;
+use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::txn::{Prepare, Scripts, Step, Txn, TxnError, TxnId};
 
 use super::*;
@@ -61,7 +61,10 @@ impl World {
         let stamp = Stamp { now_ms: self.cluster.now.as_millis(), seed: 7 };
         let results = self.log.replica.commit(txn, true, stamp)?;
         for member in 0..3 {
-            self.cluster.step(member, Input::Published(Commit::new(txn.clone(), true, stamp, false).publications()));
+            self.cluster.step(
+                member,
+                Input::Published(Commit::new(txn.clone(), true, stamp, ReplyPolicy::Discard).publications()),
+            );
         }
         let replies = Vec::from_iter(results.into_iter().flat_map(|result| result.reply));
         Ok(String::from_utf8_lossy(&replies).replace("\r\n", " ").trim_end().to_owned())

@@ -9,7 +9,7 @@ use triune_cache::testing::server::{
     self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Reading,
     Round, ScriptHost, Server, ServerCommand, Settings,
 };
-use triune_cache::testing::{Durable, Loader, Stamp};
+use triune_cache::testing::{Durable, Loader, ReplyPolicy, Stamp};
 use triune_cache::txn::{Txn, TxnId};
 use triune_cache::{Classes, End, Mode, Replies};
 use triune_sim::Rng;
@@ -507,11 +507,13 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
     let moved = DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() });
     match request {
         DurableRequest::Write(batch) | DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-            DurableResult::Replies(durable.apply(batch, stamp, is_own))
+            DurableResult::Replies(durable.apply(batch, stamp, ReplyPolicy::collect_if(is_own)))
         }
         DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),
         DurableRequest::Stats => DurableResult::Stats(Box::new(durable.keyspace().stats())),
-        DurableRequest::Step(step) => DurableResult::Step(durable.step(step.clone(), stamp, is_own)),
+        DurableRequest::Step(step) => {
+            DurableResult::Step(durable.step(step.clone(), stamp, ReplyPolicy::collect_if(is_own)))
+        }
         DurableRequest::Borrow(_) | DurableRequest::Catalog { .. } => {
             unreachable!("only a round asks for this")
         }

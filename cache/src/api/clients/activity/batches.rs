@@ -34,6 +34,23 @@ pub enum ChangeKind {
     Deletion,
 }
 
+/// A command for the audit log.
+#[derive(Clone, Copy)]
+pub(super) struct Change<'a> {
+    pub(super) kind: ChangeKind,
+    pub(super) command: &'static Command,
+    /// What the command changes.
+    pub(super) target: &'a str,
+    pub(super) outcome: ChangeOutcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChangeOutcome {
+    Succeeded,
+    Failed,
+    Unanswered,
+}
+
 /// Where the key of a [`ServedBatch`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
@@ -171,16 +188,11 @@ impl Batches {
         }
     }
 
-    /// Reports a change for the audit log. `has_failed` is `None` if it has no reply.
-    pub(super) fn change(
-        &mut self,
-        conn: &Connection,
-        now: Nanos,
-        (kind, command, target): (ChangeKind, &'static Command, &str),
-        has_failed: Option<bool>,
-    ) {
-        let errors = u64::from(has_failed == Some(true));
-        let is_answered = has_failed.is_some();
+    /// Reports a change for the audit log.
+    pub(super) fn change(&mut self, conn: &Connection, now: Nanos, change: Change<'_>) {
+        let Change { kind, command, target, outcome } = change;
+        let errors = u64::from(outcome == ChangeOutcome::Failed);
+        let is_answered = outcome != ChangeOutcome::Unanswered;
         let command = ServedBatch { command: command.name, errors, is_answered, ..ServedBatch::of(conn, now, now) };
         if let Some(sink) = &mut self.sink {
             sink.changed(&command, kind, target);

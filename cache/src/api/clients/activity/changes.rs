@@ -1,7 +1,7 @@
 //! Finds the commands that belong into the embedder's audit log: those that administer the server, and those that empty
 //! a database.
 
-use super::batches::ChangeKind;
+use super::batches::{Change, ChangeKind, ChangeOutcome};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::parameters::Parameter;
@@ -19,9 +19,13 @@ impl Clients {
             "config|set" => args.chunks(2).skip(1).map(|pair| join(pair.iter())).collect(),
             _ => vec![target],
         };
+        let outcome = if error.is_some() { ChangeOutcome::Failed } else { ChangeOutcome::Succeeded };
         for target in targets {
-            let has_failed = Some(error.is_some());
-            self.activity.batches.change(conn, self.router.time.now, (kind, command, &target), has_failed);
+            self.activity.batches.change(
+                conn,
+                self.router.time.now,
+                Change { kind, command, target: &target, outcome },
+            );
         }
     }
 
@@ -30,8 +34,9 @@ impl Clients {
         if tally.has_run
             && let Some((kind, _)) = change_of(command, &[], conn.db)
         {
-            let has_failed = Some(!tally.code.is_empty());
-            self.activity.batches.change(conn, self.router.time.now, (kind, command, "in a script"), has_failed);
+            let outcome = if tally.code.is_empty() { ChangeOutcome::Succeeded } else { ChangeOutcome::Failed };
+            let change = Change { kind, command, target: "in a script", outcome };
+            self.activity.batches.change(conn, self.router.time.now, change);
         }
     }
 
@@ -46,7 +51,8 @@ impl Clients {
             let change = change_of(command, args, conn.db);
             if let Some((kind, target)) = change.filter(|_| conn.may_run(command, args)) {
                 for target in without_secrets(command, args, target) {
-                    self.activity.batches.change(conn, now, (kind, command, &target), None);
+                    let change = Change { kind, command, target: &target, outcome: ChangeOutcome::Unanswered };
+                    self.activity.batches.change(conn, now, change);
                 }
             }
         };

@@ -92,7 +92,7 @@ impl Clients {
         }
         self.activity.note_if_slow(&self.router, conn, answered);
         self.activity.note_if_spike(&self.router, command, duration);
-        self.show_to_monitors((conn.db, &conn.client.remote), command, args);
+        self.show_to_monitors(conn.db, &conn.client.remote, command, args);
     }
 
     /// Records a command whose reply begins at `start` in the output.

@@ -19,13 +19,12 @@ impl Clients {
         Ok(())
     }
 
-    /// Sends a command to all monitors. `origin` is the database, and the client's address or `lua`.
-    pub(crate) fn show_to_monitors(&mut self, origin: (u8, &str), command: &Command, args: &[&[u8]]) {
+    /// Sends a command to all monitors. `client` is the client's address or `lua`.
+    pub(crate) fn show_to_monitors(&mut self, db: u8, client: &str, command: &Command, args: &[&[u8]]) {
         if self.activity.monitors.is_empty() || command.flags.contains(Flags::ADMIN) {
             return;
         }
 
-        let (db, client) = origin;
         let ms = self.router.time.day_ms();
         let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
         for arg in redacted(command, args) {

@@ -92,8 +92,7 @@ fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> 
     Command::lookup(args).or(Err(format!("ERR Command '{}' not found", printable(first))))?;
     let command = Command::resolve(args)?;
     // The check assumes a client that has shown its password.
-    let proven = true;
-    let action: [&[u8]; 3] = match Login::new(users, user, proven).check(command, args) {
+    let action: [&[u8]; 3] = match Login::new(users, user).check(command, args) {
         Ok(()) => {
             out.ok();
             return Ok(());

@@ -37,7 +37,7 @@ impl Clients {
             _ => {}
         }
 
-        let replies = self.ask_groups(conn, &groups, (conn.db, args), command.is_write())?;
+        let replies = self.ask_groups(conn, &groups, conn.db, args)?;
         let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
         let total = parts().filter_map(|(number, _)| number).sum::<u64>() as usize;
         let mut out = conn.reply();
@@ -60,9 +60,8 @@ impl Clients {
 
     /// `FLUSHALL` in both classes. The durable class goes first, because only it can refuse.
     pub(crate) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-        let writes = true;
         for class in [Class::Durable, Class::Memory] {
-            self.ask_groups(conn, &self.router.layout.map.groups(), (conn.any_database(class), args), writes)?;
+            self.ask_groups(conn, &self.router.layout.map.groups(), conn.any_database(class), args)?;
         }
         conn.reply().ok();
         Ok(())
@@ -82,8 +81,7 @@ impl Clients {
 
         let inner = current.map_or(0, |_| cursor as u32).to_string();
         let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
-        let writes = false;
-        for reply in self.ask_groups(conn, &[*group], (conn.db, &args), writes)? {
+        for reply in self.ask_groups(conn, &[*group], conn.db, &args)? {
             // The reply's third line is the group's cursor, and the rest is the array of keys.
             let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
             let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
@@ -102,8 +100,7 @@ impl Clients {
     /// works with a `LIMIT` too: a slot that is among the first of all slots is among the first of its own group.
     fn slot_stats(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
         let query = SlotQuery::parse(args)?;
-        let writes = false;
-        let replies = self.ask_groups(conn, groups, (conn.db, args), writes)?;
+        let replies = self.ask_groups(conn, groups, conn.db, args)?;
         let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
         let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
         let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));
@@ -116,9 +113,10 @@ impl Clients {
         &mut self,
         conn: &mut Connection,
         groups: &[GroupId],
-        (db, args): (u8, &[&[u8]]),
-        writes: bool,
+        db: u8,
+        args: &[&[u8]],
     ) -> Result<Vec<Reply>, Stop> {
+        let writes = Command::resolve(args)?.is_write();
         let mut commands = Vec::new();
         encode_request(args, &mut commands);
         let batch = Batch { db: db.into(), ..conn.batch(commands) };

@@ -46,10 +46,16 @@ struct Query<'a> {
 /// How far a circle or a box reaches from its centre.
 #[derive(Clone, Copy)]
 struct Area {
-    is_box: bool,
+    shape: Shape,
     east_m: f64,
     north_m: f64,
     unit_m: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Shape {
+    Circle,
+    Box,
 }
 
 struct Match<'a> {
@@ -124,8 +130,7 @@ impl<'a> Query<'a> {
             options.values(3)?;
         } else if !is_geosearch {
             self.parse_centre(form == Form::AroundMember, &mut options, set)?;
-            let is_box = false;
-            self.parse_area(is_box, &mut options)?;
+            self.parse_area(Shape::Circle, &mut options)?;
         }
         while let Some(option) = options.keyword() {
             match &*option {
@@ -147,7 +152,8 @@ impl<'a> Query<'a> {
                 name @ (b"frommember" | b"fromlonlat") if is_geosearch => {
                     self.parse_centre(name == b"frommember", &mut options, set)?;
                 }
-                name @ (b"bybox" | b"byradius") if is_geosearch => self.parse_area(name == b"bybox", &mut options)?,
+                b"bybox" if is_geosearch => self.parse_area(Shape::Box, &mut options)?,
+                b"byradius" if is_geosearch => self.parse_area(Shape::Circle, &mut options)?,
                 _ => return Err(Error::SYNTAX),
             }
         }
@@ -166,12 +172,12 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    fn parse_area(&mut self, is_box: bool, options: &mut Options) -> Result {
-        if self.area.is_some_and(|earlier| earlier.is_box != is_box) {
+    fn parse_area(&mut self, shape: Shape, options: &mut Options) -> Result {
+        if self.area.is_some_and(|earlier| earlier.shape != shape) {
             return Err(Error::SYNTAX);
         }
         let number = |arg, what| parse_float(arg).ok_or_else(|| format!("ERR need numeric {what}"));
-        let (east, north, unit) = if is_box {
+        let (east, north, unit) = if shape == Shape::Box {
             let [width, height, unit] = exactly(options.values(3)?)?;
             (number(width, "width")? / 2.0, number(height, "height")? / 2.0, unit)
         } else {
@@ -179,10 +185,11 @@ impl<'a> Query<'a> {
             number(radius, "radius").map(|radius| (radius, radius, unit))?
         };
         if east.min(north) < 0.0 {
-            return Err(format!("ERR {} cannot be negative", if is_box { "height or width" } else { "radius" }).into());
+            let what = if shape == Shape::Box { "height or width" } else { "radius" };
+            return Err(format!("ERR {what} cannot be negative").into());
         }
         let unit_m = unit_m(unit)?;
-        self.area = Some(Area { is_box, east_m: east * unit_m, north_m: north * unit_m, unit_m });
+        self.area = Some(Area { shape, east_m: east * unit_m, north_m: north * unit_m, unit_m });
         Ok(())
     }
 
@@ -244,8 +251,7 @@ impl<'a> Query<'a> {
 impl Area {
     /// Returns the ranges of ranks whose members may lie in the area.
     fn ranks(self, centre: Point, set: &SortedSet) -> impl Iterator<Item = Range<usize>> {
-        let or_equal = false;
-        let rank = move |score: u64| set.count_scores_below(score as f64, or_equal);
+        let rank = move |score: u64| set.partition_by_score(|other| other < score as f64);
         centre.cover(self.east_m, self.north_m).into_iter().map(move |scores| rank(scores.start)..rank(scores.end))
     }
 
@@ -254,7 +260,7 @@ impl Area {
     fn distance(self, centre: Point, point: Point) -> Option<f64> {
         let metres = centre.metres_to(point);
         let corner = Point { latitude: point.latitude, ..centre };
-        let is_inside = if self.is_box {
+        let is_inside = if self.shape == Shape::Box {
             centre.metres_to(corner) <= self.north_m && corner.metres_to(point) <= self.east_m
         } else {
             metres <= self.east_m

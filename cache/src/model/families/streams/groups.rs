@@ -14,8 +14,7 @@ use crate::model::value::{Cursor, Id, Stream, short_name};
 /// `CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
 pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
-    let may_create = true;
-    let (creates_stream, read) = parse_options(subcommand, options, may_create)?;
+    let (creates_stream, read) = parse_options(subcommand, options)?;
     let empty = Stream::default();
     let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
     let name = short_name(name)?;
@@ -35,8 +34,7 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
 /// `SETID key group id|$ [ENTRIESREAD count]`
 pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
-    let may_create = false;
-    let (_, read) = parse_options(subcommand, options, may_create)?;
+    let (_, read) = parse_options(subcommand, options)?;
     let stream = cx.db.get(key)?.ok_or(NO_KEY)?;
     group_of(stream, key, name)?;
     let last_id = if start == b"$" { stream.header().last_id } else { bound(start, 0)? };
@@ -56,8 +54,7 @@ pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
     let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
     if is_new {
         edit_group(&mut cx.db, key, group, |stream| {
-            let active_ms = None;
-            stream.touch_consumer(group, name, now_ms, active_ms);
+            stream.mark_consumer_seen(group, name, now_ms);
         })?;
     }
     cx.reply(|out| out.int(is_new.into()))
@@ -79,12 +76,12 @@ fn cursor(stream: &Stream, last_id: Id, read: Option<i64>) -> Cursor {
 }
 
 /// Returns whether `MKSTREAM` is given, and the count of `ENTRIESREAD`. That is `None` if it is missing or -1.
-fn parse_options(subcommand: &[u8], mut options: Options, may_create: bool) -> Result<(bool, Option<i64>)> {
+fn parse_options(subcommand: &[u8], mut options: Options) -> Result<(bool, Option<i64>)> {
     let mut creates_stream = false;
     let mut read = None;
     while let Some(option) = options.keyword() {
         match &*option {
-            b"mkstream" if may_create => creates_stream = true,
+            b"mkstream" if subcommand.eq_ignore_ascii_case(b"create") => creates_stream = true,
             b"entriesread" if !options.0.is_empty() => match int(options.value()?)? {
                 ..-1 => return Err(Error::new("ERR value for ENTRIESREAD must be positive or -1")),
                 count => read = (count >= 0).then_some(count),

@@ -206,8 +206,7 @@ impl<'a> Claim<'a> {
 
     /// Marks the consumer as seen, even if it will get nothing. It counts as active only if it gets an entry.
     fn begin(&self, stream: &mut Edit<'_, Stream>) {
-        let active_ms = None;
-        stream.touch_consumer(self.group, &self.consumer, self.now_ms, active_ms);
+        stream.mark_consumer_seen(self.group, &self.consumer, self.now_ms);
     }
 
     /// Claims one entry if it has been idle for long enough. If the entry itself is gone, it stops being pending.

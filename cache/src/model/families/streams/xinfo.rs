@@ -3,8 +3,6 @@
 //! The first argument is the subcommand. A stream stores times as elapsed time, so `offset_ms` is added to report a
 //! time of day.
 
-use std::sync::Arc;
-
 use super::entries::NODE_ENTRIES;
 use super::{group_of, subcommand_syntax, write_entries, write_entry, write_id};
 use crate::model::error::{Error, Result};
@@ -12,7 +10,7 @@ use crate::model::families::args::{Options, exactly, int, leading};
 use crate::model::families::object::lines;
 use crate::model::families::{Args, Context};
 use crate::model::resp::Writer;
-use crate::model::value::{Cursor, Delivery, Group, Id, Stream};
+use crate::model::value::{Cursor, Delivery, Group, Stream};
 
 /// `STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
@@ -35,7 +33,9 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     if let Some(count) = full {
         write_entries(field(out, "entries"), stream, &ids().take(count).collect::<Vec<_>>());
         field(out, "groups").array(stream.groups().len());
-        for group in stream.groups().iter() {
+        for (name, group) in stream.groups() {
+            out.map(7);
+            field(out, "name").bulk(name);
             write_full_group(out, stream, group, count, offset_ms);
         }
     } else {
@@ -103,21 +103,16 @@ fn parse_full(subcommand: &[u8], mut options: Options) -> Result<Option<usize>> 
     })
 }
 
-fn write_full_group(
-    out: &mut Writer,
-    stream: &Stream,
-    (name, group): (&Arc<[u8]>, &Group),
-    count: usize,
-    offset_ms: i64,
-) {
-    out.map(7);
-    field(out, "name").bulk(name);
+/// Writes the fields of a group that follow its name.
+fn write_full_group(out: &mut Writer, stream: &Stream, group: &Group, count: usize, offset_ms: i64) {
     write_cursor(out, stream, group.cursor);
     field(out, "pel-count").count(group.pending.len());
     field(out, "pending").array(group.pending.len().min(count));
-    for pending in group.pending.iter().take(count) {
-        let with_consumer = true;
-        write_delivery(out, pending, with_consumer, offset_ms);
+    for (id, delivery) in group.pending.iter().take(count) {
+        out.array(4);
+        write_id(out, id);
+        out.bulk(&delivery.consumer);
+        write_delivery(out, delivery, offset_ms);
     }
     field(out, "consumers").array(group.consumers.len());
     for (name, consumer) in &group.consumers {
@@ -128,19 +123,16 @@ fn write_full_group(
         field(out, "pel-count").count(consumer.pending.len());
         field(out, "pending").array(consumer.pending.len().min(count));
         let pending = consumer.pending.iter().take(count).filter_map(|id| group.pending.get_key_value(id));
-        for pending in pending {
-            let with_consumer = false;
-            write_delivery(out, pending, with_consumer, offset_ms);
+        for (id, delivery) in pending {
+            out.array(3);
+            write_id(out, id);
+            write_delivery(out, delivery, offset_ms);
         }
     }
 }
 
-fn write_delivery(out: &mut Writer, (id, delivery): (&Id, &Delivery), with_consumer: bool, offset_ms: i64) {
-    out.array(3 + usize::from(with_consumer));
-    write_id(out, id);
-    if with_consumer {
-        out.bulk(&delivery.consumer);
-    }
+/// Writes the time of the last delivery, and the delivery count.
+fn write_delivery(out: &mut Writer, delivery: &Delivery, offset_ms: i64) {
     out.int(offset_ms.saturating_add_unsigned(delivery.at_ms));
     out.int(delivery.count);
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::super::RowLoader;
 use super::*;
 use crate::model::hash::Rng;
+use crate::model::keyspace::ExportPhase;
 use crate::model::partition::{SlotSet, StepResult};
 use crate::{Call, Command, Protocol, Writer};
 
@@ -36,19 +37,19 @@ impl Move {
         self.source.execute(call, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
     }
 
-    /// Sends one chunk. Returns whether it has caught up, or with `is_ending` whether it is the last.
-    fn step(&mut self, is_ending: bool) -> bool {
-        let chunk = self.source.export(7, self.now_ms, is_ending).unwrap();
+    /// Sends one chunk. Returns whether it has caught up, or in the final phase whether it is the last.
+    fn step(&mut self, phase: ExportPhase) -> bool {
+        let chunk = self.source.export(7, self.now_ms, phase).unwrap();
         assert!(!chunk.is_partial, "the receiver has to decode much at once");
         self.sent_bytes += chunk.bytes.len();
         self.largest_chunk_bytes = self.largest_chunk_bytes.max(chunk.bytes.len());
         assert_eq!(self.target.import(&chunk), StepResult::Done);
         self.target.expire(self.now_ms, usize::MAX);
-        if is_ending { chunk.is_last } else { chunk.has_caught_up }
+        if phase == ExportPhase::Final { chunk.is_last } else { chunk.has_caught_up }
     }
 
     fn finish(&mut self) {
-        while !self.step(true) {}
+        while !self.step(ExportPhase::Final) {}
         self.target.check_invariants();
         self.source.expire(self.now_ms, usize::MAX);
         assert!(contents(&self.source) == contents(&self.target), "the keys differ");
@@ -148,7 +149,7 @@ fn a_busy_large_key_travels_once_in_small_pieces() {
         let bytes = copy.source.stored(0, b"k").unwrap().expanded_bytes() as usize;
         for n in ELEMENTS + 1..ELEMENTS + 40 {
             copy.run(&draw(&changes[..2], n, &mut rng));
-            copy.step(false);
+            copy.step(ExportPhase::Live);
         }
         copy.finish();
         assert!(copy.sent_bytes < bytes * 11 / 10, "{add}: {} bytes for a key of {bytes}", copy.sent_bytes);
@@ -171,7 +172,7 @@ fn a_large_key_arrives_intact_through_any_changes_and_restarts() {
                 let templates = if rng.below(500) == 0 { &others } else { changes };
                 copy.run(&draw(templates, n, &mut rng));
             }
-            copy.step(false);
+            copy.step(ExportPhase::Live);
             copy.now_ms += 1;
             if rng.below(6) == 0 {
                 copy.restart_target();
@@ -185,7 +186,7 @@ fn a_large_key_arrives_intact_through_any_changes_and_restarts() {
 #[test]
 fn a_large_key_whose_deadline_is_extended_at_the_last_moment_stays_whole() {
     let mut copy = Move::new(Keyspace::new(2), fill("HSET k f{n} {v}", ELEMENTS).chain(["PEXPIRE k 10".into()]));
-    while !copy.step(false) {}
+    while !copy.step(ExportPhase::Live) {}
     copy.run("PEXPIRE k 1000");
     copy.run("HSET k new v");
     copy.target.expire(500, usize::MAX);
@@ -195,7 +196,7 @@ fn a_large_key_whose_deadline_is_extended_at_the_last_moment_stays_whole() {
 #[test]
 fn a_list_whose_elements_are_all_replaced_during_the_copy_arrives() {
     let mut copy = Move::new(Keyspace::new(2), fill("RPUSH k {v}{n}", ELEMENTS));
-    while !copy.step(false) {}
+    while !copy.step(ExportPhase::Live) {}
     for command in fill("RPUSH k {v}{n}", ELEMENTS) {
         copy.run(&command);
         copy.run("LPOP k");
@@ -206,10 +207,10 @@ fn a_list_whose_elements_are_all_replaced_during_the_copy_arrives() {
 #[test]
 fn an_evicted_key_does_not_come_back_in_part() {
     let mut copy = Move::new(Keyspace::new(2), fill("HSET k f{n} {v}", ELEMENTS));
-    copy.step(false);
+    copy.step(ExportPhase::Live);
     copy.target.set_limit(1, "allkeys-lru".parse().unwrap());
     copy.target.make_room();
-    while !copy.step(true) {}
+    while !copy.step(ExportPhase::Final) {}
     assert!(copy.target.stored(0, b"k").is_none());
 }
 
@@ -219,7 +220,7 @@ fn a_key_that_grows_faster_than_it_is_copied_does_not_prolong_the_move() {
     let appended = format!("APPEND k {}", "v".repeat(100 << 10));
     let has_caught_up = (0..200).any(|_| {
         copy.run(&appended);
-        copy.step(false)
+        copy.step(ExportPhase::Live)
     });
     assert!(has_caught_up);
     copy.finish();

@@ -67,6 +67,11 @@ impl Edit<'_, Stream> {
         true
     }
 
+    /// Marks a consumer as seen but not as active, and creates it if needed.
+    pub(crate) fn mark_consumer_seen(&mut self, group: &[u8], name: &[u8], now_ms: u64) {
+        self.touch_consumer(group, name, now_ms, None);
+    }
+
     /// Marks a consumer as seen, and creates it if needed. Without `active_ms`, it keeps the one that it has.
     ///
     /// Returns false, and does nothing, if the group does not exist.

@@ -79,8 +79,7 @@ impl Collection for Stream {
     /// A row of a page may refer to a group, a consumer or an ID that is newer than the first page. It is skipped, and
     /// comes again among the changes, after what it refers to.
     fn merge(&mut self, rows: Vec<Row>, hasher: Hasher) -> Result<Vec<Row>, FormatError> {
-        let record_rows = true;
-        let mut edit = Edit::new(self, hasher, record_rows);
+        let mut edit = Edit::recorded(self, hasher);
         for Row { name, value } in &rows {
             match value {
                 Some(value) => edit.put_row(name, value)?,

@@ -99,8 +99,7 @@ impl Interpreter {
             state(&self.lua).loading = Some(register::Loading::default());
             show(&self.library_globals)?;
             // The code runs like a function, without `KEYS` and `ARGV`.
-            let is_function = true;
-            let outcome = self.run.call((&body, Value::Nil, Value::Nil, is_function));
+            let outcome = self.run.call((&body, Value::Nil, Value::Nil, "function"));
             show(&self.globals).and(outcome)
         });
         let functions = state(&self.lua).loading.take().unwrap_or_default().functions;
@@ -116,8 +115,8 @@ impl Interpreter {
         let start = out.buffer.len();
         let outcome = self.with_host(host, &mut || {
             state(lua).random = call.seed;
-            let (ok, value) =
-                self.run.call((&code.0, strings(lua, call.keys)?, strings(lua, call.args)?, call.library.is_some()))?;
+            let kind = if call.library.is_some() { "function" } else { "script" };
+            let (ok, value) = self.run.call((&code.0, strings(lua, call.keys)?, strings(lua, call.args)?, kind))?;
             if ok {
                 reply::write(lua, &value, out, 0)?;
             }

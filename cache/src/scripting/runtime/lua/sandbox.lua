@@ -226,8 +226,8 @@ local library_globals = strict({
   redis = proxy(strict(extend({ register_function = native.register_function }, redis_common))),
 })
 
-local function run(body, keys, args, is_function)
-  if is_function then return xpcall(function() return (body(keys, args)) end, native.describe) end
+local function run(body, keys, args, kind)
+  if kind == "function" then return xpcall(function() return (body(keys, args)) end, native.describe) end
   globals.KEYS, globals.ARGV = keys, args
   local ok, result = xpcall(body, native.describe)
   globals.KEYS, globals.ARGV = nil, nil

@@ -24,6 +24,9 @@
 use triune_storage::Epoch;
 use triune_transport::{Nanos, NodeId};
 
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::{Batch, has_bug};
 use crate::{Config, Configuration};
 
 /// The number of turns in a heartbeat interval. By default, a turn lasts 20 ms.
@@ -31,9 +34,16 @@ const TURNS_PER_HEARTBEAT: u64 = 5;
 /// A low priority delays the first turn by this part of what it adds to an election timeout.
 const PRIORITY_PARTS: u64 = 4;
 
-/// A follower's promises, and its turns after a crash hint.
-#[derive(Clone, Debug, Default)]
+/// When a follower may support a new leader, and its turns after a crash hint.
+#[derive(Clone, Debug)]
 pub(crate) struct Failover {
+    /// The last leader contact. Stickiness outlasts that leader's epoch.
+    heard: Option<(NodeId, Nanos)>,
+    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
+    /// hint, when that leader is forgotten.
+    no_vote_before: Nanos,
+    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
+    vote_delay: Nanos,
     /// The end of the last promise that was made since the start. The hard state covers earlier ones.
     promised_until: Nanos,
     turns: Option<Turns>,
@@ -45,7 +55,7 @@ struct Turns {
     /// The epoch in which the hint arrived.
     epoch: Epoch,
     /// The voters whose first turn comes before this replica's.
-    #[cfg_attr(not(any(feature = "raft", feature = "zab")), expect(dead_code, reason = "ballots break Paxos' ties"))]
+    #[cfg_attr(not(any(feature = "raft", feature = "zab")), allow(dead_code, reason = "ballots break Paxos' ties"))]
     ahead: Vec<NodeId>,
     /// The time in which every voter has one turn.
     cycle: Nanos,
@@ -56,6 +66,62 @@ struct Turns {
 }
 
 impl Failover {
+    /// Starts with the `vote_delay` of the hard state. A leader may have been heard just before the restart.
+    pub(crate) fn recover(vote_delay: Nanos, now: Nanos) -> Self {
+        let no_vote_before = if vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(vote_delay) };
+        Self { heard: None, no_vote_before, vote_delay, promised_until: Nanos::ZERO, turns: None }
+    }
+
+    /// The vote delay to store in the hard state.
+    pub(crate) const fn vote_delay(&self) -> Nanos {
+        self.vote_delay
+    }
+
+    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
+    /// promise.
+    pub(crate) fn persist_vote_delay(&mut self, cfg: &Config, batch: &mut Batch) {
+        if self.vote_delay < cfg.election_min {
+            self.vote_delay = cfg.election_min;
+            batch.hard_state_changed = true;
+        }
+    }
+
+    /// Clears the vote delay of a new candidate. Its promise to the last leader has expired or was lifted, and a
+    /// candidate or leader makes no such promise.
+    pub(crate) const fn clear_vote_delay(&mut self) {
+        self.vote_delay = Nanos::ZERO;
+    }
+
+    /// Records a message from `leader`, which makes this replica sticky and ends its turns.
+    pub(crate) fn on_leader_contact(&mut self, leader: NodeId, now: Nanos) {
+        self.heard = Some((leader, now));
+        self.turns = None;
+    }
+
+    /// The leader that was heard last, unless a crash hint has followed.
+    #[cfg(any(feature = "paxos", feature = "zab"))]
+    pub(crate) fn last_leader(&self) -> Option<NodeId> {
+        self.heard.map(|(leader, _)| leader)
+    }
+
+    /// The time until which this replica supports no new leader.
+    pub(crate) fn no_vote_until(&self, cfg: &Config) -> Nanos {
+        let sticky_until = self.heard.map_or(Nanos::ZERO, |(_, at)| at.after(cfg.election_min));
+        sticky_until.max(self.no_vote_before)
+    }
+
+    /// The time until which this replica does not support `candidate`. Contact with the candidate itself does not count.
+    #[cfg(feature = "zab")]
+    pub(crate) fn no_vote_for_until(&self, candidate: NodeId, cfg: &Config) -> Nanos {
+        if self.last_leader() == Some(candidate) { self.no_vote_before } else { self.no_vote_until(cfg) }
+    }
+
+    /// Keeps the promise to the last leader although this replica begins to follow `next`.
+    #[cfg(feature = "zab")]
+    pub(crate) fn keep_promise(&mut self, next: NodeId, cfg: &Config) {
+        self.no_vote_before = self.no_vote_for_until(next, cfg);
+    }
+
     /// Promises to support no other candidate, and returns for how long. A restart keeps the promise, because the hard
     /// state has the minimum election timeout as its vote delay.
     pub(crate) fn promise(&mut self, asked: Nanos, now: Nanos, cfg: &Config) -> Nanos {
@@ -64,12 +130,25 @@ impl Failover {
         granted
     }
 
-    pub(crate) const fn promised_until(&self) -> Nanos {
-        self.promised_until
+    /// Stops waiting for the followed `leader`, which seems to have crashed, but keeps the promise to it.
+    pub(crate) fn on_crash_hint(
+        &mut self,
+        leader: NodeId,
+        epoch: Epoch,
+        now: Nanos,
+        config: &Configuration,
+        cfg: &Config,
+    ) {
+        tracing::debug!(%leader, "the leader seems to have crashed");
+        self.heard = None;
+        if !has_bug!(cfg, HintEndsLease | PaxosHintEndsLease | ZabHintEndsLease) {
+            self.no_vote_before = self.no_vote_before.max(self.promised_until);
+        }
+        self.plan(leader, epoch, now.max(self.no_vote_before), config, cfg);
     }
 
     /// Plans this replica's turns to replace `leader`, if it is a voter that can lead. The first voter's is at `start`.
-    pub(crate) fn plan(&mut self, leader: NodeId, epoch: Epoch, start: Nanos, config: &Configuration, cfg: &Config) {
+    fn plan(&mut self, leader: NodeId, epoch: Epoch, start: Nanos, config: &Configuration, cfg: &Config) {
         let can_lead = |node: &NodeId| *node != leader && !config.is_witness(*node);
         let mut order: Vec<NodeId> = config.voters.iter().copied().filter(can_lead).collect();
         // The groups of a crashed node go to different survivors.
@@ -89,11 +168,6 @@ impl Failover {
             next_at: start.after(delay),
             end: start.after(cfg.election_min),
         });
-    }
-
-    /// Ends the turns, because a leader was heard.
-    pub(crate) fn cancel(&mut self) {
-        self.turns = None;
     }
 
     /// When this replica's next turn is. `epoch` is its current one.
@@ -125,6 +199,29 @@ impl Failover {
         let Some(turns) = self.turns.as_mut().filter(is_behind) else { return false };
         turns.next_at = turns.next_at.max(now.after(turns.cycle));
         true
+    }
+
+    /// `epoch` is the replica's current one.
+    #[cfg(feature = "check")]
+    pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>, epoch: Epoch, cfg: &Config) {
+        let Self { heard, no_vote_before, vote_delay, promised_until, turns } = self;
+        // An expired leader contact is equivalent to none, and so are turns that have ended.
+        let heard = heard.filter(|(_, at)| hash.since(*at) < cfg.election_min);
+        let turns = turns.as_ref().filter(|turns| turns.go_on_in(epoch));
+        hash.option(heard, |hash, (leader, at)| {
+            hash.node(leader);
+            hash.age(at);
+        });
+        hash.until(*no_vote_before);
+        hash.number(vote_delay.0);
+        hash.until(*promised_until);
+        hash.option(turns, |hash, Turns { epoch: _, ahead, cycle, last_at, next_at, end }| {
+            hash.each(ahead.iter().copied(), StateHash::node);
+            hash.number(cycle.0);
+            hash.option(*last_at, StateHash::age);
+            hash.until(*next_at);
+            hash.until(*end);
+        });
     }
 }
 

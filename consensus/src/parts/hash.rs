@@ -118,7 +118,6 @@ impl<'a> StateHash<'a> {
     }
 
     /// The age of an instant at the reference time.
-    #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) fn since(&self, at: Nanos) -> Nanos {
         self.now.since(at)
     }

@@ -2,11 +2,13 @@
 //!
 //! Each protocol's replica has these components as fields and calls them from its `step`. A component owns its state,
 //! takes its context as arguments and emits effects. None depends on a protocol, decides commits or elects leaders.
+//! Steps that span several components are provided methods of [`Replicates`], [`InstallsSnapshots`] and [`ServesReads`].
 //!
 //! | module | responsibility |
 //! |--|--|
 //! | `log`, `configs` | the epochs of all entries, the recent entries, and the configurations among them |
 //! | `io` | what a step must make durable, and which write covers which index |
+//! | `replication` | appending, truncating and applying, across those components |
 //! | `progress` | what a leader knows of a peer's log, and flow control towards that peer |
 //! | `batching` | when a message to a peer may wait for the next one |
 //! | `append_outcome` | append responses and their effect on `progress` |
@@ -15,8 +17,8 @@
 //! | `reads` | linearizable reads: heartbeat rounds and leases |
 //! | `thrift` | which peers a round of reads goes to |
 //! | `lease` | which lease a leader asks for |
-//! | `failover` | a follower's promises, and the election after a crash hint |
-//! | `snapshots` | sending and receiving snapshots |
+//! | `failover` | leader stickiness, lease promises, and the election after a crash hint |
+//! | `snapshots`, `install` | sending, receiving and installing snapshots |
 //! | `recovery` | rebuilding the log and its configurations after a restart |
 //! | `repair` | recovery from a damaged log |
 //! | `membership` | the configuration that results from a change |
@@ -43,6 +45,7 @@ mod force;
 mod hard_state;
 #[cfg(feature = "check")]
 mod hash;
+mod install;
 mod io;
 mod lease;
 mod log;
@@ -52,6 +55,7 @@ mod pull;
 mod reads;
 mod recovery;
 mod repair;
+mod replication;
 mod send_context;
 mod snapshots;
 mod thrift;
@@ -75,6 +79,7 @@ pub(crate) use force::{PriorState, force};
 pub(crate) use hard_state::StateFormat;
 #[cfg(feature = "check")]
 pub use hash::{Hashed, StateHash};
+pub(crate) use install::InstallsSnapshots;
 pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use lease::LeaseDemand;
 pub(crate) use log::{Log, cost};
@@ -84,6 +89,7 @@ pub use pull::PullKind;
 pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
 pub(crate) use recovery::{check_state, recover_applied, recover_configs, recover_log};
 pub(crate) use repair::{Intact, Repair, intact};
+pub(crate) use replication::{LogParts, Replicates};
 pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};
 pub(crate) use thrift::Audience;

@@ -27,8 +27,8 @@ use triune_transport::{Channel, Nanos, NodeId};
 #[cfg(feature = "check")]
 use super::StateHash;
 use super::thrift::Thrift;
-use super::{Audience, RoundId, SendContext};
-use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId};
+use super::{Audience, Replicates, RoundId, SendContext, has_bug};
+use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId, Role};
 
 /// The limit on reads that wait in one replica.
 const READS_MAX: usize = 65_536;
@@ -61,7 +61,7 @@ pub(crate) enum ReadRole {
 }
 
 /// A replica that serves reads. The protocol says who leads and which replicas count; the provided methods do the rest.
-pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
+pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     /// The waiting reads, and the context in which a follower sends its request.
     fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>);
 
@@ -73,8 +73,39 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
     /// Whether this replica leads, and a quorum has answered this round or a later one.
     fn quorum_answered(&self, round: u64) -> bool;
 
-    /// Whether the known bug that breaks invariant 1 is enabled.
-    fn reuses_rounds(&self) -> bool;
+    /// Confirms local reads immediately if this leader needs no round for them, and queues them otherwise.
+    #[cfg(any(feature = "raft", feature = "paxos"))]
+    fn confirm_or_queue_reads(&mut self, ids: Vec<ReadId>, out: &mut Effects<Self::Msg>) {
+        if let ReadRole::Leader { commit, at_once: true } = self.read_role() {
+            for id in ids {
+                out.push(Effect::Read { id, outcome: Ok(commit) });
+            }
+        } else {
+            self.queue_reads(ids, out);
+        }
+    }
+
+    /// Queues local reads for the next round.
+    fn queue_reads(&mut self, ids: Vec<ReadId>, out: &mut Effects<Self::Msg>) {
+        let (reads, send_context) = self.reads_mut();
+        reads.push_local(ids, send_context.now, out);
+        self.drive_reads(out);
+    }
+
+    /// Queues a follower's request for a read index. Only a leader calls it.
+    fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<Self::Msg>) {
+        self.on_waiting(from);
+        let (reads, send_context) = self.reads_mut();
+        reads.push_remote(from, ctx, send_context.now);
+        self.drive_reads(out);
+    }
+
+    /// Redirects local reads to a new leader. Followers retry their own requests.
+    #[cfg(any(feature = "raft", feature = "paxos"))]
+    fn reroute_reads(&mut self, out: &mut Effects<Self::Msg>) {
+        self.reads_mut().0.reroute();
+        self.drive_reads(out);
+    }
 
     /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
     fn drive_reads(&mut self, out: &mut Effects<Self::Msg>) {
@@ -83,9 +114,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
             return;
         }
         let role = self.read_role();
-        let reused = self.reuses_rounds();
         let (reads, send_context) = self.reads_mut();
-        if let Some((round, audience)) = reads.drive(role, &send_context, reused, out) {
+        if let Some((round, audience)) = reads.drive(role, &send_context, out) {
             self.send_round(round, audience, out);
         }
     }
@@ -119,17 +149,16 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
     /// Fails reads after an election timeout, retransmits a follower's request, and sends a late thrifty round to all.
     fn expire_reads(&mut self, out: &mut Effects<Self::Msg>) {
         let role = self.read_role();
-        let reused = self.reuses_rounds();
         let (reads, send_context) = self.reads_mut();
         reads.expire(send_context.now, send_context.cfg.election_max, out);
         if let ReadRole::Follower(leader) = role {
-            reads.repeat(leader, &send_context, reused, out);
+            reads.repeat(leader, &send_context, out);
         }
         // This may begin a round that overlaps the late one, and so takes its place.
         self.drive_reads(out);
 
         let (reads, send_context) = self.reads_mut();
-        if let Some(round) = reads.widen(send_context.now, reused) {
+        if let Some(round) = reads.widen(send_context.now, send_context.cfg) {
             self.send_round(round, Audience::All, out);
         }
     }
@@ -226,9 +255,9 @@ impl Reads {
         }
     }
 
-    /// Allocates a round number. `reused` plants a bug for the simulator: every round gets the number 1.
-    pub(crate) const fn next_round(&mut self, reused: bool) -> u64 {
-        self.count = if reused { 1 } else { self.count + 1 };
+    /// Allocates a round number.
+    pub(crate) const fn next_round(&mut self, cfg: &Config) -> u64 {
+        self.count = if has_bug!(cfg, ReadIdReused | PaxosReadIdReused) { 1 } else { self.count + 1 };
         self.count
     }
 
@@ -244,7 +273,7 @@ impl Reads {
     }
 
     /// Queues local reads. Those beyond [`READS_MAX`] are refused.
-    pub(crate) fn push_local<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
+    fn push_local<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
         let room = READS_MAX - self.len();
         self.note_first(now);
         for (n, id) in ids.into_iter().enumerate() {
@@ -257,7 +286,7 @@ impl Reads {
     }
 
     /// Queues a follower's request, replacing its previous one.
-    pub(crate) fn push_remote(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
+    fn push_remote(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
         self.note_first(now);
         self.waiting.remote.retain(|(node, _)| *node != from);
         self.waiting.remote.push((from, ctx));
@@ -275,7 +304,6 @@ impl Reads {
         &mut self,
         read_role: ReadRole,
         send_context: &SendContext<'_>,
-        reused: bool,
         out: &mut Effects<M>,
     ) -> Option<(u64, Audience)> {
         let SendContext { cfg, now, .. } = *send_context;
@@ -298,29 +326,29 @@ impl Reads {
             ReadRole::Leader { commit, at_once: false } => {
                 let audience = if self.in_flight.is_empty() { self.thrift.audience(cfg) } else { Audience::All };
                 let widen_at = (audience != Audience::All).then(|| now.after(cfg.batch_delay));
-                Some((self.begin_round(commit, now, widen_at, reused), audience))
+                Some((self.begin_round(commit, now, widen_at, cfg), audience))
             }
             ReadRole::Follower(leader) => {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
                 // The index is a placeholder. The leader's reply supplies the read index.
-                let round = self.begin_round(Index::ZERO, now, None, reused);
+                let round = self.begin_round(Index::ZERO, now, None, cfg);
                 send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
                 None
             }
         }
     }
 
-    fn begin_round(&mut self, index: Index, now: Nanos, widen_at: Option<Nanos>, reused: bool) -> u64 {
-        let round = self.next_round(reused);
+    fn begin_round(&mut self, index: Index, now: Nanos, widen_at: Option<Nanos>, cfg: &Config) -> u64 {
+        let round = self.next_round(cfg);
         let batch = std::mem::take(&mut self.waiting);
         self.in_flight.push_back(PendingRound { batch, round, index, sent_at: now, widen_at });
         round
     }
 
     /// Returns a round for all peers, if the newest one is thrifty and late. Its answers also confirm the late one.
-    fn widen(&mut self, now: Nanos, reused: bool) -> Option<u64> {
+    fn widen(&mut self, now: Nanos, cfg: &Config) -> Option<u64> {
         self.in_flight.back_mut()?.widen_at.take_if(|at| *at <= now)?;
-        Some(self.next_round(reused))
+        Some(self.next_round(cfg))
     }
 
     /// Handles the leader's response. Returns whether it matches a pending request.
@@ -384,18 +412,12 @@ impl Reads {
     }
 
     /// Sends the newest read-index request again if its response is overdue.
-    fn repeat<M: ReadMsg>(
-        &mut self,
-        leader: NodeId,
-        send_context: &SendContext<'_>,
-        reused: bool,
-        out: &mut Effects<M>,
-    ) {
+    fn repeat<M: ReadMsg>(&mut self, leader: NodeId, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         let SendContext { cfg, now, .. } = *send_context;
         if self.in_flight.back().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
             return;
         }
-        let round = self.next_round(reused);
+        let round = self.next_round(cfg);
         if let Some(in_flight) = self.in_flight.back_mut() {
             in_flight.round = round;
             in_flight.sent_at = now;
@@ -403,19 +425,16 @@ impl Reads {
         send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
     }
 
-    /// When a follower retransmits its read-index request.
-    pub(crate) fn read_index_deadline(&self, cfg: &Config) -> Option<Nanos> {
-        self.in_flight.back().map(|in_flight| in_flight.sent_at.after(read_index_timeout(cfg)))
-    }
-
-    /// When the oldest read times out, or the next round is due.
-    pub(crate) fn deadline(&self, timeout: Nanos) -> Option<Nanos> {
+    /// When the oldest read times out, the next round is due, or a follower of `leader` retransmits its request.
+    pub(crate) fn deadline(&self, role: Role, leader: Option<NodeId>, cfg: &Config) -> Option<Nanos> {
         let in_flight = self.in_flight.front().map(|in_flight| &in_flight.batch);
         let batches = in_flight.into_iter().chain(Some(&self.waiting));
-        let timeouts = batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout));
+        let timeouts = batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(cfg.election_max));
         let overlap_at = self.overlap_at.filter(|_| !self.waiting.is_empty());
         let widen_at = self.in_flight.back().and_then(|newest| newest.widen_at);
-        timeouts.chain(overlap_at).chain(widen_at).min()
+        let request = self.in_flight.back().filter(|_| role == Role::Follower && leader.is_some());
+        let retransmit_at = request.map(|request| request.sent_at.after(read_index_timeout(cfg)));
+        timeouts.chain(overlap_at).chain(widen_at).chain(retransmit_at).min()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -10,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 
 #[cfg(feature = "check")]
 use super::StateHash;
-use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects, Role};
+use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects, ProposeError, Role};
 
 /// The requested transfer, if there is one.
 #[derive(Clone, Debug, Default)]
@@ -77,6 +77,15 @@ impl Transfer {
     /// Whether a transfer is in progress. The leader refuses proposals meanwhile.
     pub(crate) const fn is_under_way(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Why a replica in `role` rejects proposals, if it does. `leader` is the one that it knows.
+    pub(crate) fn propose_error(&self, role: Role, leader: Option<NodeId>) -> Option<ProposeError> {
+        match role {
+            Role::Leader if self.is_under_way() => Some(ProposeError::Transferring),
+            Role::Leader => None,
+            _ => Some(ProposeError::NotLeader { leader }),
+        }
     }
 
     pub(crate) fn deadline(&self) -> Option<Nanos> {

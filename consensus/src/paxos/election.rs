@@ -44,7 +44,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::{Paxos, ballot, prepare::Campaign, wire::PaxosMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
-use crate::parts::{RoundId, explain, has_bug};
+use crate::parts::{Replicates, RoundId, explain};
 use crate::{AdminError, AdminId, Effects, Role};
 
 /// The number of election rounds in the minimum election timeout.
@@ -175,10 +175,13 @@ impl Paxos {
 
     /// Schedules the first round, immediately for a sole voter.
     pub(super) fn start_election_rounds(&mut self) {
-        // `no_promise_before` is the end of the promise to the last leader before the restart.
+        // Even a sole voter keeps the promise that it made to its last leader before the restart.
         let is_alone = self.is_quorum(|node| node == self.cfg.node);
-        self.connectivity.at =
-            if is_alone { self.now.max(self.no_promise_before) } else { self.now.after(self.round_length()) };
+        self.connectivity.at = if is_alone {
+            self.now.max(self.failover.no_vote_until(&self.cfg))
+        } else {
+            self.now.after(self.round_length())
+        };
     }
 
     /// Whether this replica is a voter with an intact log and state.
@@ -195,9 +198,7 @@ impl Paxos {
 
     /// Whether a recent message from a leader prevents voting for another.
     pub(super) fn hears_leader(&self) -> bool {
-        self.role == Role::Leader
-            || self.now < self.no_promise_before
-            || self.leader_heard.is_some_and(|(_, at)| self.now.since(at) < self.cfg.election_min)
+        self.role == Role::Leader || self.now < self.failover.no_vote_until(&self.cfg)
     }
 
     /// Ends an election round: acts on its replies, then polls the voters again.
@@ -365,18 +366,10 @@ impl Paxos {
         }
     }
 
-    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
     pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
-        if self.role != Role::Follower || self.leader != Some(peer) {
-            return;
+        if self.role == Role::Follower && self.leader == Some(peer) {
+            self.failover.on_crash_hint(peer, self.promised, self.now, &self.configs.at(self.decided).1, &self.cfg);
         }
-        tracing::debug!(leader = %peer, "the leader seems to have crashed");
-        self.leader_heard = None;
-        if !has_bug!(self.cfg, PaxosHintEndsLease) {
-            self.no_promise_before = self.no_promise_before.max(self.failover.promised_until());
-        }
-        let start = self.now.max(self.no_promise_before);
-        self.failover.plan(peer, self.promised, start, &self.configs.at(self.decided).1, &self.cfg);
     }
 
     /// Campaigns after a crash hint, once a quorum has answered in this replica's turn that it hears no leader. Without

@@ -22,12 +22,8 @@ impl Hashed for Paxos {
             accepted_write,
             role,
             leader,
-            leader_heard,
-            no_promise_before,
-            vote_delay,
             connectivity,
-            // Only a crash hint reads it, which no search sends.
-            failover: _,
+            failover,
             log,
             configs,
             decided,
@@ -59,14 +55,7 @@ impl Hashed for Paxos {
         hash.write(*accepted_write);
         hash.number(*role as u64);
         hash.option(*leader, StateHash::node);
-        // An expired leader contact is equivalent to none.
-        let heard = leader_heard.filter(|(_, at)| hash.since(*at) < cfg.election_min);
-        hash.option(heard, |hash, (node, at)| {
-            hash.node(node);
-            hash.age(at);
-        });
-        hash.until(*no_promise_before);
-        hash.number(vote_delay.0);
+        failover.hash_into(hash, *promised, cfg);
         connectivity.hash_into(hash);
         log.hash_into(hash);
         configs.hash_into(hash);

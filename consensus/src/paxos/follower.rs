@@ -27,7 +27,7 @@ use super::{
     AcceptOutcome, Paxos,
     wire::{Accept, PaxosMsg},
 };
-use crate::parts::{Fetched, Progress, Repair, RoundId, has_bug, release};
+use crate::parts::{Fetched, Progress, Repair, Replicates, RoundId, has_bug, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 
 impl Paxos {
@@ -52,9 +52,8 @@ impl Paxos {
         }
 
         self.become_follower(ballot.max(self.promised), Some(from), out);
-        self.leader_heard = Some((from, self.now));
-        self.failover.cancel();
-        self.persist_vote_delay();
+        self.failover.on_leader_contact(from, self.now);
+        self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
         // A log shorter than what was acknowledged means that the disk lost data. Votes based on it could elect a
         // leader without committed entries.
         let known_last = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
@@ -64,15 +63,6 @@ impl Paxos {
             out.push(Effect::Forgot);
         }
         !self.amnesia
-    }
-
-    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
-    /// promise.
-    pub(super) fn persist_vote_delay(&mut self) {
-        if self.vote_delay < self.cfg.election_min {
-            self.vote_delay = self.cfg.election_min;
-            self.batch.hard_state_changed = true;
-        }
     }
 
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
@@ -167,16 +157,7 @@ impl Paxos {
 
         self.truncate_after(first.prev());
         entries.drain(..new);
-        for entry in &entries {
-            self.append_to_log(entry.clone());
-        }
-
-        // Reuse the message's vector for the write.
-        if self.batch.entries.is_empty() {
-            self.batch.entries = entries;
-        } else {
-            self.batch.entries.append(&mut entries);
-        }
+        self.append_all(entries);
         self.check_repaired();
         true
     }
@@ -188,15 +169,7 @@ impl Paxos {
         }
         let index = upto.next();
         assert!(index > self.decided, "P5: a sync reaches into what is decided");
-        assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
-        self.log.truncate_from(index);
-        if !has_bug!(self.cfg, PaxosStaleCompletion) {
-            self.io.truncate_from(index);
-        }
-        self.batch.truncate_from = Some(index);
-        if self.configs.truncate_from(index) {
-            self.batch.hard_state_changed = true;
-        }
+        self.truncate_log(index);
     }
 
     /// Acknowledges the decided prefix, which may have come from a handover instead of this leader.
@@ -239,18 +212,9 @@ impl Paxos {
         }
     }
 
-    /// Hands decided entries to the state machine; each batch waits until it is durable here.
-    pub(super) fn emit_applies(&mut self, out: &mut Effects<PaxosMsg>) {
-        if !self.receiver.is_installing() {
-            let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
-            self.apply.emit(&self.log, &self.io, self.decided, &mut self.fetches, ungated, out);
-        }
-    }
-
     /// Routes fetched entries to the state machine, a follower or a candidate.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<PaxosMsg>) {
-        let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
-        let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.decided, ungated, out) {
+        let entries = match self.apply_fetched(req, entries, out) {
             Fetched::Taken => return,
             // Decided entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),

@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
@@ -24,10 +25,10 @@ use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMs
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{
-    Audience, LeaseDemand, LogEnds, Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug,
-    refuse,
+    Audience, LeaseDemand, LogEnds, LogParts, Progress, Replicates, RoundId, Rounds, ServesReads, Snapshots, State,
+    Uncommitted, has_bug, refuse,
 };
-use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
+use crate::{AdminError, Effect, Effects, Proposal, ProposeError, Role};
 
 /// The state that only a leader has. It is dropped when its ballot ends.
 #[derive(Clone, Debug)]
@@ -116,7 +117,34 @@ impl PendingProposals {
 }
 
 fn payload(proposal: &Proposal) -> usize {
-    proposal.head.len() + proposal.sections.iter().map(bytes::Bytes::len).sum::<usize>()
+    proposal.head.len() + proposal.sections.iter().map(Bytes::len).sum::<usize>()
+}
+
+impl Replicates for Paxos {
+    fn log_parts(&mut self) -> LogParts<'_> {
+        let Self { cfg, log, configs, decided, apply, io, batch, fetches, receiver, .. } = self;
+        LogParts { cfg, log, configs, commit: decided, apply, io, batch, fetches, receiver }
+    }
+
+    fn peers(&self) -> Option<impl Iterator<Item = &Progress>> {
+        Some(self.lead.as_ref()?.peers.values())
+    }
+
+    fn peer(&self, node: NodeId) -> Option<&Progress> {
+        self.lead.as_ref()?.peers.get(&node)
+    }
+
+    fn peer_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
+        self.lead.as_mut()?.peers.get_mut(&node)
+    }
+
+    fn on_config_appended(&mut self, index: Index, head: Bytes) {
+        self.note_stop_sign(index, head);
+    }
+
+    fn has_early_apply_bug(&self) -> bool {
+        has_bug!(self.cfg, PaxosApplyBeforeDurable)
+    }
 }
 
 impl Paxos {
@@ -178,28 +206,21 @@ impl Paxos {
         let is_renewing = self.prepare.as_ref().is_some_and(|prepare| prepare.campaign == Campaign::Renewal);
         // New proposals also queue behind pending ones, to keep their order.
         let must_wait = self.role == Role::Leader && (self.has_undecided_stop_sign() || !self.pending.is_empty());
-        if self.role == Role::Leader && self.transfer.is_under_way() {
-            refuse(&mut proposals, &ProposeError::Transferring, out);
+        let error = self.transfer.propose_error(self.role, self.leader).filter(|_| !is_renewing);
+        if let Some(error) = error {
+            refuse(&mut proposals, &error, out);
         } else if is_renewing || must_wait {
             self.pending.push(&mut proposals, self.cfg.uncommitted_bytes_max, out);
-        } else if self.role == Role::Leader {
-            self.propose(&mut proposals, out);
         } else {
-            refuse(&mut proposals, &ProposeError::NotLeader { leader: self.leader }, out);
+            self.propose(&mut proposals, out);
         }
         out.recycle_proposals(proposals);
         self.advance_decided(out);
     }
 
     fn propose(&mut self, proposals: &mut Vec<Proposal>, out: &mut Effects<PaxosMsg>) {
-        if self.batch.entries.capacity() == 0 {
-            self.batch.entries = out.spare_entries();
-        }
-        self.batch.entries.reserve(proposals.len());
         if let Some(mut lead) = self.lead.take() {
-            let next = Position { epoch: self.promised, index: self.log.last().index.next() };
-            let bytes_max = self.cfg.uncommitted_bytes_max;
-            lead.uncommitted.admit(proposals, next, bytes_max, |entry| self.append(entry), out);
+            self.append_proposals(proposals, self.promised, &mut lead.uncommitted, out);
             self.lead = Some(lead);
         }
     }
@@ -212,33 +233,6 @@ impl Paxos {
             self.propose(&mut proposals, out);
             out.recycle_proposals(proposals);
             self.advance_decided(out);
-        }
-    }
-
-    /// Stops batching for a peer whose clients wait for the commit index.
-    pub(super) fn on_waiting(&mut self, node: NodeId) {
-        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
-            peer.batching.interrupt();
-        }
-    }
-
-    /// When the first message that waits for a batch is due.
-    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
-        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.batching.deadline()).min()
-    }
-
-    /// Puts an entry at the end of the log and into this step's write.
-    pub(super) fn append(&mut self, entry: Entry) {
-        self.batch.entries.push(entry.clone());
-        self.append_to_log(entry);
-    }
-
-    pub(super) fn append_to_log(&mut self, entry: Entry) {
-        let index = entry.position.index;
-        let config = (entry.kind == EntryKind::Config as u8).then(|| entry.head.clone());
-        self.log.append(entry);
-        if let Some(head) = config {
-            self.note_stop_sign(index, head);
         }
     }
 
@@ -321,7 +315,7 @@ impl Paxos {
     }
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<PaxosMsg>) {
-        let round = self.reads.next_round(has_bug!(self.cfg, PaxosReadIdReused));
+        let round = self.reads.next_round(&self.cfg);
         self.send_heartbeats(round, Audience::All, out);
     }
 

@@ -102,9 +102,9 @@ pub use self::wire::{Accept, PaxosMsg};
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 pub use crate::parts::PeerDetail;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
-    Transfer, answer_step_down, check_state, recover_applied, recover_configs, recover_log, refuse_stopped,
-    report_role,
+    Applying, Batch, ConfigStack, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver, Repair, Replicates,
+    SendContext, ServesReads, Transfer, answer_step_down, check_state, recover_applied, recover_configs, recover_log,
+    refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -126,15 +126,8 @@ pub struct Paxos {
     role: Role,
     /// The leader of the promised ballot, once known.
     leader: Option<NodeId>,
-    /// The last leader contact. The promise not to vote outlasts that leader's epoch.
-    leader_heard: Option<(NodeId, Nanos)>,
-    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
-    /// hint, when that leader is forgotten.
-    no_promise_before: Nanos,
-    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    vote_delay: Nanos,
     connectivity: Connectivity,
-    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    /// Leader stickiness, the promises behind a lease, and the turns to campaign after a crash hint.
     failover: Failover,
     log: Log,
     configs: ConfigStack,
@@ -236,7 +229,6 @@ impl Protocol for Paxos {
 
         let decided = state.decided.clamp(log.base().index, log.last().index).max(applied);
         let apply = Applying::recover(applied, log.base().index);
-        let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let promised = state.promised.max(log.last().epoch);
         let mut paxos = Self {
             now,
@@ -245,11 +237,8 @@ impl Protocol for Paxos {
             accepted_write: IoSeq::NONE,
             role: Role::Follower,
             leader: None,
-            leader_heard: None,
-            no_promise_before,
-            vote_delay: state.vote_delay,
             connectivity: Connectivity::new(promised),
-            failover: Failover::default(),
+            failover: Failover::recover(state.vote_delay, now),
             io: Io::new(from.last_seq, log.last().index),
             log,
             configs,
@@ -292,7 +281,7 @@ impl Protocol for Paxos {
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Waiting { peer } => self.on_waiting(peer),
-            Input::Read(ids) => self.on_read(ids, out),
+            Input::Read(ids) => self.confirm_or_queue_reads(ids, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
             Input::Admin { id, op: AdminOp::Campaign } => {
                 self.campaign_early(out);
@@ -329,20 +318,12 @@ impl Protocol for Paxos {
         }
         let election_round = Some(self.connectivity.at());
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
-        let reads = self.reads.deadline(self.cfg.election_max);
+        let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
         let turn = self.failover.deadline(self.promised);
-        [
-            election_round,
-            turn,
-            heartbeat,
-            self.batch_deadline(),
-            self.transfer.deadline(),
-            reads,
-            self.read_index_deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        [election_round, turn, heartbeat, self.batch_deadline(), self.transfer.deadline(), reads]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -350,7 +331,7 @@ impl Protocol for Paxos {
     }
 
     fn matched(&self, peer: NodeId) -> Option<Index> {
-        Some(self.lead.as_ref()?.peers.get(&peer)?.matched)
+        Some(self.peer(peer)?.matched)
     }
 
     fn view(&self) -> View<PaxosDetail> {
@@ -398,7 +379,8 @@ impl Paxos {
             PaxosMsg::HeartbeatReply { ballot, round, vote_delay } => {
                 self.on_heartbeat_reply(from, ballot, round, vote_delay, out);
             }
-            PaxosMsg::ReadIndex { ctx } => self.on_read_index(from, ctx, out),
+            PaxosMsg::ReadIndex { ctx } if self.role == Role::Leader => self.on_read_index(from, ctx, out),
+            PaxosMsg::ReadIndex { .. } => {}
             PaxosMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             PaxosMsg::Lead { ballot } => self.on_lead(ballot, out),
             PaxosMsg::SnapshotRequest { ballot, at_least } => self.on_snapshot_request(from, ballot, at_least),
@@ -450,13 +432,9 @@ impl Paxos {
         self.replicate(out);
         self.drive_snapshot_handover(out);
         self.drive_install(out);
-        self.emit_applies(out);
+        self.emit_applies(self.decided, out);
         self.flush(out);
-        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
-        let durable = self.io.durable_last();
-        let evictable = if self.lead.is_some() { self.decided.min(durable) } else { durable };
-        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
-        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
+        self.trim_cache();
         self.report_role(out);
     }
 
@@ -470,7 +448,7 @@ impl Paxos {
                 promised: self.promised,
                 accepted: self.accepted,
                 decided: self.decided,
-                vote_delay: self.vote_delay,
+                vote_delay: self.failover.vote_delay(),
                 repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
                 configs: self.configs.to_vec(),
             };

@@ -143,8 +143,7 @@ impl Paxos {
         self.role = Role::Candidate;
         self.leader = None;
 
-        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.vote_delay = triune_transport::Nanos::ZERO;
+        self.failover.clear_vote_delay();
         self.batch.hard_state_changed = true;
         let own_promise = self.io.next();
         self.prepare = Some(Box::new(Preparing {
@@ -392,7 +391,7 @@ impl Paxos {
         }
 
         // A leader that renews its own ballot does not violate its lease.
-        let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
+        let renews = self.role == Role::Follower && self.failover.last_leader() == Some(from);
         // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
         let lifted = transfer.is_some_and(|requester| self.promised <= requester);
         if ballot > self.promised && self.hears_leader() && !lifted && !renews {
@@ -403,7 +402,7 @@ impl Paxos {
         if ballot > self.promised {
             self.become_follower(ballot, None, out);
             // Saves a separate write when the new leader is first heard.
-            self.persist_vote_delay();
+            self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
         }
 
         let accepted = self.accepted;

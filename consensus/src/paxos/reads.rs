@@ -11,8 +11,8 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
-use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
-use crate::{Effect, Effects, LeaseNeed, ReadId, ReadMode, Role};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, lease_until};
+use crate::{Effects, LeaseNeed, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
     fn request(ctx: RoundId) -> Self {
@@ -49,25 +49,9 @@ impl ServesReads for Paxos {
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
         self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
     }
-
-    fn reuses_rounds(&self) -> bool {
-        has_bug!(self.cfg, PaxosReadIdReused)
-    }
 }
 
 impl Paxos {
-    pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Leader && self.may_read_at_once() {
-            let index = self.decided;
-            for id in ids {
-                out.push(Effect::Read { id, outcome: Ok(index) });
-            }
-            return;
-        }
-        self.reads.push_local(ids, self.now, out);
-        self.drive_reads(out);
-    }
-
     /// Whether reads need no round: this leader knows all decisions, and is the sole voter or has a lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
@@ -87,25 +71,5 @@ impl Paxos {
         if is_round_due {
             self.broadcast_heartbeat(out);
         }
-    }
-
-    pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Leader {
-            self.on_waiting(from);
-            self.reads.push_remote(from, ctx, self.now);
-            self.drive_reads(out);
-        }
-    }
-
-    /// Redirects local reads to a new leader. Followers repeat their own requests.
-    pub(super) fn reroute_reads(&mut self, out: &mut Effects<PaxosMsg>) {
-        self.reads.reroute();
-        self.drive_reads(out);
-    }
-
-    /// When a follower retransmits its read-index request.
-    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
-        let asks = self.role == Role::Follower && self.leader.is_some();
-        self.reads.read_index_deadline(&self.cfg).filter(|_| asks)
     }
 }

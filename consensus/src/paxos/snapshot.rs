@@ -16,7 +16,7 @@ use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Paxos, SnapshotHandover, ballot, wire::PaxosMsg};
-use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
+use crate::parts::{Applying, InstallsSnapshots, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for PaxosMsg {
@@ -42,11 +42,6 @@ impl Paxos {
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.on_snapshot_request(at_least, self.apply.applied(), self.now);
         }
-    }
-
-    /// Whether this replica leads, and `node` has asked it for a snapshot.
-    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
-        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.has_lost_state())
     }
 
     pub(super) fn on_chunk_reply(
@@ -78,6 +73,26 @@ impl Paxos {
         if let Some(lead) = self.lead.as_mut() {
             lead.snapshots.drop_unused(lead.peers.values(), base, out);
         }
+    }
+}
+
+impl InstallsSnapshots for Paxos {
+    fn commit_by_snapshot(&mut self, index: Index, out: &mut Effects<PaxosMsg>) {
+        self.decide_to(index, out);
+    }
+
+    fn on_snapshot_declined(&mut self, out: &mut Effects<PaxosMsg>) {
+        self.confirm_to_source(out);
+    }
+
+    fn prepare_install(&mut self, out: &mut Effects<PaxosMsg>) -> bool {
+        if self.role == Role::Candidate {
+            // The campaign was based on the current log, so it must restart after the install.
+            tracing::debug!("campaign abandoned: installing a snapshot first");
+            self.become_follower(self.promised, None, out);
+        }
+        self.suffix_fetch = None;
+        true
     }
 }
 
@@ -130,20 +145,6 @@ impl Paxos {
         }
     }
 
-    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
-    /// acknowledged, so they must never be truncated.
-    fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<PaxosMsg>) -> bool {
-        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
-        if mark.position.index > self.decided && self.log.matches(mark.position) {
-            self.decide_to(mark.position.index, out);
-        }
-        let is_covered = mark.position.index <= self.decided && !self.apply.is_repaired_by(mark.position.index);
-        if is_covered {
-            self.confirm_to_source(out);
-        }
-        is_covered
-    }
-
     /// Acknowledges the snapshot to a leader, or asks any other sender for the entries after it.
     fn confirm_to_source(&mut self, out: &mut Effects<PaxosMsg>) {
         match self.snapshot_source {
@@ -171,29 +172,6 @@ impl Paxos {
         }
     }
 
-    /// Installs a complete snapshot once no apply is in progress.
-    pub(super) fn drive_install(&mut self, out: &mut Effects<PaxosMsg>) {
-        let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
-            return;
-        };
-
-        // The log may have caught up while the chunks arrived.
-        let mark = meta.mark.clone();
-        if self.decline(&mark, out) {
-            self.receiver.drop_partial(out);
-            return;
-        }
-
-        if self.role == Role::Candidate {
-            // The campaign was based on the current log, so it must restart after the install.
-            tracing::debug!("campaign abandoned: installing a snapshot first");
-            self.become_follower(self.promised, None, out);
-        }
-        self.apply.forget_fetch();
-        self.suffix_fetch = None;
-        self.receiver.install(out);
-    }
-
     fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<PaxosMsg>) {
         if !self.receiver.installed(&mark) {
             return;
@@ -209,7 +187,7 @@ impl Paxos {
         self.confirm_to_source(out);
     }
 
-    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
+    /// Resets the log to an installed snapshot, and raises the ballots to match.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
@@ -217,20 +195,11 @@ impl Paxos {
             // would look like proof of a lost disk (`handover`, invariant 3).
             self.promise(ballot::ceiling(self.promised));
         }
-        self.log.reset(position);
-        self.io.reset(position.index);
-        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         if mark.config_index > self.configuration().0 {
             self.connectivity.forget_who_knows_config();
         }
 
-        self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
-        self.decided = position.index;
-        self.apply = Applying::new(position.index);
-        assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");
-        self.batch.reset = Some(position);
-        self.batch.truncate_from = None;
-        self.batch.hard_state_changed = true;
+        self.reset_to_snapshot(mark);
         // A log never ends in a ballot above the promised one. The snapshot may also have begun a new configuration.
         self.promise(position.epoch.max(self.promised));
         self.accept_ground_ballot();

@@ -29,7 +29,7 @@ use triune_storage::{Entry, Index, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{Progress, config_after, has_bug};
+use crate::parts::{Progress, Replicates, config_after, has_bug};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Paxos {

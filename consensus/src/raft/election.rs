@@ -24,7 +24,7 @@ use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{explain, has_bug};
+use crate::parts::{Replicates, explain, has_bug};
 use crate::{Effects, EntryKind, Role};
 
 impl Raft {
@@ -53,8 +53,7 @@ impl Raft {
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         debug_assert_ne!(self.role, Role::Leader);
         // An early timeout must not break the promise to the last leader.
-        let heard = self.leader_heard_at.map_or(Nanos::ZERO, |at| at.after(self.cfg.election_min));
-        let promised = heard.max(self.no_vote_before);
+        let promised = self.failover.no_vote_until(&self.cfg);
         if self.now < promised {
             self.election.set(promised);
             return;
@@ -95,18 +94,10 @@ impl Raft {
         }
     }
 
-    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
     pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
-        if self.role != Role::Follower || self.leader != Some(peer) {
-            return;
+        if self.role == Role::Follower && self.leader == Some(peer) {
+            self.failover.on_crash_hint(peer, self.term, self.now, &self.configs.latest().1, &self.cfg);
         }
-        tracing::debug!(leader = %peer, "the leader seems to have crashed");
-        self.leader_heard_at = None;
-        if !has_bug!(self.cfg, HintEndsLease) {
-            self.no_vote_before = self.no_vote_before.max(self.failover.promised_until());
-        }
-        let start = self.now.max(self.no_vote_before);
-        self.failover.plan(peer, self.term, start, &self.configs.latest().1, &self.cfg);
     }
 
     fn log_election_timeout(&self) {
@@ -179,8 +170,7 @@ impl Raft {
         self.supporters = self.votes.iter().filter(|(_, granted)| **granted).map(|(node, _)| *node).collect();
         self.votes.clear();
 
-        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.vote_delay = Nanos::ZERO;
+        self.failover.clear_vote_delay();
         self.restart_election_timer();
         // Both the term and the end of the log it names must be durable here: after a crash this replica could
         // otherwise win with a shorter log than its voters were shown.
@@ -275,7 +265,7 @@ impl Raft {
             self.vote = None;
             self.batch.hard_state_changed = true;
             // Saves a separate write when the new leader is first heard.
-            self.persist_vote_delay();
+            self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
             self.leader = None;
         }
 
@@ -296,21 +286,9 @@ impl Raft {
         }
     }
 
-    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
-    /// promise.
-    pub(super) fn persist_vote_delay(&mut self) {
-        if self.vote_delay < self.cfg.election_min {
-            self.vote_delay = self.cfg.election_min;
-            self.batch.hard_state_changed = true;
-        }
-    }
-
     /// Whether a recent message from a leader prevents voting for another.
     pub(super) fn is_sticky(&self) -> bool {
-        self.role == Role::Leader
-            || self.asleep
-            || self.now < self.no_vote_before
-            || self.leader_heard_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min)
+        self.role == Role::Leader || self.asleep || self.now < self.failover.no_vote_until(&self.cfg)
     }
 
     /// Moves to a message's newer term if required (thesis 3.3). Returns whether to process the message.

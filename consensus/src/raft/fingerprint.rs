@@ -22,13 +22,9 @@ impl Hashed for Raft {
             vote,
             role,
             leader,
-            leader_heard_at,
-            no_vote_before,
             vote_grace_until,
-            vote_delay,
             election: _,
-            // Only a crash hint reads it, which no search sends.
-            failover: _,
+            failover,
             asleep,
             votes,
             // Only `AdminOp::Campaign` reads it, which no search sends.
@@ -58,12 +54,8 @@ impl Hashed for Raft {
         hash.option(*vote, StateHash::node);
         hash.number(*role as u64);
         hash.option(*leader, StateHash::node);
-        // An expired leader contact is equivalent to none.
-        let heard_at = leader_heard_at.filter(|at| hash.since(*at) < cfg.election_min);
-        hash.option(heard_at, StateHash::age);
-        hash.until(*no_vote_before);
+        failover.hash_into(hash, *term, cfg);
         hash.until(if self.favored_candidate().is_some() { *vote_grace_until } else { Nanos::ZERO });
-        hash.number(vote_delay.0);
         hash.by_node(votes, |hash, granted| hash.flag(*granted));
         hash.write(*self_vote);
         log.hash_into(hash);

@@ -17,7 +17,7 @@ use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{Progress, config_after, has_bug};
+use crate::parts::{Progress, Replicates, config_after, has_bug};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Raft {

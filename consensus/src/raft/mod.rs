@@ -68,9 +68,9 @@ pub use self::status::RaftDetail;
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, LeaseDemand, Log, Progress, Reads, Receiver,
-    Repair, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted, answer_step_down, check_state, explain,
-    recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, LeaseDemand, Log, Progress,
+    Reads, Receiver, Repair, Replicates, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted,
+    answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Effect, Effects, Input, Protocol, RecoverError, Recovered, Role, RoleChange,
@@ -89,17 +89,10 @@ pub struct Raft {
     role: Role,
     /// The leader of `term`. It can be forgotten, but never changes within a term.
     leader: Option<NodeId>,
-    /// The last leader contact. The promise not to vote outlasts that leader's term.
-    leader_heard_at: Option<Nanos>,
-    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
-    /// hint, when that leader is forgotten.
-    no_vote_before: Nanos,
     /// Until this time, the candidate that got this replica's vote is the only one to get a pre-vote.
     vote_grace_until: Nanos,
-    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    vote_delay: Nanos,
     election: ElectionTimer,
-    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    /// Leader stickiness, the promises behind a lease, and the turns to campaign after a crash hint.
     failover: Failover,
     /// Whether the group is idle and this replica's timer is stopped (see `sleep`).
     asleep: bool,
@@ -217,19 +210,15 @@ impl Protocol for Raft {
         // The stored commit index may lie in the damaged part, or lag behind the state machine.
         let commit = hint.clamp(log.base().index, log.last().index).max(applied);
         let apply = Applying::recover(applied, log.base().index);
-        let no_vote_before = if vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(vote_delay) };
         let mut raft = Self {
             now,
             term: term.max(log.last().epoch),
             vote,
             role: Role::Follower,
             leader: None,
-            leader_heard_at: None,
-            no_vote_before,
             vote_grace_until: Nanos::ZERO,
-            vote_delay,
             election: ElectionTimer::new(&cfg),
-            failover: Failover::default(),
+            failover: Failover::recover(vote_delay, now),
             asleep: false,
             votes: BTreeMap::new(),
             supporters: Vec::new(),
@@ -259,7 +248,7 @@ impl Protocol for Raft {
             // (4.2.2), the outgoing leader may still be serving lease reads.
             raft.election.set(now);
         }
-        raft.election.set(raft.election.at().max(no_vote_before));
+        raft.election.set(raft.election.at().max(raft.failover.no_vote_until(&raft.cfg)));
         Ok(raft)
     }
 
@@ -309,9 +298,9 @@ impl Protocol for Raft {
             None => Some(self.election.at()),
         };
         let transfer = self.transfer.deadline();
-        let reads = self.reads.deadline(self.cfg.election_max);
+        let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
         let turn = self.failover.deadline(self.term);
-        [role, turn, self.batch_deadline(), transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
+        [role, turn, self.batch_deadline(), transfer, reads].into_iter().flatten().min()
     }
 
     fn is_asleep(&self) -> bool {
@@ -323,7 +312,7 @@ impl Protocol for Raft {
     }
 
     fn matched(&self, peer: NodeId) -> Option<Index> {
-        Some(self.lead.as_ref()?.peers.get(&peer)?.matched)
+        Some(self.peer(peer)?.matched)
     }
 
     fn view(&self) -> View<RaftDetail> {
@@ -367,7 +356,11 @@ impl Raft {
             RaftMsg::HeartbeatReply { term, round, vote_delay } => {
                 self.on_heartbeat_reply(from, term, round, vote_delay, out);
             }
-            RaftMsg::ReadIndex { ctx } => self.on_read_index(from, ctx, out),
+            RaftMsg::ReadIndex { ctx } if self.role == Role::Leader => {
+                self.note_active();
+                self.on_read_index(from, ctx, out);
+            }
+            RaftMsg::ReadIndex { .. } => {}
             RaftMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             RaftMsg::TimeoutNow { term } if term == self.term => self.on_timeout_now(out),
             RaftMsg::TimeoutNow { .. } => {}
@@ -485,13 +478,9 @@ impl Raft {
     fn finish(&mut self, out: &mut Effects<RaftMsg>) {
         self.replicate(out);
         self.drive_install(out);
-        self.emit_applies(out);
+        self.emit_applies(self.commit, out);
         self.flush(out);
-        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
-        let durable = self.io.durable_last();
-        let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
-        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
-        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
+        self.trim_cache();
         self.report_role(out);
     }
 
@@ -505,7 +494,7 @@ impl Raft {
                 term: self.term,
                 vote: self.vote,
                 commit: self.commit,
-                vote_delay: self.vote_delay,
+                vote_delay: self.failover.vote_delay(),
                 repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
                 configs: self.configs.to_vec(),
             };

@@ -10,7 +10,7 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, lease_until};
 use crate::{Effect, Effects, LeaseNeed, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
@@ -48,10 +48,6 @@ impl ServesReads for Raft {
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
         self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
     }
-
-    fn reuses_rounds(&self) -> bool {
-        has_bug!(self.cfg, ReadIdReused)
-    }
 }
 
 impl Raft {
@@ -63,15 +59,7 @@ impl Raft {
             }
             return;
         }
-        if self.role == Role::Leader && self.may_read_at_once() {
-            let index = self.commit;
-            for id in ids {
-                out.push(Effect::Read { id, outcome: Ok(index) });
-            }
-            return;
-        }
-        self.reads.push_local(ids, self.now, out);
-        self.drive_reads(out);
+        self.confirm_or_queue_reads(ids, out);
     }
 
     /// Whether reads need no heartbeat round: this leader knows the commit index, and is the only voter or has a lease.
@@ -94,27 +82,5 @@ impl Raft {
         if is_round_due {
             self.broadcast_heartbeat(out);
         }
-    }
-
-    pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<RaftMsg>) {
-        if self.role != Role::Leader {
-            return;
-        }
-        self.note_active();
-        self.on_waiting(from);
-        self.reads.push_remote(from, ctx, self.now);
-        self.drive_reads(out);
-    }
-
-    /// Redirects local reads to a new leader. Followers repeat their own requests.
-    pub(super) fn reroute_reads(&mut self, out: &mut Effects<RaftMsg>) {
-        self.reads.reroute();
-        self.drive_reads(out);
-    }
-
-    /// When a follower retransmits its read-index request.
-    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
-        let asks = self.role == Role::Follower && self.leader.is_some();
-        self.reads.read_index_deadline(&self.cfg).filter(|_| asks)
     }
 }

@@ -10,70 +10,62 @@
 //! message is the write that must be durable before it leaves; `IoSeq::NONE` waits for nothing. `has_bug!` marks a
 //! planted bug for the simulator, and is false in production.
 
+use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
 use crate::parts::{
-    AppendOutcome, Audience, Fetched, LogEnds, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release,
+    AppendOutcome, Audience, Fetched, LogEnds, LogParts, Progress, Repair, Replicates, RoundId, ServesReads, State,
+    has_bug, refuse, release,
 };
-use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
+use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, Role};
+
+impl Replicates for Raft {
+    fn log_parts(&mut self) -> LogParts<'_> {
+        let Self { cfg, log, configs, commit, apply, io, batch, fetches, receiver, .. } = self;
+        LogParts { cfg, log, configs, commit, apply, io, batch, fetches, receiver }
+    }
+
+    fn peers(&self) -> Option<impl Iterator<Item = &Progress>> {
+        Some(self.lead.as_ref()?.peers.values())
+    }
+
+    fn peer(&self, node: NodeId) -> Option<&Progress> {
+        self.lead.as_ref()?.peers.get(&node)
+    }
+
+    fn peer_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
+        self.lead.as_mut()?.peers.get_mut(&node)
+    }
+
+    /// A configuration takes effect immediately (thesis 4.1).
+    fn on_config_appended(&mut self, index: Index, head: Bytes) {
+        self.adopt_config(index, head);
+    }
+
+    /// A replica that is a quorum by itself does not wait for its disk.
+    fn has_early_apply_bug(&self) -> bool {
+        has_bug!(self.cfg, ApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node)
+    }
+}
 
 // The leader.
 impl Raft {
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<RaftMsg>) {
-        let refusal = match self.role {
-            Role::Leader if self.transfer.is_under_way() => Some(ProposeError::Transferring),
-            Role::Leader => None,
-            _ => Some(ProposeError::NotLeader { leader: self.leader }),
-        };
-        if let Some(error) = refusal {
+        if let Some(error) = self.transfer.propose_error(self.role, self.leader) {
             refuse(&mut proposals, &error, out);
             out.recycle_proposals(proposals);
             return;
         }
 
         self.note_active();
-        if self.batch.entries.capacity() == 0 {
-            self.batch.entries = out.spare_entries();
-        }
-        self.batch.entries.reserve(proposals.len());
         if let Some(mut lead) = self.lead.take() {
-            let next = Position { epoch: self.term, index: self.log.last().index.next() };
-            let bytes_max = self.cfg.uncommitted_bytes_max;
-            lead.uncommitted.admit(&mut proposals, next, bytes_max, |entry| self.append(entry), out);
+            self.append_proposals(&mut proposals, self.term, &mut lead.uncommitted, out);
             self.lead = Some(lead);
         }
         out.recycle_proposals(proposals);
         self.advance_commit(out);
-    }
-
-    /// Stops batching for a peer whose clients wait for the commit index.
-    pub(super) fn on_waiting(&mut self, node: NodeId) {
-        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
-            peer.batching.interrupt();
-        }
-    }
-
-    /// When the first message that waits for a batch is due.
-    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
-        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.batching.deadline()).min()
-    }
-
-    /// Puts an entry at the end of the log and into this step's write.
-    pub(super) fn append(&mut self, entry: Entry) {
-        self.batch.entries.push(entry.clone());
-        self.append_to_log(entry);
-    }
-
-    /// Appends an entry in memory only. A configuration becomes active at once (thesis 4.1).
-    fn append_to_log(&mut self, entry: Entry) {
-        let index = entry.position.index;
-        let config = (entry.kind == EntryKind::Config as u8).then(|| entry.head.clone());
-        self.log.append(entry);
-        if let Some(head) = config {
-            self.adopt_config(index, head);
-        }
     }
 
     /// Sends each peer missing entries within its window, and any new commit index.
@@ -123,7 +115,7 @@ impl Raft {
     }
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<RaftMsg>) {
-        let round = self.reads.next_round(has_bug!(self.cfg, ReadIdReused));
+        let round = self.reads.next_round(&self.cfg);
         self.send_heartbeats(round, Audience::All, out);
     }
 
@@ -217,7 +209,7 @@ impl Raft {
         let Some(lead) = self.lead.as_ref() else {
             return Index::ZERO;
         };
-        let own = if self.mutant_apply_before_durable() { self.log.last().index } else { self.io.durable_last() };
+        let own = if self.has_early_apply_bug() { self.log.last().index } else { self.io.durable_last() };
         let stored = |node: NodeId| {
             if node == self.cfg.node { own } else { lead.peers.get(&node).map_or(Index::ZERO, |peer| peer.matched) }
         };
@@ -254,9 +246,8 @@ impl Raft {
 
         self.become_follower(term, Some(from), out);
         self.asleep = false;
-        self.leader_heard_at = Some(self.now);
-        self.failover.cancel();
-        self.persist_vote_delay();
+        self.failover.on_leader_contact(from, self.now);
+        self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
         self.restart_election_timer();
 
         // A log shorter than what was acknowledged means that the disk lost data. Votes based on it could elect a
@@ -363,34 +354,12 @@ impl Raft {
         }
 
         if first <= self.log.last().index {
-            self.truncate_from(first);
+            assert!(first > self.commit, "R4: a truncation reaches into what is committed");
+            self.truncate_log(first);
         }
         entries.drain(..new);
-        for entry in &entries {
-            self.append_to_log(entry.clone());
-        }
-
-        // Reuse the message's vector for the write.
-        if self.batch.entries.is_empty() {
-            self.batch.entries = entries;
-        } else {
-            self.batch.entries.append(&mut entries);
-        }
+        self.append_all(entries);
         true
-    }
-
-    /// Removes the entries from `index` on, and any configurations among them, in memory and in this step's write.
-    fn truncate_from(&mut self, index: Index) {
-        assert!(index > self.commit, "R4: a truncation reaches into what is committed");
-        assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
-        self.log.truncate_from(index);
-        if !has_bug!(self.cfg, StaleCompletion) {
-            self.io.truncate_from(index);
-        }
-        self.batch.truncate_from = Some(index);
-        if self.configs.truncate_from(index) {
-            self.batch.hard_state_changed = true;
-        }
     }
 
     /// Acknowledges everything ≤ `index` once it is durable. Does nothing during a repair.
@@ -425,27 +394,13 @@ impl Raft {
         }
     }
 
-    /// A known bug: a replica that is a quorum by itself does not wait for its disk.
-    fn mutant_apply_before_durable(&self) -> bool {
-        has_bug!(self.cfg, ApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node)
-    }
-
-    /// Hands committed entries to the state machine; each batch waits until it is durable here.
-    pub(super) fn emit_applies(&mut self, out: &mut Effects<RaftMsg>) {
-        if !self.receiver.is_installing() {
-            let ungated = self.mutant_apply_before_durable();
-            self.apply.emit(&self.log, &self.io, self.commit, &mut self.fetches, ungated, out);
-        }
-    }
-
     /// Handles fetched entries. They are dropped if the log has changed since the request.
     pub(super) fn on_entries(&mut self, req: FetchId, mut entries: Option<Vec<Entry>>, out: &mut Effects<RaftMsg>) {
         if self.on_suffix_fetched(req, &mut entries, out) {
             return;
         }
 
-        let ungated = self.mutant_apply_before_durable();
-        let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, ungated, out) {
+        let entries = match self.apply_fetched(req, entries, out) {
             Fetched::Taken => return,
             // Committed entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),

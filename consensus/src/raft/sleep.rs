@@ -25,7 +25,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::Raft;
 use super::wire::RaftMsg;
-use crate::parts::{AppendOutcome, has_bug};
+use crate::parts::{AppendOutcome, Replicates, has_bug};
 use crate::parts::{Progress, RoundId};
 use crate::{Effects, Input, Wake};
 

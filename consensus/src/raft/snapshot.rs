@@ -12,7 +12,7 @@ use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
+use crate::parts::{Applying, InstallsSnapshots, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for RaftMsg {
@@ -38,11 +38,6 @@ impl Raft {
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.on_snapshot_request(at_least, self.apply.applied(), self.now);
         }
-    }
-
-    /// Whether this replica leads, and `node` has asked it for a snapshot.
-    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
-        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.has_lost_state())
     }
 
     pub(super) fn on_chunk_reply(
@@ -72,6 +67,23 @@ impl Raft {
     }
 }
 
+impl InstallsSnapshots for Raft {
+    fn commit_by_snapshot(&mut self, index: Index, out: &mut Effects<RaftMsg>) {
+        self.commit_to(index, out);
+    }
+
+    fn on_snapshot_declined(&mut self, out: &mut Effects<RaftMsg>) {
+        if let Some(leader) = self.leader.filter(|leader| *leader != self.cfg.node) {
+            self.acknowledge_to(leader, self.commit, out);
+        }
+    }
+
+    fn prepare_install(&mut self, _out: &mut Effects<RaftMsg>) -> bool {
+        // A candidate's votes are based on its current log.
+        self.role == Role::Follower
+    }
+}
+
 // The follower.
 impl Raft {
     pub(super) fn on_offer(&mut self, from: NodeId, term: Epoch, meta: SnapshotMeta, out: &mut Effects<RaftMsg>) {
@@ -85,7 +97,7 @@ impl Raft {
         if is_repeated || self.receiver.is_installing() {
             return;
         }
-        let is_declined = self.decline(Some(from), &meta.mark, out);
+        let is_declined = self.decline(&meta.mark, out);
         if is_declined {
             return;
         }
@@ -103,20 +115,6 @@ impl Raft {
         }
     }
 
-    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
-    /// acknowledged, so they must never be truncated.
-    fn decline(&mut self, leader: Option<NodeId>, mark: &SnapshotMark, out: &mut Effects<RaftMsg>) -> bool {
-        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
-        if mark.position.index > self.commit && self.log.matches(mark.position) {
-            self.commit_to(mark.position.index, out);
-        }
-        let is_covered = mark.position.index <= self.commit && !self.apply.is_repaired_by(mark.position.index);
-        if is_covered && let Some(leader) = leader.filter(|leader| *leader != self.cfg.node) {
-            self.acknowledge_to(leader, self.commit, out);
-        }
-        is_covered
-    }
-
     pub(super) fn on_chunk(
         &mut self,
         from: NodeId,
@@ -131,25 +129,6 @@ impl Raft {
         }
     }
 
-    /// Installs a complete snapshot once no apply is in progress.
-    pub(super) fn drive_install(&mut self, out: &mut Effects<RaftMsg>) {
-        let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
-            return;
-        };
-        // The log may have caught up while the chunks arrived.
-        let mark = meta.mark.clone();
-        if self.decline(self.leader, &mark, out) {
-            self.receiver.drop_partial(out);
-            return;
-        }
-        if self.role != Role::Follower {
-            // A candidate's votes are based on its current log.
-            return;
-        }
-        self.apply.forget_fetch();
-        self.receiver.install(out);
-    }
-
     fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<RaftMsg>) {
         if !self.receiver.installed(&mark) {
             return;
@@ -162,26 +141,11 @@ impl Raft {
             return;
         }
         assert!(mark.position.index > self.commit, "R10: a snapshot at or below the commit was installed");
-        self.rebase(&mark);
+        self.reset_to_snapshot(&mark);
         self.repair_by_snapshot(mark.position.index);
         if let Some(leader) = self.leader {
             self.acknowledge_to(leader, mark.position.index, out);
         }
-    }
-
-    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
-    fn rebase(&mut self, mark: &SnapshotMark) {
-        let position = mark.position;
-        self.log.reset(position);
-        self.io.reset(position.index);
-        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
-        self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
-        self.commit = position.index;
-        self.apply = Applying::new(position.index);
-        assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");
-        self.batch.reset = Some(position);
-        self.batch.truncate_from = None;
-        self.batch.hard_state_changed = true;
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<RaftMsg>) {

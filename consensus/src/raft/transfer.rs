@@ -9,6 +9,7 @@ use triune_storage::IoSeq;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
+use crate::parts::Replicates;
 use crate::{AdminError, AdminId, Effects, Role};
 
 impl Raft {

@@ -32,6 +32,7 @@
 //! commit index. `resync` takes it back to `Asked`. `accepted` is the newest epoch that a replica has promised, and
 //! `current` the one whose history it has adopted.
 
+use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
@@ -39,37 +40,51 @@ use super::observer::inform;
 use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{Audience, LogEnds, Progress, SendContext, ServesReads, State, has_bug, refuse};
+use crate::parts::{
+    Audience, LogEnds, LogParts, Progress, Replicates, SendContext, ServesReads, State, has_bug, refuse,
+};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
+
+impl Replicates for Zab {
+    fn log_parts(&mut self) -> LogParts<'_> {
+        let Self { cfg, log, configs, commit, apply, io, batch, fetches, receiver, .. } = self;
+        LogParts { cfg, log, configs, commit, apply, io, batch, fetches, receiver }
+    }
+
+    fn peers(&self) -> Option<impl Iterator<Item = &Progress>> {
+        Some(self.lead.as_ref()?.peers.values().map(|peer| &peer.progress))
+    }
+
+    fn peer(&self, node: NodeId) -> Option<&Progress> {
+        self.lead.as_ref()?.peers.get(&node).map(|peer| &peer.progress)
+    }
+
+    fn peer_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
+        self.lead.as_mut()?.peers.get_mut(&node).map(|peer| &mut peer.progress)
+    }
+
+    fn on_config_appended(&mut self, index: Index, head: Bytes) {
+        self.note_config(index, head);
+    }
+}
 
 // The leader.
 impl Zab {
     /// Step l.3.1: appends proposals in order. Those beyond the epoch's last zxid are refused, and a new epoch begins.
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<ZabMsg>) {
-        let refusal = match self.role {
-            Role::Leader if self.transfer.is_under_way() => Some(ProposeError::Transferring),
-            Role::Leader => None,
-            _ => Some(ProposeError::NotLeader { leader: self.leader() }),
-        };
-        if let Some(error) = refusal {
+        if let Some(error) = self.transfer.propose_error(self.role, self.leader()) {
             refuse(&mut proposals, &error, out);
             out.recycle_proposals(proposals);
             return;
         }
 
-        if self.batch.entries.capacity() == 0 {
-            self.batch.entries = out.spare_entries();
-        }
-        self.batch.entries.reserve(proposals.len());
         let mut overflow = Vec::new();
         if let Some(mut lead) = self.lead.take() {
             let room = self.zxids_left(lead.initial);
             if proposals.len() > room {
                 overflow = proposals.split_off(room);
             }
-            let next = Position { epoch: self.current, index: self.log.last().index.next() };
-            let bytes_max = self.cfg.uncommitted_bytes_max;
-            lead.uncommitted.admit(&mut proposals, next, bytes_max, |entry| self.append(entry), out);
+            self.append_proposals(&mut proposals, self.current, &mut lead.uncommitted, out);
             self.lead = Some(lead);
         }
 
@@ -90,33 +105,6 @@ impl Zab {
         let newest = Zxid::at(self.current, initial, self.log.last().index);
         let left = newest.left(if has_bug!(self.cfg, ZabCounterRolls) { u64::MAX } else { self.cfg.zxid_counter_max });
         usize::try_from(left).unwrap_or(usize::MAX)
-    }
-
-    /// Stops batching for a peer whose clients wait for the commit index.
-    pub(super) fn on_waiting(&mut self, node: NodeId) {
-        if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
-            peer.progress.batching.interrupt();
-        }
-    }
-
-    /// When the first message that waits for a batch is due.
-    pub(super) fn batch_deadline(&self) -> Option<Nanos> {
-        self.lead.as_ref()?.peers.values().filter_map(|peer| peer.progress.batching.deadline()).min()
-    }
-
-    /// Puts an entry at the end of the history and into this step's write.
-    pub(super) fn append(&mut self, entry: Entry) {
-        self.batch.entries.push(entry.clone());
-        self.append_to_log(entry);
-    }
-
-    pub(super) fn append_to_log(&mut self, entry: Entry) {
-        let index = entry.position.index;
-        let config = (entry.kind == EntryKind::Config as u8).then(|| entry.head.clone());
-        self.log.append(entry);
-        if let Some(head) = config {
-            self.note_config(index, head);
-        }
     }
 
     /// Sends each peer the next messages of its stream.
@@ -521,7 +509,7 @@ impl Zab {
 
         let mut vote_delay = Nanos::ZERO;
         if leader_phase >= LeaderPhase::Elected {
-            self.persist_vote_delay();
+            self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
             vote_delay = self.failover.promise(lease, self.now, &self.cfg);
         }
 
@@ -648,16 +636,7 @@ impl Zab {
         }
 
         entries.drain(..known);
-        for entry in &entries {
-            self.append_to_log(entry.clone());
-        }
-
-        // Reuse the message's vector for the write.
-        if self.batch.entries.is_empty() {
-            self.batch.entries = entries;
-        } else {
-            self.batch.entries.append(&mut entries);
-        }
+        self.append_all(entries);
         true
     }
 
@@ -667,13 +646,7 @@ impl Zab {
             index > self.commit || has_bug!(self.cfg, ZabTruncCommitted),
             "Z8: a truncation reaches into what is committed"
         );
-        assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
-        self.log.truncate_from(index);
-        self.io.truncate_from(index);
-        self.batch.truncate_from = Some(index);
-        if self.configs.truncate_from(index) {
-            self.batch.hard_state_changed = true;
-        }
+        self.truncate_log(index);
     }
 
     /// Raises the commit index, and activates the configurations that are now committed.

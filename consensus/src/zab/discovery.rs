@@ -77,8 +77,7 @@ impl Zab {
         self.look = None;
         self.stop_following(out);
         self.accept_epoch(epoch, self.cfg.node);
-        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.vote_delay = Nanos::ZERO;
+        self.failover.clear_vote_delay();
         self.timer.restart(self.now, &self.cfg);
         let promise_write = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
         let lead = Leader::new(epoch, promise_write, self.now, self.now.after(self.cfg.heartbeat));
@@ -374,9 +373,7 @@ impl Zab {
             // replica stopped following it.
             None if lifted || self.promised == Some(from) || has_bug!(self.cfg, ZabPromiseTwice) => {
                 // The message may be a late one of the loser, so the winner's lease must outlast the change of sides.
-                if self.heard.is_some_and(|(leader, _)| leader != from) {
-                    self.no_promise_before = self.no_vote_until();
-                }
+                self.failover.keep_promise(from, &self.cfg);
                 self.become_follower(from, epoch, out);
             }
             None => {

@@ -48,10 +48,10 @@
 use std::collections::BTreeMap;
 
 use triune_storage::{Epoch, Index, IoSeq};
-use triune_transport::{Channel, Nanos, NodeId};
+use triune_transport::{Channel, NodeId};
 
 use super::{Zab, peer::Peer, wire::ZabMsg};
-use crate::parts::{explain, has_bug};
+use crate::parts::{Replicates, explain};
 use crate::{AdminError, AdminId, Configuration, Effects, Role, RoundId};
 
 /// A pre-vote round.
@@ -70,8 +70,8 @@ impl Zab {
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         debug_assert!(!self.is_elected(), "a leader has another timer");
         // An early timeout must not break the promise to the last leader.
-        if self.now < self.no_vote_until() {
-            self.timer.set(self.no_vote_until());
+        if self.now < self.failover.no_vote_until(&self.cfg) {
+            self.timer.set(self.failover.no_vote_until(&self.cfg));
             return;
         }
         self.log_election_timeout();
@@ -89,7 +89,7 @@ impl Zab {
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign), or this replica's turn after a crash hint. A replica
     /// that is in discovery goes on with that.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<ZabMsg>) {
-        if self.lead.is_some() || !self.may_lead() || self.now < self.no_vote_until() {
+        if self.lead.is_some() || !self.may_lead() || self.now < self.failover.no_vote_until(&self.cfg) {
             return;
         }
         match &self.look {
@@ -104,18 +104,10 @@ impl Zab {
         }
     }
 
-    /// Stops waiting for a leader that seems to have crashed, but keeps the promise to it.
     pub(super) fn on_crash_hint(&mut self, peer: NodeId) {
-        if self.follow.as_ref().is_none_or(|follow| follow.leader != peer) {
-            return;
+        if self.follow.as_ref().is_some_and(|follow| follow.leader == peer) {
+            self.failover.on_crash_hint(peer, self.accepted, self.now, &self.configs.at(self.commit).1, &self.cfg);
         }
-        tracing::debug!(leader = %peer, "the leader seems to have crashed");
-        self.heard = None;
-        if !has_bug!(self.cfg, ZabHintEndsLease) {
-            self.no_promise_before = self.no_promise_before.max(self.failover.promised_until());
-        }
-        let start = self.now.max(self.no_promise_before);
-        self.failover.plan(peer, self.accepted, start, &self.configs.at(self.commit).1, &self.cfg);
     }
 
     fn log_election_timeout(&self) {
@@ -142,16 +134,9 @@ impl Zab {
             .or(self.apply.has_lost_state().then_some(explain::STATE_LOST))
     }
 
-    /// The time until which this replica has promised not to support a new leader.
-    pub(super) fn no_vote_until(&self) -> Nanos {
-        let heard = self.heard.map_or(Nanos::ZERO, |(_, at)| at.after(self.cfg.election_min));
-        heard.max(self.no_promise_before)
-    }
-
     /// Whether a recent message from another leader prevents supporting `node`.
     pub(super) fn has_other_active_leader(&self, node: NodeId) -> bool {
-        let other = self.heard.is_some_and(|(leader, at)| leader != node && self.now.since(at) < self.cfg.election_min);
-        other || self.is_elected() || self.now < self.no_promise_before
+        self.is_elected() || self.now < self.failover.no_vote_for_until(node, &self.cfg)
     }
 
     /// Whether this replica may campaign: it has an intact history and state, and votes in a possibly active configuration.

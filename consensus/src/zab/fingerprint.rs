@@ -19,8 +19,8 @@ impl Hashed for Zab {
         let Self {
             cfg, // the same for all of a scope
             now,
-            timer: _,    // the search decides when it fires
-            failover: _, // only a crash hint reads it, which no search sends
+            timer: _, // the search decides when it fires
+            failover,
             accepted,
             promised,
             current,
@@ -28,9 +28,6 @@ impl Hashed for Zab {
             look,
             follow,
             lead,
-            heard,
-            no_promise_before,
-            vote_delay,
             log,
             configs,
             commit,
@@ -57,12 +54,7 @@ impl Hashed for Zab {
         hash.option(look.as_ref(), hash_look);
         hash.option(follow.as_ref(), hash_following);
         hash.option(lead.as_deref(), hash_leader);
-        hash.option(*heard, |hash, (node, at)| {
-            hash.node(node);
-            hash.age(at);
-        });
-        hash.until(*no_promise_before);
-        hash.number(vote_delay.0);
+        failover.hash_into(hash, *accepted, cfg);
         log.hash_into(hash);
         configs.hash_into(hash);
         hash.index(*commit);

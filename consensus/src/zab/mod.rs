@@ -90,9 +90,9 @@ pub use self::status::{PeerDetail, ZabDetail};
 pub use self::wire::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, Io, Log, Reads, Receiver, Repair, SendContext,
-    ServesReads, Transfer, answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log,
-    refuse_stopped, release, report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver,
+    Repair, Replicates, SendContext, ServesReads, Transfer, answer_step_down, check_state, explain, recover_applied,
+    recover_configs, recover_log, refuse_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, PullKind, RecoverError,
@@ -105,7 +105,7 @@ pub struct Zab {
     cfg: Config,
     now: Nanos,
     timer: ElectionTimer,
-    /// The promises behind a lease, and the turns to campaign after a crash hint.
+    /// Leader stickiness, the promises behind a lease, and the turns to campaign after a crash hint.
     failover: Failover,
     /// f.p, the newest epoch promised. Invariant: never decreases, also across a restart.
     accepted: Epoch,
@@ -120,13 +120,6 @@ pub struct Zab {
     follow: Option<Following>,
     /// The state of a prospective or established leader. Invariant: set only on a Candidate or Leader.
     lead: Option<Box<Leader>>,
-    /// The last leader contact. The promise not to vote outlasts that leader's epoch.
-    heard: Option<(NodeId, Nanos)>,
-    /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
-    /// hint, when that leader is forgotten.
-    no_promise_before: Nanos,
-    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    vote_delay: Nanos,
     log: Log,
     configs: ConfigStack,
     commit: Index,
@@ -205,13 +198,12 @@ impl Protocol for Zab {
         configs.release(log.base().index);
         let commit = state.committed.clamp(log.base().index, log.last().index).max(applied);
         let apply = Applying::recover(applied, log.base().index);
-        let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let mut timer = ElectionTimer::new(&cfg);
         timer.restart(now, &cfg);
         let mut zab = Self {
             now,
             timer,
-            failover: Failover::default(),
+            failover: Failover::recover(state.vote_delay, now),
             accepted: state.accepted.max(log.last().epoch),
             promised: state.promised,
             current: state.current,
@@ -219,9 +211,6 @@ impl Protocol for Zab {
             look: None,
             follow: None,
             lead: None,
-            heard: None,
-            no_promise_before,
-            vote_delay: state.vote_delay,
             io: Io::new(from.last_seq, log.last().index),
             log,
             configs,
@@ -245,7 +234,7 @@ impl Protocol for Zab {
         let alone = zab.possible_configs().all(|(_, config)| config.is_election_quorum(|node| node == zab.cfg.node));
         // A sole voter waits only for its own promise to expire.
         let at = if alone { now } else { zab.timer.at() };
-        zab.timer.set(at.max(no_promise_before));
+        zab.timer.set(at.max(zab.failover.no_vote_until(&zab.cfg)));
         Ok(zab)
     }
 
@@ -261,7 +250,7 @@ impl Protocol for Zab {
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Waiting { peer } => self.on_waiting(peer),
-            Input::Read(ids) => self.on_read(ids, out),
+            Input::Read(ids) => self.queue_reads(ids, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
@@ -291,12 +280,9 @@ impl Protocol for Zab {
             Some(lead) => lead.heartbeat_at,
             None => self.timer.at(),
         };
-        let reads = self.reads.deadline(self.cfg.election_max);
+        let reads = self.reads.deadline(self.role, self.leader(), &self.cfg);
         let turn = self.failover.deadline(self.accepted);
-        [Some(role), turn, self.batch_deadline(), self.transfer.deadline(), reads, self.read_index_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [Some(role), turn, self.batch_deadline(), self.transfer.deadline(), reads].into_iter().flatten().min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -304,7 +290,7 @@ impl Protocol for Zab {
     }
 
     fn matched(&self, peer: NodeId) -> Option<Index> {
-        Some(self.lead.as_ref()?.peers.get(&peer)?.progress.matched)
+        Some(self.peer(peer)?.matched)
     }
 
     fn view(&self) -> View<ZabDetail> {
@@ -357,7 +343,8 @@ impl Zab {
             ZabMsg::Pong { epoch, round, vote_delay, commit } => {
                 self.on_pong(from, epoch, round, vote_delay, commit, out)
             }
-            ZabMsg::Sync { ctx } => self.on_read_index(from, ctx, out),
+            ZabMsg::Sync { ctx } if self.role == Role::Leader => self.on_read_index(from, ctx, out),
+            ZabMsg::Sync { .. } => {}
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
             ZabMsg::SnapshotRequest { epoch, at_least } => self.on_snapshot_request(from, epoch, at_least, out),
@@ -504,18 +491,11 @@ impl Zab {
         self.replicate(out);
         self.drive_upload(out);
         self.drive_install(out);
-        if !self.receiver.is_installing() {
-            let upto = self.unapplied_removal.map_or(self.commit, |removal| self.commit.min(removal.prev()));
-            let has_early_apply_bug = false;
-            self.apply.emit(&self.log, &self.io, upto, &mut self.fetches, has_early_apply_bug, out);
-        }
+        let upto = self.unapplied_removal.map_or(self.commit, |removal| self.commit.min(removal.prev()));
+        self.emit_applies(upto, out);
         self.drive_repair();
         self.flush(out);
-        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
-        let durable = self.io.durable_last();
-        let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
-        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.progress.matched);
-        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
+        self.trim_cache();
         self.report_role(out);
     }
 
@@ -527,7 +507,7 @@ impl Zab {
                 promised: self.promised,
                 current: self.current,
                 committed: self.commit,
-                vote_delay: self.vote_delay,
+                vote_delay: self.failover.vote_delay(),
                 repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
                 configs: self.configs.to_vec(),
             };
@@ -578,18 +558,8 @@ impl Zab {
 
     /// Records a leader contact, which delays votes for others.
     fn note_leader_contact(&mut self, leader: NodeId) {
-        self.heard = Some((leader, self.now));
-        self.failover.cancel();
+        self.failover.on_leader_contact(leader, self.now);
         self.timer.restart(self.now, &self.cfg);
-    }
-
-    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
-    /// promise.
-    fn persist_vote_delay(&mut self) {
-        if self.vote_delay < self.cfg.election_min {
-            self.vote_delay = self.cfg.election_min;
-            self.batch.hard_state_changed = true;
-        }
     }
 
     /// The established leader, if known.
@@ -629,8 +599,7 @@ impl Zab {
 
     /// Returns a round id that is unique across restarts.
     fn next_round(&mut self) -> RoundId {
-        let has_reused_id_bug = false;
-        let count = self.reads.next_round(has_reused_id_bug);
+        let count = self.reads.next_round(&self.cfg);
         self.reads.id(count)
     }
 

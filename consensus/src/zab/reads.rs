@@ -16,8 +16,8 @@ use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
-use crate::parts::{Audience, ReadMsg, ReadRole, Reads, SendContext, ServesReads, has_bug, lease_until};
-use crate::{Effects, LeaseNeed, ReadId, ReadMode, Role, RoundId};
+use crate::parts::{Audience, ReadMsg, ReadRole, Reads, SendContext, ServesReads, lease_until};
+use crate::{Effects, LeaseNeed, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
     fn request(ctx: RoundId) -> Self {
@@ -55,18 +55,9 @@ impl ServesReads for Zab {
         };
         self.possible_configs().all(|(_, config)| config.is_read_quorum(answered))
     }
-
-    fn reuses_rounds(&self) -> bool {
-        has_bug!(self.cfg, ReadIdReused)
-    }
 }
 
 impl Zab {
-    pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<ZabMsg>) {
-        self.reads.push_local(ids, self.now, out);
-        self.drive_reads(out);
-    }
-
     /// Whether no round is needed: the only voter, or a leader within its lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.possible_configs().all(|(_, config)| config.is_read_quorum(|node| node == self.cfg.node));
@@ -90,23 +81,6 @@ impl Zab {
         let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
         if is_round_due {
             self.broadcast_ping(out);
-        }
-    }
-
-    /// Queues a follower's request for a read index.
-    pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<ZabMsg>) {
-        if self.role == Role::Leader {
-            self.on_waiting(from);
-            self.reads.push_remote(from, ctx, self.now);
-            self.drive_reads(out);
-        }
-    }
-
-    /// When a follower retransmits its read-index request.
-    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
-        match self.read_role() {
-            ReadRole::Follower(_) => self.reads.read_index_deadline(&self.cfg),
-            _ => None,
         }
     }
 }

@@ -33,7 +33,7 @@ use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Zab, peer::Peer, wire::ZabMsg};
-use crate::parts::config_after;
+use crate::parts::{Replicates, config_after};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Zab {

@@ -21,10 +21,10 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Batch, Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
+use super::{Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
-use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots};
+use crate::parts::{Applying, Fetched, InstallsSnapshots, Progress, Replicates, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Entry, FetchId, PullKind, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for ZabMsg {
@@ -110,11 +110,6 @@ impl Zab {
         }
     }
 
-    /// Whether this replica leads, and `node` has asked it for a snapshot.
-    pub(super) fn has_peer_lost_state(&self, node: NodeId) -> bool {
-        self.lead.as_ref().and_then(|lead| lead.peers.get(&node)).is_some_and(|peer| peer.progress.has_lost_state())
-    }
-
     pub(super) fn on_chunk_reply(
         &mut self,
         from: NodeId,
@@ -172,6 +167,23 @@ impl Zab {
     }
 }
 
+impl InstallsSnapshots for Zab {
+    fn commit_by_snapshot(&mut self, index: Index, out: &mut Effects<ZabMsg>) {
+        self.commit_to(index, out);
+    }
+
+    fn on_snapshot_declined(&mut self, out: &mut Effects<ZabMsg>) {
+        // The first call acts only on a follower, the second only on a leader that pulls.
+        self.resync(out);
+        self.pull_next(PullKind::Entries, out);
+    }
+
+    fn prepare_install(&mut self, _out: &mut Effects<ZabMsg>) -> bool {
+        // A prospective leader's requests for promises are based on its current history.
+        self.role == Role::Follower || self.pulls_from().is_some()
+    }
+}
+
 // The receiver: a follower, or a prospective leader that pulls.
 impl Zab {
     /// Whether `from` may send the snapshot at `index` now.
@@ -219,23 +231,6 @@ impl Zab {
         }
     }
 
-    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
-    /// acknowledged, so they must never be truncated.
-    fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) -> bool {
-        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
-        if mark.position.index > self.commit && self.log.matches(mark.position) {
-            self.commit_to(mark.position.index, out);
-        }
-        let is_covered = mark.position.index <= self.commit && !self.apply.is_repaired_by(mark.position.index);
-        if is_covered {
-            // Continue without the snapshot. The first call acts only on a follower, the second only on a leader that
-            // pulls.
-            self.resync(out);
-            self.pull_next(PullKind::Entries, out);
-        }
-        is_covered
-    }
-
     pub(super) fn on_chunk(
         &mut self,
         from: NodeId,
@@ -251,24 +246,6 @@ impl Zab {
         }
     }
 
-    /// Installs a complete snapshot once no apply is in progress.
-    pub(super) fn drive_install(&mut self, out: &mut Effects<ZabMsg>) {
-        let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
-            return;
-        };
-        // The log may have caught up while the chunks arrived.
-        let mark = meta.mark.clone();
-        if self.decline(&mark, out) {
-            self.receiver.drop_partial(out);
-            return;
-        }
-        // A prospective leader's requests for promises are based on its current history.
-        if self.role == Role::Follower || self.pulls_from().is_some() {
-            self.apply.forget_fetch();
-            self.receiver.install(out);
-        }
-    }
-
     fn on_installed(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) {
         if !self.receiver.installed(mark) {
             return;
@@ -280,27 +257,14 @@ impl Zab {
             return;
         }
         assert!(mark.position.index > self.commit, "a snapshot at or below the commit was installed");
-        self.rebase(mark);
+        self.reset_to_snapshot(mark);
+        self.unapplied_removal = None;
         // A follower acknowledges the snapshot. A prospective leader pulls the entries after it.
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
             self.note_sync_progress();
             self.acknowledge(out);
         }
         self.pull_next(PullKind::Entries, out);
-    }
-
-    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
-    fn rebase(&mut self, mark: &SnapshotMark) {
-        let position = mark.position;
-        self.log.reset(position);
-        self.io.reset(position.index);
-        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
-        self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
-        self.commit = position.index;
-        self.apply = Applying::new(position.index);
-        self.unapplied_removal = None;
-        assert!(self.batch.entries.is_empty(), "a step resets the history before it appends");
-        self.batch = Batch { reset: Some(position), hard_state_changed: true, ..Batch::default() };
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<ZabMsg>) {
@@ -339,8 +303,7 @@ impl Zab {
 impl Zab {
     /// Routes fetched entries to the state machine, a prospective leader or a follower.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<ZabMsg>) {
-        let has_early_apply_bug = false;
-        let fetched = self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, has_early_apply_bug, out);
+        let fetched = self.apply_fetched(req, entries, out);
         let mut entries = match fetched {
             Fetched::Taken => return,
             Fetched::Gone => {

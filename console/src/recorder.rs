@@ -22,7 +22,7 @@ use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::MembershipReply;
 use triune_member::{MemberClient, Topology};
-use triune_mq::store::{MqStore, Query, QueueReply};
+use triune_mq::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
@@ -156,18 +156,17 @@ impl Recorder {
         let calls = join3(
             self.member_client.ask(Call::Placement),
             self.member_client.ask(Call::MemberList(Consistency::Local)),
-            self.member_client.ask(Call::read_local::<MqStore>(Query::Layout)),
+            requests::layout().local().send(&self.member_client),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
-        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Layout(queue))) =
-            (status?, members?.answer(), queue?.answer())
+        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members))) = (status?, members?.answer())
         else {
             unreachable!("each call has one kind of reply")
         };
         members.sort_by_key(|member| member.ordinal);
         // `data_count` is the number of data groups that the queue uses for new topics. A queue in a single group has
         // no layout.
-        Ok(Groups::new(&status, &members, queue.map_or(0, |it| it.data_count)))
+        Ok(Groups::new(&status, &members, queue?.map_or(0, |it| it.data_count)))
     }
 
     /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.

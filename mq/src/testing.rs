@@ -84,13 +84,14 @@ pub mod tables {
     };
 }
 
-/// The state machines of the background work, for a simulator that performs their actions itself.
+/// The background tasks, and the means to poll them deterministically.
 #[cfg(feature = "replicated")]
 pub mod tasks {
-    pub use crate::tasks::cleaner::CleanerVisit;
-    pub use crate::tasks::scheduler::SchedulerTask;
-    pub use crate::tasks::task::{Finding, Next, Now, Outcome, Output, Task, TaskError};
-    pub use crate::tasks::tier::{CheckVisit, TierVisit, Visitor};
+    pub use crate::tasks::cleaner::clean;
+    pub use crate::tasks::io::{Finding, TaskError, TaskIo};
+    pub use crate::tasks::scheduler::schedule;
+    pub use crate::tasks::simulated::{BucketRequest, BucketResult, IoRequest, SimIo, SimTask};
+    pub use crate::tasks::tier::{Backlog, Visitor, check_bucket, update_bucket};
 }
 
 /// How the Kafka API finds the group for a call, and joins a group to a Kafka transaction.

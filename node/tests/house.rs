@@ -117,9 +117,8 @@ fn ci_runs_every_test_that_cargo_test_leaves_out() {
 }
 
 /// What a core must not name, and why.
-const IMPURE: [(&str, &str); 16] = [
+const IMPURE: [(&str, &str); 15] = [
     ("tokio", "a runtime"),
-    ("async fn", "a runtime"),
     ("std::net", "a socket"),
     ("std::fs", "a file"),
     ("std::io::", "a file"),

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use triune_member::Observer;
-use triune_member::api::{Call, Consistency, Output};
+use triune_member::api::{Consistency, Output};
 use triune_transport::GroupId;
 
 use super::errors::{Rejection, Results};
@@ -20,7 +20,7 @@ use super::produce::DECODERS;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::batch::Rejected;
-use crate::store::{Event, MqStore, Query, QueueReply};
+use crate::store::{Event, MqStore, requests};
 use crate::tasks::reads::blocking;
 use crate::wire::ErrorCode;
 use crate::{Admission, Append, BATCH_BYTES_DEFAULT, Batch, Setting, Settings};
@@ -138,9 +138,8 @@ impl KafkaApi {
     /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.
     async fn settings_of(&self, topics: &[String], consistency: Consistency) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
-        let query = Query::Topics(Some(topics.to_vec()));
-        let answer = self.call(Call::read_with::<MqStore>(query, consistency), LEADER_WAIT_MAX).await;
-        let Ok(QueueReply::Topics(topics)) = answer else { return None };
+        let query = requests::describe_topics(topics.to_vec());
+        let topics = self.call(query.with_consistency(consistency), LEADER_WAIT_MAX).await.ok()?;
         let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
 
         let mut known = self.topic_settings.0.lock();

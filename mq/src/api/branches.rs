@@ -15,10 +15,11 @@ use super::errors::{Kind, Results, all_refused, merge};
 use super::produce::Author;
 use super::transactions::transaction_answer;
 use super::{KafkaApi, LEADER_WAIT_MAX};
+use crate::store::requests;
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 use crate::transaction::{Op, Sender, TransactionReply};
 use crate::wire::ErrorCode;
-use crate::{Append, Appended, store as mq};
+use crate::{Append, Appended};
 
 impl KafkaApi {
     /// Joins the branch in `group` if necessary, and appends the batches there.
@@ -94,7 +95,7 @@ impl KafkaApi {
     }
 
     async fn log_transaction(&self, op: Op) -> TransactionReply {
-        transaction_answer(self.write(mq::Op::Transaction(op.into())).await)
+        transaction_answer(self.write(requests::change_transaction(op)).await)
     }
 }
 
@@ -108,7 +109,7 @@ fn code_of(failure: JoinStep) -> ErrorCode {
 }
 
 /// Returns the error in the coordinator's answer. If it has none, the producer is valid and has only failed to join.
-fn failure_of(result: Result<mq::QueueReply, Refusal>) -> ErrorCode {
+fn failure_of(result: Result<TransactionReply, Refusal>) -> ErrorCode {
     if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }
 

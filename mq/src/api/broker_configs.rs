@@ -10,11 +10,11 @@
 
 use triune_storage::layout;
 
+use super::KafkaApi;
 use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
 use super::errors::{Rejection, Results};
 use super::rights::{Need, Rights};
-use super::{KafkaApi, unexpected};
-use crate::store::{Op, Query, QueueReply, limits};
+use crate::store::{limits, requests};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 use crate::{BrokerChange, BrokerSettings, NewTopic, Setting, Settings};
 
@@ -89,7 +89,7 @@ impl KafkaApi {
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
         if !validate_only {
-            self.write(Op::AlterBrokers(change)).await?;
+            self.write(requests::alter_brokers(change)).await?;
         }
         Ok(())
     }
@@ -120,10 +120,7 @@ impl KafkaApi {
     }
 
     async fn broker_settings(&self) -> Result<BrokerSettings, Rejection> {
-        match self.read(Query::BrokerSettings).await? {
-            QueueReply::BrokerSettings(all) => Ok(*all),
-            other => unexpected(&other),
-        }
+        Ok(self.read(requests::broker_settings()).await?)
     }
 
     /// Adds the edit of one setting to `change`. The text of an error continues a sentence that starts with its name.

@@ -26,7 +26,7 @@ use super::frames::Closed;
 use super::listing::Holders;
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX};
-use crate::store::{MqStore, Query};
+use crate::store::requests;
 use crate::wire::{
     ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
     MetadataResponseBroker,
@@ -261,7 +261,7 @@ impl KafkaApi {
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
             let leader = leader?;
             // Any query will do, because a linearizable read needs an answer from the leader.
-            let probe = Call::read::<MqStore>(Query::Layout);
+            let probe = requests::layout().linearizable();
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()

@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
 use super::rights::{Need, Rights};
-use crate::store::Query;
+use crate::store::requests;
 use crate::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
     CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
@@ -64,7 +64,8 @@ impl KafkaApi {
 
         // One read looks up every name as a topic. The results for brokers and groups are ignored.
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
-        let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
+        let topics =
+            topics_of(self.read(requests::describe_topics(names)).await, request.resources.len(), Kind::Metadata);
 
         let resources = request.resources.into_iter().zip(topics);
         let synonyms = request.include_synonyms;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::Refusal;
 
 use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
@@ -23,7 +23,7 @@ use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::consumer_group::{ConsumerGroupReply, Heartbeat, Join, Op, Query};
-use crate::store::{self as mq, MqStore};
+use crate::store::requests::{self, QueueCall};
 use crate::wire::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
@@ -78,11 +78,11 @@ impl KafkaApi {
         } else if self.known_leader(group).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
             let member_client = Arc::clone(&self.member_client);
-            let call = Call::ask::<MqStore>(&request.into());
+            let QueueCall { call, response } = requests::heartbeat(request);
             let task =
                 tokio::spawn(async move { super::call_patiently(&member_client, group, call, LEADER_WAIT_MAX).await });
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
-                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer)),
+                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer.map(response))),
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
@@ -129,7 +129,7 @@ impl KafkaApi {
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_consumer_group(request.group_ids, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::DescribeConsumers(id).into())))
+            Ok(requests::read_consumer_group(Query::DescribeConsumers(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
@@ -302,7 +302,9 @@ impl KafkaApi {
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let answer = match rights.consumer_group(Need::Delete, &request.group_id) {
-            Ok(()) => consumer_group_answer(self.write(Op::DeleteOffsets(request).into()).await),
+            Ok(()) => {
+                consumer_group_answer(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
+            }
             Err(code) => ConsumerGroupReply::Code(code),
         };
         let ConsumerGroupReply::Committed(mut topics) = answer else {
@@ -315,10 +317,12 @@ impl KafkaApi {
     }
 
     pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
-        let answer = self.read_all(|_| mq::Query::ConsumerGroup(Query::List.into())).await;
-        let mut groups = match consumer_group_answer(answer) {
-            ConsumerGroupReply::Listed(groups) => groups,
-            other => return ListGroupsResponse { error_code: self.count_reply_code(&other), ..Default::default() },
+        let mut groups = match self.list_all(|_| requests::list_consumer_groups()).await {
+            Ok(groups) => groups,
+            Err(refusal) => {
+                let error_code = self.metrics.count(code_of(&refusal, Kind::ConsumerGroup));
+                return ListGroupsResponse { error_code, ..Default::default() };
+            }
         };
         match self.list_shares().await {
             Ok(shares) => groups.extend(shares),
@@ -347,7 +351,7 @@ impl KafkaApi {
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups, |id| {
             rights.consumer_group(Need::Describe, &id)?;
-            Ok(Call::read::<MqStore>(mq::Query::ConsumerGroup(Query::Describe(id).into())))
+            Ok(requests::read_consumer_group(Query::Describe(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
             ConsumerGroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
@@ -366,7 +370,7 @@ impl KafkaApi {
     pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups_names, |id| {
             rights.consumer_group(Need::Delete, &id)?;
-            Ok(Call::write(mq::Op::from(Op::Delete(id))))
+            Ok(requests::change_consumer_group(Op::Delete(id)))
         });
         let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&answer) };
         DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
@@ -379,22 +383,22 @@ impl KafkaApi {
             return ConsumerGroupReply::Code(code);
         }
         let group = self.group_of_name(op.group_id());
-        let wait = match consumer_group_answer(self.write(op.into()).await) {
-            ConsumerGroupReply::Wait(wait) => mq::Query::ConsumerGroup(Query::Wait(wait).into()),
+        let wait = match consumer_group_answer(self.write(requests::change_consumer_group(op)).await) {
+            ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
             answer => return answer,
         };
         consumer_group_answer(self.member_client.while_following(group, self.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {
-        consumer_group_answer(self.read(mq::Query::ConsumerGroup(query.into())).await)
+        consumer_group_answer(self.read(requests::read_consumer_group(query)).await)
     }
 
     /// Makes one call for each consumer group. After one that finds no leader, the others fail without a call.
     async fn for_each_consumer_group(
         &self,
         ids: Vec<String>,
-        call: impl Fn(String) -> Result<Call, ErrorCode>,
+        call: impl Fn(String) -> Result<QueueCall<ConsumerGroupReply>, ErrorCode>,
     ) -> Vec<(String, ConsumerGroupReply)> {
         let mut answers = Vec::new();
         for id in distinct(ids) {
@@ -426,12 +430,8 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn consumer_group_answer(answer: Result<mq::QueueReply, Refusal>) -> ConsumerGroupReply {
-    match answer {
-        Ok(mq::QueueReply::ConsumerGroup(answer)) => *answer,
-        Ok(other) => unexpected(&other),
-        Err(refusal) => ConsumerGroupReply::Code(code_of(&refusal, Kind::ConsumerGroup)),
-    }
+pub(super) fn consumer_group_answer(answer: Result<ConsumerGroupReply, Refusal>) -> ConsumerGroupReply {
+    answer.unwrap_or_else(|refusal| ConsumerGroupReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
 }
 
 /// How long a heartbeat waits for the leader. Some consumers stop reading meanwhile. It must exceed two round trips

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
-use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_storage::layout;
 use triune_transport::GroupId;
 
 use super::frames::Closed;
 use super::rights::{Need, Rights};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::TopicDescription;
-use crate::store::{MqStore, Query, QueueReply};
+use crate::store::requests;
 use crate::wire::{
     ConfigResource, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeLogDirsRequest,
     DescribeLogDirsResponse, DescribeQuorumRequest, DescribeQuorumResponse, DescribeTopicPartitionsRequest,
@@ -270,10 +270,9 @@ impl KafkaApi {
         let names = topics.iter().map(|topic| topic.name.clone());
         let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
         for group in groups.into_iter().filter(|group| self.hosts(*group)) {
-            let call = Call::read_local::<MqStore>(Query::Sizes(names.clone().collect()));
+            let call = requests::partition_sizes(names.clone().collect()).local();
             let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
-                Ok(QueueReply::Sizes(found)) => found,
-                Ok(other) => unexpected(&other),
+                Ok(found) => found,
                 // The group's replica has left this member since the check above.
                 Err(Refusal::NotHosted(_)) => continue,
                 Err(refusal) => return Err(Closed::Refused(refusal)),

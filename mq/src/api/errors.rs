@@ -8,8 +8,7 @@
 
 use triune_member::api::Refusal;
 
-use super::unexpected;
-use crate::store::QueueReply;
+use crate::store::requests::ItemResults;
 use crate::wire::ErrorCode;
 use crate::{BatchError, QueueError, SettingError, TopicDescription};
 
@@ -186,11 +185,14 @@ pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Unpacks the answer to a call about `count` topics.
-pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+/// Converts the errors of a call about `count` topics.
+pub(super) fn topics_of(
+    answer: Result<ItemResults<TopicDescription>, Refusal>,
+    count: usize,
+    kind: Kind,
+) -> Results<TopicDescription> {
     match answer {
-        Ok(QueueReply::Topics(topics)) => each(topics),
-        Ok(other) => unexpected(&other),
+        Ok(topics) => each(topics),
         Err(refusal) => all_refused(count, &refusal, kind),
     }
 }

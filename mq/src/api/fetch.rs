@@ -18,22 +18,22 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep_until};
-use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_transport::{GroupId, Nanos};
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use crate::store::{MqStore, Query, QueueReply, limits};
+use super::{KafkaApi, LEADER_WAIT_MAX};
+use crate::store::{limits, requests};
 use crate::tasks::reads::{finish, finish_fetch};
 use crate::wire::{
     AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
 use crate::{
-    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OFFSETS_TOPIC,
-    OffsetQuery, OffsetTarget,
+    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, FoundOffset,
+    OFFSETS_TOPIC, OffsetQuery, OffsetTarget,
 };
 
 impl KafkaApi {
@@ -190,10 +190,9 @@ impl KafkaApi {
                 query.target = OffsetTarget::LastStable;
             }
         }
-        let call = Call::read::<MqStore>(Query::Offsets(queries));
+        let call = requests::list_offsets(queries).linearizable();
         let mut found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
-            Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
-            Ok(other) => unexpected(&other),
+            Ok(plan) => each(finish(plan).await),
             Err(refusal) => all_refused(count, &refusal, Kind::Read),
         };
         // An offset at or after the end becomes the end, or "not found" if it belongs to a record.
@@ -215,7 +214,8 @@ impl KafkaApi {
             return Vec::new();
         }
         let names = request.topics.iter().map(|topic| lookup_name(&topic.topic).to_owned()).collect();
-        let found = topics_of(self.read_local(Query::Topics(Some(names))).await, request.topics.len(), Kind::Read);
+        let found =
+            topics_of(self.read_local(requests::describe_topics(names)).await, request.topics.len(), Kind::Read);
         let capacity = self.capacity();
         let topology = self.member_client.topology();
         let topology = topology.borrow();
@@ -288,7 +288,7 @@ impl KafkaApi {
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
         let mut answer = self.plan_or_redirect(group, fetch).await;
-        if let Ok(QueueReply::Fetch(plan)) = &answer
+        if let Ok(plan) = &answer
             && !self.reserve(plan.bytes_max(), room)
         {
             drop(answer);
@@ -343,7 +343,7 @@ impl KafkaApi {
                 ..fetch_of(part)
             };
             let mut answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
-            if let Ok(QueueReply::Fetch(plan)) = &answer
+            if let Ok(plan) = &answer
                 && !self.reserve(used + plan.bytes_max(), room)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
@@ -376,8 +376,8 @@ impl KafkaApi {
 
     /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
     /// member follows the group's log.
-    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
-        let read = |fetch| self.call_in(group, Call::read_local::<MqStore>(Query::Fetch(fetch)), LEADER_WAIT_MAX);
+    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, Refusal> {
+        let read = |fetch| self.call_in(group, requests::fetch(fetch).local(), LEADER_WAIT_MAX);
         if self.member_client.is_following(group) {
             self.member_client.while_following(group, read(fetch)).await
         } else {
@@ -385,7 +385,7 @@ impl KafkaApi {
         }
     }
 
-    async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
+    async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, Refusal> {
         self.redirect_if_slow(group)?;
         self.plan(group, fetch).await
     }
@@ -428,8 +428,8 @@ impl KafkaApi {
         let wait_max = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { LEADER_WAIT_MAX };
         let confirm = |group, partitions: Vec<_>| {
             let count = partitions.len();
-            let query = Query::Fetch(Fetch { partitions, ..fetch.clone() });
-            async move { finished(count, self.call_in(group, Call::read::<MqStore>(query), wait_max).await).await }
+            let query = requests::fetch(Fetch { partitions, ..fetch.clone() });
+            async move { finished(count, self.call_in(group, query.linearizable(), wait_max).await).await }
         };
 
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
@@ -560,10 +560,9 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
 }
 
 /// Carries out the plan in `answer`, which may read segment files. A refusal fails all `count` partitions.
-async fn finished(count: usize, answer: Result<QueueReply, Refusal>) -> Results<Fetched> {
+async fn finished(count: usize, answer: Result<FetchPlan, Refusal>) -> Results<Fetched> {
     match answer {
-        Ok(QueueReply::Fetch(plan)) => each(finish_fetch(plan).await),
-        Ok(other) => unexpected(&other),
+        Ok(plan) => each(finish_fetch(plan).await),
         Err(refusal) => all_refused(count, &refusal, Kind::Read),
     }
 }

@@ -95,7 +95,8 @@ use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
 use self::warnings::RecentWarnings;
 use crate::config::Settings;
-use crate::store::{MqStore, Op, Query, QueueReply, limits};
+use crate::store::requests::{QueueCall, QueueRead};
+use crate::store::{MqStore, Op, QueueReply, limits};
 use crate::{GroupLayout, tasks};
 
 /// Adds the queue to `host`, and serves it on `addr`. Clients are sent to the same address.
@@ -274,25 +275,30 @@ impl KafkaApi {
         measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.throttle.bucket_count());
     }
 
-    /// Logs `op` in the group that [`Self::call`] chooses.
-    async fn write(&self, op: Op) -> Result<QueueReply, Refusal> {
-        self.call(Call::write(op), LEADER_WAIT_MAX).await
+    /// Makes a write in the group that [`Self::call`] chooses.
+    async fn write<T>(&self, write: QueueCall<T>) -> Result<T, Refusal> {
+        self.call(write, LEADER_WAIT_MAX).await
     }
 
     /// Makes a linearizable read, which sees every write that was acknowledged before.
-    async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read::<MqStore>(query), LEADER_WAIT_MAX).await
+    async fn read<T>(&self, query: QueueRead<T>) -> Result<T, Refusal> {
+        self.call(query.linearizable(), LEADER_WAIT_MAX).await
     }
 
     /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
     /// for.
-    async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
-        self.call(Call::read_local::<MqStore>(query), LEADER_WAIT_MAX).await
+    async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, Refusal> {
+        self.call(query.local(), LEADER_WAIT_MAX).await
     }
 
     /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp first.
     /// For an administrator's change, that can add up to a second.
-    async fn call_in(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
+    async fn call_in<T>(&self, group: GroupId, call: QueueCall<T>, wait_max: Duration) -> Result<T, Refusal> {
+        self.call_untyped(group, call.call, wait_max).await.map(call.response)
+    }
+
+    /// The part of [`Self::call_in`] that is compiled once for all response types.
+    async fn call_untyped(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
         if !is_local(&call) && self.is_leaderless(group) {
             return Err(Refusal::NoLeader);
         }

@@ -16,12 +16,12 @@ use futures_util::future::{join_all, select_ok};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use triune_member::MemberClient;
-use triune_member::api::Call;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
 
 use crate::consumer_group::{self, ConsumerGroupReply, LagReport};
-use crate::store::{MqStore, Query, QueueReply, TopicRanges};
+use crate::store::TopicRanges;
+use crate::store::requests::{self, QueueCall, QueueRead};
 use crate::tasks::reads::finish;
 use crate::wire::DescribedGroup;
 use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
@@ -129,18 +129,18 @@ impl Monitor {
     }
 
     /// Reads this member's replica of group 0.
-    pub(super) async fn ask_first(&self, query: Query) -> Option<QueueReply> {
+    pub(super) async fn ask_first<T>(&self, query: QueueRead<T>) -> Option<T> {
         ask(&self.member_client, 0, query).await
     }
 
     /// Returns the input of [`LagReport::merge`]. It lacks the topics of a data group whose replicas are all down.
     pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
-        let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
+        let layout = self.ask_first(requests::layout()).await??;
         let mut reports = Vec::new();
         // These are the *global* groups. Every member has them, and they hold the consumer groups.
         for group in 0..layout.count {
-            let QueueReply::Lag(report) = ask(&self.member_client, group, Query::Lag).await? else { return None };
-            reports.push(*report);
+            let report = ask(&self.member_client, group, requests::lag()).await?;
+            reports.push(report);
         }
         // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
         let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
@@ -154,8 +154,8 @@ impl Monitor {
         }
         // A topic with unknown offsets would show a wrong lag, so it is left out.
         if !silent.is_empty() {
-            let QueueReply::Topics(topics) = self.ask_first(Query::Topics(None)).await? else { return None };
-            let unknown = topics.into_iter().flatten().filter(|it| it.groups().any(|group| silent.contains(&group)));
+            let topics = self.ask_first(requests::list_topics()).await?;
+            let unknown = topics.into_iter().filter(|it| it.groups().any(|group| silent.contains(&group)));
             let unknown: BTreeSet<_> = unknown.map(|topic| topic.name).collect();
             for report in &mut reports {
                 report.topics.retain(|(name, _)| !unknown.contains(name));
@@ -187,12 +187,10 @@ impl Monitor {
 
     /// Describes a consumer group. An unknown one has the state `Dead`.
     pub(super) async fn consumer_group(&self, id: &str) -> Option<DescribedGroup> {
-        let QueueReply::Layout(Some(layout)) = self.ask_first(Query::Layout).await? else { return None };
-        let query = Query::ConsumerGroup(consumer_group::Query::Describe(id.into()).into());
-        let QueueReply::ConsumerGroup(reply) = ask(&self.member_client, layout.of_name(id), query).await? else {
-            return None;
-        };
-        let ConsumerGroupReply::Described(group) = *reply else { return None };
+        let layout = self.ask_first(requests::layout()).await??;
+        let query = requests::read_consumer_group(consumer_group::Query::Describe(id.into()));
+        let reply = ask(&self.member_client, layout.of_name(id), query).await?;
+        let ConsumerGroupReply::Described(group) = reply else { return None };
         Some(group)
     }
 
@@ -242,22 +240,18 @@ async fn respond(member_client: &MemberClient, request: Request) -> Option<Respo
     let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics } = request;
     let served = Response { is_served: true, ..Response::default() };
     if !sized_topics.is_empty() {
-        let QueueReply::Sizes(sizes) = ask(member_client, group, Query::Sizes(sized_topics)).await? else {
-            return None;
-        };
+        let sizes = ask(member_client, group, requests::partition_sizes(sized_topics)).await?;
         return Some(Response { sizes: sizes.into_iter().map(Sizes).collect(), ..served });
     }
     let Some(partition) = partition else {
-        let QueueReply::Ranges(ranges) = ask(member_client, group, Query::Ranges(topic)).await? else { return None };
+        let ranges = ask(member_client, group, requests::offset_ranges(topic)).await?;
         return Some(Response { ranges, ..served });
     };
 
     let topic = topic?;
     if let Some(time_ms) = time_ms {
         let query = OffsetQuery { topic: topic.clone(), partition, target: OffsetTarget::Time(time_ms) };
-        let QueueReply::Offsets(plan) = ask(member_client, group, Query::Offsets(vec![query])).await? else {
-            return None;
-        };
+        let plan = ask(member_client, group, requests::list_offsets(vec![query])).await?;
         match finish(plan).await.pop()? {
             // No record is that late.
             Ok(found) if found.offset < 0 => return Some(served),
@@ -270,7 +264,7 @@ async fn respond(member_client: &MemberClient, request: Request) -> Option<Respo
     let bytes_max = if is_probe { 1 } else { RECORD_BYTES_MAX };
     let partitions = vec![FetchPartition { topic, partition, offset, bytes_max }];
     let fetch = Fetch { partitions, bytes_max, read_committed: true, ..Fetch::default() };
-    let QueueReply::Fetch(plan) = ask(member_client, group, Query::Fetch(fetch)).await? else { return None };
+    let plan = ask(member_client, group, requests::fetch(fetch)).await?;
     Some(match finish(plan).await.pop()? {
         Ok(fetched) => {
             let aborted = fetched.aborted.iter();
@@ -283,11 +277,11 @@ async fn respond(member_client: &MemberClient, request: Request) -> Option<Respo
     })
 }
 
-async fn ask(member_client: &MemberClient, group: u32, query: Query) -> Option<QueueReply> {
-    let read = Call::read_local::<MqStore>(query).in_group(GroupId(group));
+async fn ask<T>(member_client: &MemberClient, group: u32, query: QueueRead<T>) -> Option<T> {
+    let QueueCall { call: read, response } = query.local().in_group(GroupId(group));
     let call = member_client.call(read).timeout(READ_TIMEOUT);
     let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
-    reply.answer()
+    reply.answer().map(response)
 }
 
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;

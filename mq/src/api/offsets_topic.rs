@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Consistency, Refusal};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection};
 use super::rights::{Need, Rights};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use crate::consumer_group::{self, Commit, CommitPage, CommitsFrom, ConsumerGroupReply};
-use crate::store::{MqStore, Query, QueueReply};
+use super::{KafkaApi, LEADER_WAIT_MAX};
+use crate::consumer_group::{Commit, CommitPage, CommitsFrom};
+use crate::store::requests;
 use crate::wire::{ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
 use crate::{Batch, Fetched, FoundOffset, GLOBAL_GROUPS_MAX, OFFSETS_TOPIC, OffsetTarget, QueueError};
 
@@ -129,15 +129,8 @@ impl KafkaApi {
     ) -> Result<CommitPage, Rejection> {
         let group = u32::try_from(partition).ok().filter(|group| *group < self.layout().count);
         let group = GroupId(group.ok_or(QueueError::UnknownTopicOrPartition)?);
-        let query = Query::ConsumerGroup(consumer_group::Query::Commits { from, bytes_max }.into());
-        match self.call_in(group, Call::read_with::<MqStore>(query, consistency), LEADER_WAIT_MAX).await {
-            Ok(QueueReply::ConsumerGroup(reply)) => match *reply {
-                ConsumerGroupReply::Commits(page) => Ok(page),
-                other => unexpected(&other),
-            },
-            Ok(other) => unexpected(&other),
-            Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
-        }
+        let call = requests::commit_page(from, bytes_max).with_consistency(consistency);
+        self.call_in(group, call, LEADER_WAIT_MAX).await.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
     }
 }
 

@@ -4,12 +4,11 @@
 //! of *runs*: consecutive records of one partition. The client reads the records themselves with Fetch.
 
 use tokio::sync::Semaphore;
-use triune_member::api::Call;
 
 use super::errors::{Kind, Rejection};
 use super::rights::{Need, Rights};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use crate::store::{MqStore, Query, QueueReply};
+use super::{KafkaApi, LEADER_WAIT_MAX};
+use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
 use crate::{OrderQuery, OrderedRange};
@@ -43,12 +42,9 @@ impl KafkaApi {
         }
 
         // The read is linearizable, because a replica that lags would report the consumer's offsets as out of range.
-        let call = Call::read::<MqStore>(Query::Order(part.items));
+        let call = requests::total_order(part.items).linearizable();
         let answer = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
-        let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
-            QueueReply::Order(plan) => plan?,
-            other => unexpected(&other),
-        };
+        let plan = answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))??;
         // The answer is a plan. Finishing it may read from the disk, so that runs on another thread.
         Ok(blocking(&READERS, || plan.finish()).await?)
     }

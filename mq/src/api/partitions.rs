@@ -6,15 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use triune_member::api::Call;
 use triune_transport::GroupId;
 
 use super::errors::{
     Kind, Rejection, Results, all_refused, check_writable, each, lookup_name, merge, passed, topics_of,
 };
 use super::rights::{Need, Rights};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use crate::store::{Op, Query, QueueReply};
+use super::{KafkaApi, LEADER_WAIT_MAX};
+use crate::store::requests;
 use crate::wire::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
     DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult, EpochEndOffset, ErrorCode,
@@ -30,7 +29,7 @@ impl KafkaApi {
         request: CreatePartitionsRequest,
     ) -> CreatePartitionsResponse {
         let names: Vec<_> = request.topics.iter().map(|topic| lookup_name(&topic.name).to_owned()).collect();
-        let found = topics_of(self.read(Query::Topics(Some(names))).await, request.topics.len(), Kind::Admin);
+        let found = topics_of(self.read(requests::describe_topics(names)).await, request.topics.len(), Kind::Admin);
         let capacity = self.capacity();
         let changes = request.topics.iter().zip(found).map(|(topic, found)| {
             rights.topic(Need::Alter, &topic.name)?;
@@ -140,9 +139,9 @@ impl KafkaApi {
         let count = valid.len();
         // Without a valid change there is nothing to log.
         let answer = if validate_only || count == 0 {
-            self.read(Query::ValidateChanges(valid)).await
+            self.read(requests::validate_changes(valid)).await
         } else {
-            self.write(Op::AlterTopics(valid)).await
+            self.write(requests::alter_topics(valid)).await
         };
         merge(checks, topics_of(answer, count, Kind::Admin)).collect()
     }
@@ -157,9 +156,8 @@ impl KafkaApi {
 
     async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {
         let count = deletions.len();
-        match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), LEADER_WAIT_MAX).await {
-            Ok(QueueReply::StartOffsets(offsets)) => each(offsets),
-            Ok(other) => unexpected(&other),
+        match self.call_in(group, requests::delete_records(deletions), LEADER_WAIT_MAX).await {
+            Ok(offsets) => each(offsets),
             // Clients send this request to the partition's leader, and retry the same errors as for Produce.
             Err(refusal) => all_refused(count, &refusal, Kind::Produce),
         }

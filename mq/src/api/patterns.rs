@@ -13,10 +13,11 @@ use tokio::time::timeout;
 use super::KafkaApi;
 use super::consumer_groups::consumer_group_answer;
 use super::rights::{Need, Rights};
+use crate::Pattern;
 use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
+use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
-use crate::{Pattern, store as mq};
 
 impl KafkaApi {
     /// Checks the rights for a heartbeat, and returns the topics that the consumer's pattern matches.
@@ -34,7 +35,7 @@ impl KafkaApi {
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
         let ConsumerGroupReply::Matches(known) =
-            consumer_group_answer(self.read_local(mq::Query::ConsumerGroup(query.into())).await)
+            consumer_group_answer(self.read_local(requests::read_consumer_group(query)).await)
         else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };

@@ -24,7 +24,9 @@ use triune_member::store::Ops;
 use triune_transport::GroupId;
 
 use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, request_stamp};
-use crate::store::{Op, QueueReply};
+use crate::store::Op;
+use crate::store::requests::{ItemResults, append_results};
+use crate::{Append, Appended};
 
 /// Puts the pipelines of one connection in a line.
 #[derive(Default)]
@@ -74,13 +76,14 @@ impl PipelineOrder {
 impl KafkaApi {
     /// Logs one entry of a pipeline behind those of the earlier pipelines, and repeats it while the member is busy.
     /// `is_last` says that the pipeline has no further entry for this group.
-    pub(super) async fn write_in_order(
+    pub(super) async fn produce_in_order(
         &self,
         order: &PipelineOrder,
         group: GroupId,
-        op: Op,
+        appends: Vec<Append>,
         is_last: bool,
-    ) -> Result<QueueReply, Refusal> {
+    ) -> Result<ItemResults<Appended>, Refusal> {
+        let op = Op::Produce(appends);
         debug_assert!(op.stamp().is_none(), "a batch outside a transaction needs no stamp");
         let mut previous = order.predecessor(group, None).await;
         if self.is_leaderless(group) {
@@ -106,7 +109,7 @@ impl KafkaApi {
             }
 
             match pending.await.map_err(|error| error.refusal) {
-                Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
+                Ok((_, reply)) => return Ok(append_results(reply.answer().expect("the queue answers its own calls"))),
                 Err(Refusal::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
                 Err(Refusal::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
                 Err(refusal) => {

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_member::DisconnectSignal;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
@@ -19,8 +19,8 @@ use super::frames::Closed;
 use super::pipeline_order::PipelineOrder;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, LEADER_WAIT_MAX, recording, unexpected};
-use crate::store::{Op, QueueReply};
+use super::{KafkaApi, LEADER_WAIT_MAX, recording};
+use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::transaction::Sender;
 use crate::wire::{
@@ -117,11 +117,10 @@ impl KafkaApi {
         let code = if let Err(code) = rights.producer_id() {
             code
         } else {
-            match self.write(Op::InitProducer).await {
-                Ok(QueueReply::Producer(producer_id)) => {
+            match self.write(requests::init_producer()).await {
+                Ok(producer_id) => {
                     return InitProducerIdResponse { producer_id, ..Default::default() };
                 }
-                Ok(other) => unexpected(&other),
                 Err(refusal) => code_of(&refusal, Kind::ProducerId),
             }
         };
@@ -215,17 +214,15 @@ impl KafkaApi {
             }
 
             let count = entry.len();
-            let op = match author {
-                Author::Alone(Some(sender)) => Op::ProduceAs(sender.clone().into(), entry),
-                Author::Alone(None) | Author::InLine(_) => Op::Produce(entry),
-            };
             let result = match author {
-                Author::InLine(order) => self.write_in_order(order, group, op, overflow.is_none()).await,
-                Author::Alone(_) => self.call_in(group, Call::write(op), LEADER_WAIT_MAX).await,
+                Author::InLine(order) => self.produce_in_order(order, group, entry, overflow.is_none()).await,
+                Author::Alone(None) => self.call_in(group, requests::produce(entry), LEADER_WAIT_MAX).await,
+                Author::Alone(Some(sender)) => {
+                    self.call_in(group, requests::produce_as(sender.clone(), entry), LEADER_WAIT_MAX).await
+                }
             };
             match result {
-                Ok(QueueReply::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
-                Ok(other) => unexpected(&other),
+                Ok(appended) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Err(refusal) => {
                     results.extend(all_refused(count, &refusal, Kind::Produce));
                     results.extend(all_refused(total - results.len(), &Refusal::NeverProposed, Kind::Produce));

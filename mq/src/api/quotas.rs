@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use super::KafkaApi;
 use super::errors::{Rejection, passed};
 use super::rights::{Need, Rights};
 use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
-use super::{KafkaApi, unexpected};
-use crate::store::{Op, Query, QueueReply};
+use crate::store::requests;
 use crate::wire::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, DescribeClientQuotasRequest,
     DescribeClientQuotasResponse, ErrorCode, QuotaAlteration, QuotaEntity, QuotaEntry, QuotaFilter, QuotaOp,
     QuotaValue,
 };
-use crate::{Entity, QuotaChange, QuotaKey, Quotas};
+use crate::{Entity, QuotaChange, QuotaKey};
 
 impl KafkaApi {
     /// Follows the quotas of the local replica. It never returns.
@@ -27,7 +27,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn refresh_quotas(&self) {
-        if let Ok(QueueReply::Quotas(Some(quotas))) = self.read_local(Query::Quotas).await {
+        if let Ok(quotas) = self.read_local(requests::quotas()).await {
             self.throttle.set_quotas(quotas);
         }
     }
@@ -73,8 +73,8 @@ impl KafkaApi {
                 format!("one request changes at most {CHANGES_MAX} quotas"),
             ));
         }
-        let answer = self.write(Op::AlterQuotas(changes)).await?;
-        self.throttle.set_quotas(quotas_of(answer)?);
+        let quotas = self.write(requests::alter_quotas(changes)).await?.ok_or_else(too_many)?;
+        self.throttle.set_quotas(quotas);
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl KafkaApi {
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
         }
-        let quotas = quotas_of(self.read(Query::Quotas).await?)?;
+        let quotas = self.read(requests::quotas()).await?;
         let mut by_entity = BTreeMap::<_, Vec<_>>::new();
         for (QuotaKey { entity, consumes }, rate) in quotas.iter() {
             let key = if *consumes { CONSUMER_RATE } else { PRODUCER_RATE }.into();
@@ -100,14 +100,6 @@ impl KafkaApi {
                 && (!request.strict || entity.len() == filters.len())
         };
         Ok(entries.filter(is_wanted).collect())
-    }
-}
-
-/// Unpacks a reply with all quotas. The queue answers `None` to a change that would exceed the limit on their number.
-fn quotas_of(answer: QueueReply) -> Result<Quotas, Rejection> {
-    match answer {
-        QueueReply::Quotas(quotas) => quotas.ok_or_else(too_many),
-        other => unexpected(&other),
     }
 }
 

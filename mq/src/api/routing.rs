@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_transport::GroupId;
 
 use super::errors::Results;
-use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX};
+use crate::GroupLayout;
+use crate::store::requests::{self, QueueCall, QueueRead};
 use crate::store::routing::group_of;
-use crate::store::{MqStore, Query, QueueReply};
-use crate::{GroupLayout, consumer_group, transaction};
 
 /// The items of a request that belong to one group.
 pub(super) struct Part<T> {
@@ -40,8 +40,8 @@ impl KafkaApi {
     /// Waits until the queue's groups are known. A new cluster chooses them just after it has formed.
     pub(super) async fn learn_layout(&self) {
         while self.layout.get().is_none() {
-            match self.call_in(FIRST_GROUP, Call::read_local::<MqStore>(Query::Layout), LEADER_WAIT_MAX).await {
-                Ok(QueueReply::Layout(Some(layout))) => {
+            match self.call_in(FIRST_GROUP, requests::layout().local(), LEADER_WAIT_MAX).await {
+                Ok(Some(layout)) => {
                     // Another connection may have been faster, with the same layout.
                     let _ = self.layout.set(layout);
                 }
@@ -68,16 +68,19 @@ impl KafkaApi {
     }
 
     /// Makes a call that is not about partitions, in the group that the table above names.
-    pub(super) async fn call(&self, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
-        self.call_in(group_of(self.layout(), &call), call, wait_max).await
+    pub(super) async fn call<T>(&self, call: QueueCall<T>, wait_max: Duration) -> Result<T, Refusal> {
+        self.call_in(group_of(self.layout(), &call.call), call, wait_max).await
     }
 
-    /// Makes one linearizable read in each global group, and combines the lists that they return.
-    pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<QueueReply, Refusal> {
-        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group)), LEADER_WAIT_MAX);
-        let mut answers = join_all(self.global_groups().map(read)).await.into_iter();
-        let first = answers.next().expect("group 0 exists")?;
-        answers.try_fold(first, |all, next| Ok(combine(all, next?)))
+    /// Makes one linearizable read in each global group.
+    pub(super) async fn read_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<T>) -> Result<Vec<T>, Refusal> {
+        let read = |group| self.call_in(group, query(group).linearizable(), LEADER_WAIT_MAX);
+        join_all(self.global_groups().map(read)).await.into_iter().collect()
+    }
+
+    /// Like [`Self::read_all`], and concatenates the lists that the groups return.
+    pub(super) async fn list_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<Vec<T>>) -> Result<Vec<T>, Refusal> {
+        Ok(self.read_all(query).await?.into_iter().flatten().collect())
     }
 
     /// Runs `call` in all groups of the items at once, and returns the results in the order of the items.
@@ -101,12 +104,12 @@ impl KafkaApi {
     pub(super) async fn split<T>(&self, items: Vec<T>, partition_of: PartitionOf<T>) -> Vec<Part<T>> {
         let mut names: Vec<_> = items.iter().map(|item| partition_of(item).0).collect();
         names.dedup();
-        let query = Query::Topics(Some(names.into_iter().map(str::to_owned).collect()));
+        let query = requests::describe_topics(names.into_iter().map(str::to_owned).collect());
         let placements: BTreeMap<_, _> = match self.read_local(query).await {
-            Ok(QueueReply::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
+            Ok(topics) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
             // Without placements, all items go to group 0. That is safe: a group refuses a partition that it does not
             // have, and the client gets NOT_LEADER_OR_FOLLOWER and tries again.
-            _ => BTreeMap::new(),
+            Err(_) => BTreeMap::new(),
         };
 
         let mut parts = Vec::<Part<T>>::new();
@@ -137,21 +140,4 @@ pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> V
         *slots.get_mut(place).expect("each item has one place") = Some(result);
     }
     slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
-}
-
-/// Appends the list in `next` to the one in `all`.
-fn combine(mut all: QueueReply, next: QueueReply) -> QueueReply {
-    use transaction::TransactionReply::{Described, Listed};
-    match (&mut all, next) {
-        (QueueReply::Transaction(Listed(all)), QueueReply::Transaction(Listed(next))) => all.extend(next),
-        (QueueReply::Transaction(Described(all)), QueueReply::Transaction(Described(next))) => all.extend(next),
-        (QueueReply::ConsumerGroup(all), QueueReply::ConsumerGroup(next)) => match (&mut **all, *next) {
-            (consumer_group::ConsumerGroupReply::Listed(all), consumer_group::ConsumerGroupReply::Listed(next)) => {
-                all.extend(next)
-            }
-            other => unexpected(&other),
-        },
-        other => unexpected(&other),
-    }
-    all
 }

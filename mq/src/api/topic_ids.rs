@@ -5,13 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use triune_member::api::Call;
-
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, topics_of};
 use super::rights::{Need, Rights};
 use crate::TopicDescription;
-use crate::store::{MqStore, Query};
+use crate::store::requests;
 use crate::wire::{
     DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ErrorCode, FetchResponse,
     OffsetCommitResponseTopic,
@@ -63,12 +61,12 @@ impl KafkaApi {
     }
 
     pub(super) async fn topics_by_id(&self, ids: &[u128]) -> Results<TopicDescription> {
-        let query = || Query::TopicsById(ids.to_vec());
+        let query = || requests::describe_topics_by_id(ids.to_vec());
         let found = topics_of(self.read_local(query()).await, ids.len(), Kind::Read);
         // This replica may lag, so a linearizable read confirms an unknown id. It waits only briefly: clients retry
         // after UNKNOWN_TOPIC_ID, and the request's other topics must not wait for an election.
         if found.iter().any(Result::is_err)
-            && let Ok(answer) = self.call(Call::read::<MqStore>(query()), CONFIRM_WAIT_MAX).await
+            && let Ok(answer) = self.call(query().linearizable(), CONFIRM_WAIT_MAX).await
         {
             return topics_of(Ok(answer), ids.len(), Kind::Read);
         }
@@ -96,7 +94,7 @@ impl KafkaApi {
 
         let mut by_name = BTreeMap::new();
         if !ids.is_empty() {
-            let answer = self.read(Query::TopicsById(ids.clone())).await;
+            let answer = self.read(requests::describe_topics_by_id(ids.clone())).await;
             for (found, id) in topics_of(answer, ids.len(), Kind::Admin).into_iter().zip(ids) {
                 match found.and_then(|topic| Ok(rights.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
                     Ok(name) => {

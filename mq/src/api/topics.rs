@@ -14,8 +14,8 @@ use super::frames::Closed;
 use super::listing::{Holders, Replicas};
 use super::rights::{Need, Rights};
 use super::session::Session;
-use super::{KafkaApi, configs, recording, unexpected};
-use crate::store::{Op, Query, QueueReply};
+use super::{KafkaApi, configs, recording};
+use crate::store::requests;
 use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
@@ -124,9 +124,9 @@ impl KafkaApi {
         let (checks, valid) = passed(topics);
 
         let answer = if request.validate_only {
-            self.read(Query::ValidateTopics(valid)).await
+            self.read(requests::validate_topics(valid)).await
         } else {
-            self.write(Op::CreateTopics(valid)).await
+            self.write(requests::create_topics(valid)).await
         };
         let mut results: Vec<_> = merge(checks, topics_of(answer, names.len(), Kind::Admin)).collect();
         self.prefer_already_exists(&names, &mut results).await;
@@ -182,7 +182,7 @@ impl KafkaApi {
 
         let mut deleted = Vec::new();
         for part in allowed.chunks(DELETIONS_PER_ENTRY) {
-            let answer = self.write(Op::DeleteTopics(part.to_vec())).await;
+            let answer = self.write(requests::delete_topics(part.to_vec())).await;
             deleted.extend(topics_of(answer, part.len(), Kind::Admin));
         }
         let results = merge(checks, deleted);
@@ -206,7 +206,7 @@ impl KafkaApi {
         names: &[String],
         create: bool,
     ) -> Results<TopicDescription> {
-        let query = |names: &[String]| Query::Topics(Some(names.to_vec()));
+        let query = |names: &[String]| requests::describe_topics(names.to_vec());
         let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
         let mut missing = Vec::new();
         let mut slots = Vec::new();
@@ -232,7 +232,7 @@ impl KafkaApi {
                 Ok(NewTopic { replication: replication.clone(), ..NewTopic::new(name, DEFAULT) })
             };
             let (checks, new) = passed(missing.iter().map(to_new).collect());
-            let answer = self.write(Op::CreateTopics(new)).await;
+            let answer = self.write(requests::create_topics(new)).await;
             let created = merge(checks, topics_of(answer, missing.len(), Kind::Metadata));
             // Another client may have created a topic first.
             let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
@@ -264,14 +264,9 @@ impl KafkaApi {
     /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
     /// their topics are gone.
     pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
-        match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
-            QueueReply::Topics(topics) => Ok(topics
-                .into_iter()
-                .flatten()
-                .filter(|topic| rights.topic(Need::Describe, &topic.name).is_ok())
-                .collect()),
-            other => unexpected(&other),
-        }
+        let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Refused)?;
+        topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+        Ok(topics)
     }
 }
 

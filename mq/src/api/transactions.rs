@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_member::api::{Call, Refusal};
+use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_refused, code_of};
@@ -18,9 +18,9 @@ use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::check_topic_name;
+use crate::store::requests;
 use crate::store::routing::by_topic;
-use crate::store::{self as mq, MqStore};
-use crate::transaction::{Action, Op, Producer, Query, TransactionReply};
+use crate::transaction::{Action, Op, Producer, TransactionReply};
 use crate::wire::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,
     DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
@@ -159,12 +159,9 @@ impl KafkaApi {
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
         let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
-        let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
-            TransactionReply::Described(states) => states,
-            other => {
-                let knows_fenced = true;
-                ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, knows_fenced).0)).collect()
-            }
+        let mut transaction_states = match self.list_all(|group| requests::describe_transactions(ids_in(group))).await {
+            Ok(states) => states,
+            Err(refusal) => ids.into_iter().map(|id| failed(id, self.metrics.count(refusal_code(&refusal)))).collect(),
         };
         // The coordinator keeps log time, and clients expect the time of day.
         let day_offset_ms = self.member_client.clock.now().day_offset_ms;
@@ -187,14 +184,13 @@ impl KafkaApi {
     ) -> ListTransactionsResponse {
         let now_ms = self.member_client.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
-        let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
+        let mut transaction_states = match self.list_all(|_| requests::list_transactions(before_ms)).await {
             // Clients ask every broker and concatenate the lists, so only one broker returns any.
-            TransactionReply::Listed(states) if self.answers_lists().await => states,
-            TransactionReply::Listed(_) => Vec::new(),
-            other => {
-                let knows_fenced = true;
+            Ok(states) if self.answers_lists().await => states,
+            Ok(_) => Vec::new(),
+            Err(refusal) => {
                 return ListTransactionsResponse {
-                    error_code: self.code_and_producer(&other, knows_fenced).0,
+                    error_code: self.metrics.count(refusal_code(&refusal)),
                     ..Default::default()
                 };
             }
@@ -252,10 +248,9 @@ impl KafkaApi {
 
     /// Describes the producers of `partitions`, which must be distinct.
     async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
-        let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.call_in(group, Call::read::<MqStore>(query), LEADER_WAIT_MAX).await {
-            Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
-            Ok(other) => unexpected(&other),
+        let query = requests::describe_producers(by_topic(&partitions, |it| (&it.0, it.1)));
+        match self.call_in(group, query.linearizable(), LEADER_WAIT_MAX).await {
+            Ok(topics) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
         }
     }
@@ -272,10 +267,6 @@ impl KafkaApi {
             Ok(()) => self.write_transaction(op).await,
             Err(code) => TransactionReply::Failed(code),
         }
-    }
-
-    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
-        transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
     }
 
     /// Unpacks a reply, and counts its error. Versions from before KIP-588 do not know PRODUCER_FENCED.
@@ -309,13 +300,15 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-pub(super) fn transaction_answer(answer: Result<mq::QueueReply, Refusal>) -> TransactionReply {
-    match answer {
-        Ok(mq::QueueReply::Transaction(answer)) => answer,
-        Ok(other) => unexpected(&other),
+pub(super) fn transaction_answer(answer: Result<TransactionReply, Refusal>) -> TransactionReply {
+    answer.unwrap_or_else(|refusal| TransactionReply::Failed(refusal_code(&refusal)))
+}
+
+const fn refusal_code(refusal: &Refusal) -> ErrorCode {
+    match refusal {
         // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
-        Err(Refusal::NoSpace | Refusal::NoMemory) => TransactionReply::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
-        Err(refusal) => TransactionReply::Failed(code_of(&refusal, Kind::ConsumerGroup)),
+        Refusal::NoSpace | Refusal::NoMemory => ErrorCode::KAFKA_STORAGE_ERROR,
+        _ => code_of(refusal, Kind::ConsumerGroup),
     }
 }
 

@@ -16,7 +16,7 @@ use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
 use triune_storage::{Epoch, StoreBatch};
 use triune_transport::Nanos;
 
-use super::remote::{Answer, Question};
+use super::remote::{RemoteQuery, RemoteReply};
 use super::{MqStore, Op, QueueReply};
 use crate::consumer_group::{self, Coordinator, Entry, Timers, Waiters};
 use crate::share::GroupSetting;
@@ -34,7 +34,7 @@ pub(super) struct ConsumerGroups {
     timers: Option<Timers>,
 }
 
-/// A request to a group's leader: a consumer's heartbeat, or a question from a member without a replica.
+/// A request to a group's leader: a consumer's heartbeat, or a query from a member without a replica.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(string, tag = "1")]
@@ -45,18 +45,18 @@ pub struct Request {
     member_id: String,
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
-    /// The question, or `None` in a heartbeat. With a question, the other fields are unused.
-    #[prost(oneof = "Question", tags = "5, 6")]
-    question: Option<Question>,
+    /// The query, or `None` in a heartbeat. With a query, the other fields are unused.
+    #[prost(oneof = "RemoteQuery", tags = "5, 6")]
+    query: Option<RemoteQuery>,
 }
 
-/// The Kafka error code for a heartbeat, or the answer to a question.
+/// The Kafka error code for a heartbeat, or the answer to a query.
 #[derive(prost::Message)]
 pub struct Response {
     #[prost(int32, tag = "1")]
     error_code: i32,
-    #[prost(oneof = "Answer", tags = "2, 3")]
-    answer: Option<Answer>,
+    #[prost(oneof = "RemoteReply", tags = "2, 3")]
+    answer: Option<RemoteReply>,
 }
 
 /// Refuses an encoded operation of any coordinator if it is too large.
@@ -163,9 +163,9 @@ impl LeaderState for MqStore {
 
     fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Some(timers) = &mut self.consumer_groups.timers else { return LeaderReply::Retry };
-        let Request { group_id, generation_id, member_id, group_instance_id, question } = request;
-        if let Some(question) = question {
-            return match self.answer(question) {
+        let Request { group_id, generation_id, member_id, group_instance_id, query } = request;
+        if let Some(query) = query {
+            return match self.answer(query) {
                 Some(answer) => LeaderReply::Now(Response { error_code: 0, answer: Some(answer) }),
                 None => LeaderReply::Retry,
             };
@@ -197,13 +197,13 @@ impl LeaderState for MqStore {
 
 impl From<HeartbeatRequest> for Request {
     fn from(HeartbeatRequest { group_id, generation_id, member_id, group_instance_id }: HeartbeatRequest) -> Self {
-        Self { group_id, generation_id, member_id, group_instance_id, question: None }
+        Self { group_id, generation_id, member_id, group_instance_id, query: None }
     }
 }
 
-impl From<Question> for Request {
-    fn from(question: Question) -> Self {
-        Self { question: Some(question), ..Self::default() }
+impl From<RemoteQuery> for Request {
+    fn from(query: RemoteQuery) -> Self {
+        Self { query: Some(query), ..Self::default() }
     }
 }
 

@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::Refusal;
 use triune_member::placement::{DATA_VOTERS, is_data_group};
 use triune_member::store::Engine;
 use triune_member::{MemberClient, Topology};
 use triune_transport::GroupId;
 
-use super::remote::Question;
-use super::{MqStore, Query, QueueReply};
+use super::MqStore;
+use super::requests::{self, QueueCall, RecordOffsets};
 use crate::{DATA_GROUPS_MAX, Decided, Publish, Published, Step, TopicDescription, Txn, partition_for_key};
 
 /// Returns the value for [`Txn::replication_factor`]: three, or the number of members of a smaller cluster.
@@ -50,8 +50,7 @@ pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), R
     }
     // Until the queue is spread over several groups, the layout is `None`. Group 0 then has all offsets and checks them
     // itself.
-    let reply = member_client.ask(local_read(Query::Layout)).await?;
-    let Some(QueueReply::Layout(Some(layout))) = reply.answer() else { return Ok(()) };
+    let Some(layout) = requests::layout().local().send(member_client).await? else { return Ok(()) };
     let mut by_group = BTreeMap::<_, Vec<_>>::new();
     for offset in offsets {
         by_group.entry(layout.of_name(&offset.consumer_group)).or_default().push(offset.clone());
@@ -59,7 +58,7 @@ pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), R
     // Group 0 checks its own offsets when it applies the transaction.
     by_group.remove(&0);
     for (index, offsets) in by_group {
-        member_client.ask(local_read(Query::Room(offsets)).in_group(GroupId(index))).await?;
+        requests::check_room(offsets).local().in_group(GroupId(index)).send(member_client).await?;
     }
     Ok(())
 }
@@ -74,9 +73,8 @@ async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<()
     }
 
     let records: Vec<_> = txn.all_steps().filter_map(Step::as_publish).collect();
-    let query = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
-    let reply = member_client.ask(local_read(query)).await?;
-    let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(()) };
+    let names = records.iter().map(|record| record.topic.clone()).collect();
+    let topics = requests::describe_topics(names).local().send(member_client).await?;
     let mut groups = BTreeSet::new();
     for (record, topic) in records.into_iter().zip(topics) {
         // The groups of a topic that the transaction creates are not known yet.
@@ -126,10 +124,8 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
         let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
         // The transaction is committed. Passing on the read's own refusal could tell the caller that nothing has
         // changed, so every refusal becomes `Unknown`.
-        match reply.or(Err(Refusal::TimedOut))?.ok().and_then(|reply| reply.answer()) {
-            Some(QueueReply::Arrival(offsets)) => decided.arrived(&offsets),
-            _ => return Err(Refusal::Unknown),
-        }
+        let offsets = reply.or(Err(Refusal::TimedOut))?.or(Err(Refusal::Unknown))?;
+        decided.arrived(&offsets);
     }
     Ok(decided.records)
 }
@@ -139,40 +135,34 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
 /// # Errors
 /// [`Refusal::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
 pub async fn end_offset(member_client: &MemberClient, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
-    let read = Call::read::<MqStore>;
-    let reply = member_client.ask(read(Query::Topics(Some(vec![topic.into()])))).await?;
-    let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(None) };
+    let topics = requests::describe_topics(vec![topic.into()]).linearizable().send(member_client).await?;
     let Some(found) = topics.iter().flatten().find(|found| (0..found.partitions).contains(&partition)) else {
         return Ok(None);
     };
     let group = GroupId(found.placement.group_of(partition));
-    let reply = member_client.ask(read(Query::Ranges(Some(topic.into()))).in_group(group)).await?;
-    let Some(QueueReply::Ranges(ranges)) = reply.answer() else { return Ok(None) };
+    let ranges = requests::offset_ranges(Some(topic.into())).linearizable().in_group(group).send(member_client).await?;
     Ok(ranges.first().and_then(|ranges| ranges.end_of(partition)))
 }
 
-/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the group. Make them in turn:
-/// the first waits until group 0 knows that the message has arrived, and the second asks the group's leader for the
-/// offsets.
-pub fn remote_arrival(group: u32, position: u64) -> [Call; 2] {
-    let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(group));
-    [local_read(Query::AwaitDelivery { group, position }), ask]
+/// Returns the two calls that replace [`Query::Arrival`](super::Query::Arrival) on a member without a replica of the
+/// group. Make them in turn: the first waits until group 0 knows that the message has arrived, and the second asks the
+/// group's leader for the offsets.
+pub fn remote_arrival(group: u32, position: u64) -> (QueueCall<()>, QueueCall<Option<RecordOffsets>>) {
+    (
+        requests::await_delivery(group, position).local(),
+        requests::arrival_from_leader(position).in_group(GroupId(group)),
+    )
 }
 
 /// Waits until `group` has applied the subtransaction at `position`, and returns the offsets of its records.
-async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Result<Reply, Refusal> {
+async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Result<RecordOffsets, Refusal> {
     // The local replica is enough: it applies only what is committed.
-    match member_client.ask(local_read(Query::Arrival(position)).in_group(GroupId(group))).await {
+    match requests::arrival(position).local().in_group(GroupId(group)).send(member_client).await {
         Err(Refusal::NotHosted(_)) => {
-            let [receipt, offsets] = remote_arrival(group, position);
-            member_client.ask(receipt).await?;
-            member_client.ask(offsets).await
+            let (receipt, offsets) = remote_arrival(group, position);
+            receipt.send(member_client).await?;
+            offsets.send(member_client).await?.ok_or(Refusal::Unknown)
         }
-        reply => reply,
+        result => result,
     }
-}
-
-/// Returns a read of the local replica, which may lag.
-fn local_read(query: Query) -> Call {
-    Call::read_local::<MqStore>(query)
 }

@@ -97,7 +97,7 @@ pub enum Query {
     Room(Vec<CommitOffset>),
 }
 
-/// The result of an operation or a query.
+/// The result of an operation or a query. [`requests`](super::requests) has each request with its own response type.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueReply {
     /// The queue's groups, or `None` until this group knows of the others. Later only the number of data groups

@@ -30,6 +30,7 @@ mod op;
 mod participant;
 mod relay;
 mod remote;
+pub mod requests;
 mod rewind;
 pub(crate) mod rights;
 pub(crate) mod routing;
@@ -60,8 +61,6 @@ pub use self::delivered::{check_room, default_replication_factor, delivered, end
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::relay::Relay;
-#[cfg(feature = "server")]
-pub(crate) use self::remote::Question;
 pub use self::remote::TopicRanges;
 use self::rights::{Need, Target};
 pub use self::shares::ShareQuery;

@@ -1,7 +1,7 @@
 //! What a member asks about a data group of which it has no replica. Asking changes nothing.
 //!
-//! A [`Question`] travels to the group's leader in a [`Request`](super::Request), and its [`Answer`] comes back in a
-//! [`Response`](super::Response). The protobuf tags continue those of these two messages. [`TopicRanges`] is what
+//! A [`RemoteQuery`] travels to the group's leader in a [`Request`](super::Request), and its [`RemoteReply`] comes back
+//! in a [`Response`](super::Response). The protobuf tags continue those of these two messages. [`TopicRanges`] is what
 //! monitoring gets from any voter of the group.
 //!
 //! A *data group* is a replicated log that has only partitions, and that only some members store. A *subtransaction* is
@@ -18,7 +18,7 @@ use crate::wire::{ErrorCode, from_stored, to_stored};
 
 /// A read that the leader of a data group does for another member.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub(crate) enum Question {
+pub(crate) enum RemoteQuery {
     /// Like [`Query::Arrival`](super::Query::Arrival). It is repeated until the steps have arrived.
     #[prost(uint64, tag = "5")]
     Arrival(u64),
@@ -27,9 +27,9 @@ pub(crate) enum Question {
     ShareOffsets(String),
 }
 
-/// The answer to the [`Question`] of the same name.
+/// The answer to the [`RemoteQuery`] of the same name.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub(crate) enum Answer {
+pub(crate) enum RemoteReply {
     #[prost(message, tag = "2")]
     Arrival(Offsets),
     /// The topics, in the encoding of stored values.
@@ -112,25 +112,27 @@ impl MqStore {
         (!partitions.is_empty()).then_some(TopicRanges { name, partitions })
     }
 
-    /// Answers another member's question. Returns `None` if the question must be repeated.
-    pub(super) fn answer(&self, question: Question) -> Option<Answer> {
-        Some(match question {
-            Question::Arrival(position) => {
-                Answer::Arrival(Offsets(self.queue.arrival(position)?.iter().map(|it| it.unwrap_or(-1)).collect()))
+    /// Answers another member's query. Returns `None` if the query must be repeated.
+    pub(super) fn answer(&self, query: RemoteQuery) -> Option<RemoteReply> {
+        Some(match query {
+            RemoteQuery::Arrival(position) => {
+                RemoteReply::Arrival(Offsets(self.queue.arrival(position)?.iter().map(|it| it.unwrap_or(-1)).collect()))
             }
-            Question::ShareOffsets(id) => match self.queue.read_share(&share::Query::Offsets(id)) {
-                ShareReply::Offsets(topics) => Answer::ShareOffsets(to_stored(&topics)),
+            RemoteQuery::ShareOffsets(id) => match self.queue.read_share(&share::Query::Offsets(id)) {
+                ShareReply::Offsets(topics) => RemoteReply::ShareOffsets(to_stored(&topics)),
                 other => unreachable!("a query of offsets was answered with {other:?}"),
             },
         })
     }
 }
 
-impl From<Answer> for QueueReply {
-    fn from(answer: Answer) -> Self {
+impl From<RemoteReply> for QueueReply {
+    fn from(answer: RemoteReply) -> Self {
         match answer {
-            Answer::Arrival(Offsets(all)) => Self::Arrival(all.into_iter().map(|it| (it >= 0).then_some(it)).collect()),
-            Answer::ShareOffsets(bytes) => {
+            RemoteReply::Arrival(Offsets(all)) => {
+                Self::Arrival(all.into_iter().map(|it| (it >= 0).then_some(it)).collect())
+            }
+            RemoteReply::ShareOffsets(bytes) => {
                 let malformed = ShareReply::Code(ErrorCode::UNKNOWN_SERVER_ERROR);
                 Self::Share(from_stored(bytes).map_or(malformed, ShareReply::Offsets).into())
             }

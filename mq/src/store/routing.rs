@@ -16,8 +16,9 @@ use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
 
-use super::{MqStore, Op, Query, QueueReply};
-use crate::transaction::{self, Action, Producer, Sender};
+use super::requests::{self, QueueCall};
+use super::{MqStore, Op, Query};
+use crate::transaction::{self, Action, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Append, GroupLayout};
 
@@ -44,7 +45,7 @@ pub struct Join {
 #[derive(Debug)]
 pub enum JoinStep {
     /// Make this call in this group, and pass its result to [`Join::answered`].
-    Ask(GroupId, Call),
+    Ask(GroupId, QueueCall<TransactionReply>),
     /// The write may go ahead. If it fails with [`NOT_JOINED`], only the coordinator can tell why.
     Joined,
     /// Nothing has joined, because these partitions do not exist. The others can join without them.
@@ -87,21 +88,21 @@ impl Join {
         if !self.op.v2 {
             return JoinStep::Joined;
         }
-        let query = Query::Transaction(transaction::Query::Joined(self.op.clone().into()));
-        JoinStep::Ask(self.branch, Call::read_local::<MqStore>(query))
+        let query = transaction::Query::Joined(self.op.clone().into());
+        JoinStep::Ask(self.branch, requests::read_transaction(query).local())
     }
 
     /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
-    pub fn answered(&mut self, result: Result<QueueReply, Refusal>) -> JoinStep {
+    pub fn answered(&mut self, result: Result<TransactionReply, Refusal>) -> JoinStep {
         match result {
-            Ok(QueueReply::Transaction(transaction::TransactionReply::Producer(_))) => JoinStep::Joined,
+            Ok(TransactionReply::Producer(_)) => JoinStep::Joined,
             // Whatever else the local read has returned, the coordinator decides.
             _ if !self.is_logged => {
                 self.is_logged = true;
-                JoinStep::Ask(self.coordinator, Call::write(Op::Transaction(self.op.clone().into())))
+                JoinStep::Ask(self.coordinator, requests::change_transaction(self.op.clone()))
             }
-            Ok(QueueReply::Transaction(transaction::TransactionReply::Failed(code))) => JoinStep::Failed(code),
-            Ok(QueueReply::Transaction(transaction::TransactionReply::Partitions(topics))) => {
+            Ok(TransactionReply::Failed(code)) => JoinStep::Failed(code),
+            Ok(TransactionReply::Partitions(topics)) => {
                 let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
                 let unknown = all.filter(|(_, one)| one.error_code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
                 let unknown: BTreeSet<_> = unknown.map(|(name, one)| (name.clone(), one.partition_index)).collect();
@@ -113,10 +114,10 @@ impl Join {
     }
 
     /// Returns the call that fails if the producer is fenced, and succeeds if it has only failed to join.
-    pub(crate) fn explain(self) -> (GroupId, Call) {
+    pub(crate) fn explain(self) -> (GroupId, QueueCall<TransactionReply>) {
         let check = transaction::Query::Check(self.op.transactional_id, self.op.producer);
         // A lagging replica may not know that the producer is fenced.
-        (self.coordinator, Call::read::<MqStore>(Query::Transaction(check)))
+        (self.coordinator, requests::read_transaction(check).linearizable())
     }
 }
 

@@ -8,15 +8,17 @@
 //! | repair of damaged records | `segments/repair` | `repair.rs` |
 //! | reads from segment files and the bucket | the queue's plans | `reads.rs` |
 //!
-//! The first three are pure state machines (see `task.rs`), which the simulator runs too.
+//! The first three are `async fn`s over the trait in `io.rs`, so the simulator runs them too.
 
 mod bucket;
 pub(crate) mod cleaner;
+pub(crate) mod io;
 pub(crate) mod reads;
 mod repair;
 pub(crate) mod scheduler;
 mod shell;
-pub(crate) mod task;
+#[cfg(feature = "testing")]
+pub(crate) mod simulated;
 pub(crate) mod tier;
 
 use std::sync::Arc;

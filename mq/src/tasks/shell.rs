@@ -1,32 +1,30 @@
 //! Runs the cleaner, the scheduler and tiering in the groups that this member leads, and the checks of the bucket in
 //! all groups that it has.
 //!
-//! A *group* is one replicated log. The cleaner does retention and compaction, the scheduler moves delayed records that
-//! are due, and tiering copies records to the bucket. The *member client* carries their calls to the member.
-//!
-//! The tasks make all decisions about the queue (see `task.rs`). This file starts them, and performs their actions
-//! with the member's member client, the bucket's client, timers and blocking threads. Each `run_` function goes on until it is
-//! dropped.
+//! The tasks make all decisions about the queue. This file starts them and implements their [`TaskIo`]. Each `run_`
+//! function continues until it is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::sleep;
 use triune_member::MemberClient;
-use triune_member::api::Reply;
+use triune_member::api::{Refusal, Time};
 use triune_member::placement::is_data_group;
 use triune_transport::GroupId;
 
 use super::bucket::Client;
-use super::cleaner::CleanerVisit;
-use super::scheduler::SchedulerTask;
-use super::task::{Next, Now, Output, Task, TaskError};
-use super::tier::{CheckVisit, TierVisit, Visitor};
+use super::cleaner::clean;
+use super::io::{Finding, TaskError, TaskIo};
+use super::scheduler::schedule;
+use super::tier::{Backlog, Visitor, check_bucket, update_bucket};
+use crate::store::requests::QueueCall;
 use crate::tier::Audit;
 use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout};
 
@@ -39,12 +37,18 @@ pub(super) struct Shell {
     pub(super) directory: u64,
 }
 
+/// The I/O of a task in one group.
+struct GroupIo {
+    shell: Shell,
+    group: GroupId,
+}
+
 /// The result of a visit of one group for tiered storage.
 struct Visited {
     group: GroupId,
     /// The progress of the audit, if the visit had one.
     audit: Option<Audit>,
-    has_backlog: bool,
+    backlog: Backlog,
 }
 
 impl Shell {
@@ -54,7 +58,7 @@ impl Shell {
             sleep(interval).await;
             let led = self.member_client.topology().borrow().led();
             for group in led {
-                self.drive(group, CleanerVisit::new(group)).await;
+                clean(&self.io(group)).await;
             }
         }
     }
@@ -73,9 +77,9 @@ impl Shell {
                 let groups = std::mem::take(&mut due).into_iter();
                 let visits: Vec<_> = groups.map(|(group, audit)| self.visit(group, audit, delete_delay_ms)).collect();
                 let mut visits = stream::iter(visits).buffer_unordered(TIER_VISITS_AT_ONCE);
-                while let Some(Visited { group, audit, has_backlog }) = visits.next().await {
+                while let Some(Visited { group, audit, backlog }) = visits.next().await {
                     audits.extend(audit.map(|audit| (group, audit)));
-                    if has_backlog {
+                    if backlog == Backlog::Pending {
                         due.insert(group, None);
                     }
                 }
@@ -91,19 +95,14 @@ impl Shell {
     }
 
     /// Checks the bucket for one group, and then does the leader's work if this member leads it.
-    async fn visit(&self, group: GroupId, audit: Option<Audit>, delete_delay_ms: u64) -> Visited {
-        let mut visited = Visited { group, audit: audit.clone(), has_backlog: false };
-        let Some(visitor) = self.visitor(group) else { return visited };
-        if let Some((check, has_backlog)) = self.drive(group, CheckVisit::new(visitor, audit)).await {
-            visited.audit = check.into_audit();
-            visited.has_backlog = has_backlog;
+    async fn visit(&self, group: GroupId, mut audit: Option<Audit>, delete_delay_ms: u64) -> Visited {
+        let Some(visitor) = self.visitor(group) else { return Visited { group, audit, backlog: Backlog::Empty } };
+        let io = self.io(group);
+        let mut backlog = check_bucket(&io, visitor, audit.as_mut()).await;
+        if io.is_leader() && update_bucket(&io, visitor, delete_delay_ms).await == Backlog::Pending {
+            backlog = Backlog::Pending;
         }
-        if self.now(group).is_leader
-            && let Some((_, has_backlog)) = self.drive(group, TierVisit::new(visitor, delete_delay_ms)).await
-        {
-            visited.has_backlog |= has_backlog;
-        }
-        visited
+        Visited { group, audit, backlog }
     }
 
     /// Lists the groups that have a part of the queue on this member.
@@ -166,58 +165,62 @@ impl Shell {
     async fn schedule_while_leading(&self, group: GroupId) {
         let mut topology = self.member_client.topology();
         while topology.wait_for(|topology| topology.leader_of(group) == Some(topology.node)).await.is_ok() {
+            let io = self.io(group);
             // The box keeps this future small for the many groups that the member never leads.
             tokio::select! {
-                _ = Box::pin(self.drive(group, SchedulerTask::new(group))) => {}
+                () = Box::pin(schedule(&io)) => {}
                 _ = topology.wait_for(|topology| topology.leader_of(group) != Some(topology.node)) => {}
             }
         }
     }
 
-    /// Performs the actions of `task` until it ends. Returns it, and whether it has left a backlog. Returns `None` if
-    /// the runtime shuts down.
-    async fn drive<T: Task>(&self, group: GroupId, mut task: T) -> Option<(T, bool)> {
-        let mut outcome = Ok(Output::None);
-        loop {
-            outcome = match task.step(self.now(group), outcome) {
-                Next::Call(call) => {
-                    let answer = self.member_client.ask(call).await.map(Reply::answer).map_err(TaskError::Refused);
-                    answer.map(|answer| answer.map_or(Output::None, Output::Reply))
-                }
-                Next::Read => {
-                    let (returned, result) = tokio::task::spawn_blocking(|| read(task)).await.ok()?;
-                    task = returned;
-                    result.map(|()| Output::None)
-                }
-                Next::Put { key, object } => self.bucket.put(key, object).await.map(|()| Output::None),
-                Next::Get { key, bytes } => self.bucket.get(key, bytes).await.map(Output::Object),
-                Next::Delete(key) => self.bucket.delete(key).await.map(|()| Output::None),
-                Next::Report(finding) => {
-                    self.bucket.report(&finding);
-                    Ok(Output::None)
-                }
-                Next::Pause(pause) => {
-                    sleep(pause).await;
-                    Ok(Output::None)
-                }
-                Next::Done { has_backlog } => return Some((task, has_backlog)),
-            };
-        }
-    }
-
-    fn now(&self, group: GroupId) -> Now {
-        let time = self.member_client.clock.known();
-        let topology = self.member_client.topology();
-        let topology = topology.borrow();
-        Now { time, is_leader: topology.leader_of(group) == Some(topology.node) }
+    fn io(&self, group: GroupId) -> GroupIo {
+        GroupIo { shell: self.clone(), group }
     }
 }
 
-/// Lets `task` read, and hands it back even after a panic, so that it can go on with its other work.
-fn read<T: Task>(mut task: T) -> (T, Result<(), TaskError>) {
-    // A task discards whatever a failed read has touched.
-    let result = catch_unwind(AssertUnwindSafe(|| task.read()));
-    (task, result.map_err(|_| TaskError::Read))
+impl TaskIo for GroupIo {
+    fn group(&self) -> GroupId {
+        self.group
+    }
+
+    fn time(&self) -> Option<Time> {
+        self.shell.member_client.clock.known()
+    }
+
+    fn is_leader(&self) -> bool {
+        let topology = self.shell.member_client.topology();
+        let topology = topology.borrow();
+        topology.leader_of(self.group) == Some(topology.node)
+    }
+
+    async fn call<T>(&self, call: QueueCall<T>) -> Result<T, Refusal> {
+        call.in_group(self.group).send(&self.shell.member_client).await
+    }
+
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, TaskError> {
+        tokio::task::spawn_blocking(work).await.map_err(|_| TaskError::Read)
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        sleep(duration).await;
+    }
+
+    async fn put_object(&self, key: String, object: Bytes) -> Result<(), TaskError> {
+        self.shell.bucket.put(key, object).await
+    }
+
+    async fn get_object(&self, key: String, bytes: Range<u64>) -> Result<Option<Bytes>, TaskError> {
+        self.shell.bucket.get(key, bytes).await
+    }
+
+    async fn delete_object(&self, key: String) -> Result<(), TaskError> {
+        self.shell.bucket.delete(key).await
+    }
+
+    fn report(&self, finding: Finding) {
+        self.shell.bucket.report(&finding);
+    }
 }
 
 /// Returns when a directory was created, in nanoseconds, or 0 if its file system does not record that. No tool that

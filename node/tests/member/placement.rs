@@ -149,8 +149,9 @@ fn a_member_without_a_replica_refuses_writes_but_learns_the_offsets_of_its_trans
     let answer = c.call(other, Call::write(Op::Txn(Txn { success: vec![publish.into()], ..Txn::default() })));
     let Ok(Reply::Mq(QueueReply::Txn(decided))) = answer else { panic!("{answer:?}") };
     let (group, position) = decided.awaited().unwrap();
-    let answers = remote_arrival(group, position).map(|call| c.call(other, call));
-    assert_eq!(answers[1], Ok(Reply::Mq(QueueReply::Arrival(vec![Some(1)]))));
+    let (receipt, offsets) = remote_arrival(group, position);
+    assert_eq!(c.call(other, receipt.call), Ok(Reply::Mq(QueueReply::Delivered)));
+    assert_eq!(c.call(other, offsets.call), Ok(Reply::Mq(QueueReply::Arrival(vec![Some(1)]))));
 }
 
 #[test]

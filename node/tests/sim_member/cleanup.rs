@@ -15,7 +15,7 @@ use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::*;
 use triune_mq::store::{Op, QueueReply};
 use triune_mq::testing::Queue;
-use triune_mq::testing::tasks::{CleanerVisit, Next};
+use triune_mq::testing::tasks::{SimTask, clean};
 use triune_mq::{
     Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Record, Sequence, Settings,
     TopicChange,
@@ -25,7 +25,7 @@ use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
 use crate::typed::Reply;
-use crate::worker::{Worker, op_in};
+use crate::worker::{Stop, Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
@@ -53,7 +53,7 @@ enum Role {
     Writer,
     Admin,
     /// With its current visit, and the counter for its cleanup in flight.
-    Cleaner(Option<Box<Worker<CleanerVisit>>>, &'static str),
+    Cleaner(Option<Box<Worker>>, &'static str),
 }
 
 impl CleanupClients {
@@ -111,7 +111,7 @@ impl CleanupClients {
             self.observe(answer, &role, counters)?;
         }
         if let Role::Cleaner(Some(visit), _) = &mut role {
-            visit.answered(answer);
+            visit.task.complete_call(answer);
         }
         self.idle.push(role);
         Ok(())
@@ -192,13 +192,13 @@ impl CleanupClients {
     }
 
     /// Runs a cleaner up to its next call, and begins a new visit whenever one ends.
-    fn clean(&mut self, visit: &mut Option<Box<Worker<CleanerVisit>>>) -> Option<Call> {
+    fn clean(&mut self, visit: &mut Option<Box<Worker>>) -> Option<Call> {
         let time = Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 };
         loop {
-            let worker = visit.get_or_insert_with(|| Box::new(Worker::new(CleanerVisit::new(self.group))));
+            let worker = visit.get_or_insert_with(|| Box::new(Worker::new(SimTask::new(self.group, clean))));
             match worker.advance(Some(time), &mut self.rng)? {
-                Next::Call(call) => return Some(call),
-                Next::Done { .. } => *visit = None,
+                Stop::Call(call) => return Some(call),
+                Stop::Ended => *visit = None,
                 other => panic!("cleanup: unexpected {other:?}"),
             }
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
 use triune_mq::store::{Query, QueueReply};
-use triune_mq::testing::tasks::{Next, SchedulerTask};
+use triune_mq::testing::tasks::{SimTask, schedule};
 use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, Record, Setting, Settings, partition_for_key};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
@@ -23,7 +23,7 @@ use crate::pipeline::{
     Pipeline, Place, RowsByGroup, SOURCE_PARTITIONS, answer_in, fetch, group_of, number_in, records_in,
 };
 use crate::typed::{Reply, read_call};
-use crate::worker::{Worker, op_in};
+use crate::worker::{Stop, Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 5] = [
@@ -59,7 +59,7 @@ pub struct DelayClients {
 }
 
 struct Leader {
-    worker: Worker<SchedulerTask>,
+    worker: Worker,
     open: Option<RequestId>,
     is_deposed: bool,
 }
@@ -123,7 +123,7 @@ impl DelayClients {
 
     pub fn role_changed(&mut self, member: usize, group: GroupId, is_leader: bool) {
         if is_leader {
-            let new = || Leader { worker: Worker::new(SchedulerTask::new(group)), open: None, is_deposed: false };
+            let new = || Leader { worker: Worker::new(SimTask::new(group, schedule)), open: None, is_deposed: false };
             self.schedulers.entry((member, group)).or_insert_with(new).is_deposed = false;
             let waiting = self.pipeline.acknowledged.iter().filter(|(_, record)| due_ms(record) > self.latest_ms);
             let places = waiting.map(|(place, _)| *place);
@@ -226,7 +226,7 @@ impl DelayClients {
         let true_time = Time { log_ms: clocks.true_ms() + self.ahead_ms, day_offset_ms: 0 };
         let time = if self.is_finishing { Some(true_time) } else { clocks.time(member) };
         let next = leader.worker.advance(time, &mut self.rng)?;
-        let Next::Call(call) = next else { panic!("delays: unexpected {next:?}") };
+        let Stop::Call(call) = next else { panic!("delays: unexpected {next:?}") };
         if op_in(&call).is_none() {
             self.latest_ms = self.latest_ms.max(time.map_or(0, Time::day_ms));
         }
@@ -256,7 +256,7 @@ impl DelayClients {
             Some(other) => return Err(format!("unexpected {other:?}")),
             None => Err(refusal.expect("only a refusal has no answer")),
         };
-        leader.worker.answered(answer);
+        leader.worker.task.complete_call(answer);
         if leader.is_deposed && self.rng.below(8) == 0 {
             self.schedulers.remove(&at);
         }

@@ -121,7 +121,8 @@ impl Orders {
         let (group, position) = decided.awaited()?;
         self.open.insert(id, (order, decided, remote));
         let local = || Call::read_local::<mq::MqStore>(mq::Query::Arrival(position)).in_group(GroupId(group));
-        Some(remote.map_or_else(local, |step| triune_mq::testing::remote_arrival(group, position)[step].clone()))
+        let (receipt, offsets) = triune_mq::testing::remote_arrival(group, position);
+        Some(remote.map_or_else(local, |step| if step == 0 { receipt.call } else { offsets.call }))
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {

@@ -20,7 +20,7 @@ use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
-use triune_mq::testing::tasks::{CheckVisit, Finding, Next, Now, Outcome, Output, Task, TaskError, TierVisit, Visitor};
+use triune_mq::testing::tasks::{BucketRequest, Finding, SimTask, TaskError, Visitor, check_bucket, update_bucket};
 use triune_mq::tier;
 use triune_mq::{
     Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, OffsetQuery, OffsetTarget, Plan,
@@ -31,7 +31,7 @@ use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
 use crate::typed::{Reply, read_call};
-use crate::worker::{Worker, op_in};
+use crate::worker::{Stop, Worker, op_in};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 6] =
@@ -80,30 +80,9 @@ enum Fault {
 }
 
 struct Visit {
-    worker: Worker<EitherVisit>,
+    worker: Worker,
     number: u64,
     is_mounted: bool,
-}
-
-enum EitherVisit {
-    Lead(Box<TierVisit>),
-    Check(Box<CheckVisit>),
-}
-
-impl Task for EitherVisit {
-    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
-        match self {
-            Self::Lead(visit) => visit.step(now, outcome),
-            Self::Check(visit) => visit.step(now, outcome),
-        }
-    }
-
-    fn read(&mut self) {
-        match self {
-            Self::Lead(visit) => visit.read(),
-            Self::Check(visit) => visit.read(),
-        }
-    }
 }
 
 #[derive(Debug, Default)]
@@ -201,7 +180,7 @@ impl TierClients {
                 Ok(QueueReply::Tiered(_) | QueueReply::TierWork(_) | QueueReply::TierChecks(_)) | Err(_) => {}
                 Ok(other) => return Err(format!("tier: unexpected {other:?}")),
             }
-            visit.worker.answered(answer);
+            visit.worker.task.complete_call(answer);
         } else if let Ok(answer) = answer {
             self.observe(answer, counters)?;
         }
@@ -256,18 +235,23 @@ impl TierClients {
         let time = Time { log_ms: u64::MAX / 4, day_offset_ms: 0 };
         loop {
             let visit = slot.get_or_insert_with(|| self.begin_visit().into());
-            match visit.worker.advance(Some(time), &mut self.rng)? {
-                Next::Call(call) => return Some(call),
-                Next::Done { .. } => *slot = None,
-                Next::Report(Finding::Lost { .. }) => self.events.push("lost object found"),
-                Next::Report(Finding::WrongBucket { .. }) => self.events.push("wrong bucket found"),
-                Next::Report(Finding::Copied { .. }) => self.events.push("copy found"),
-                request => {
-                    let has_records = matches!(&request, Next::Put { key, .. } if key.contains(TOPIC));
+            let stop = visit.worker.advance(Some(time), &mut self.rng);
+            for finding in visit.worker.task.take_findings() {
+                self.events.push(match finding {
+                    Finding::Lost { .. } => "lost object found",
+                    Finding::WrongBucket { .. } => "wrong bucket found",
+                    Finding::Copied { .. } => "copy found",
+                });
+            }
+            match stop? {
+                Stop::Call(call) => return Some(call),
+                Stop::Ended => *slot = None,
+                Stop::Bucket(request) => {
+                    let has_records = matches!(&request, BucketRequest::Put(key, ..) if key.contains(TOPIC));
                     let fails = self.rng.below(if has_records { 5 } else { 20 }) == 0;
                     let takes_effect = !fails || self.rng.below(4) == 0;
                     let output = takes_effect.then(|| self.use_bucket(visit, request));
-                    visit.worker.bucket_answered(output.filter(|_| !fails).ok_or(TaskError::Bucket));
+                    visit.worker.task.complete_bucket_request(output.filter(|_| !fails).ok_or(TaskError::Bucket));
                 }
             }
         }
@@ -288,9 +272,10 @@ impl TierClients {
             is_alone: false,
         };
         let task = if self.visits.is_multiple_of(2) {
-            EitherVisit::Lead(TierVisit::new(visitor, 0).into())
+            SimTask::new(self.group, async move |io| update_bucket(io, visitor, 0).await)
         } else {
-            EitherVisit::Check(CheckVisit::new(visitor, self.rng.coin().then(tier::Audit::default)).into())
+            let mut audit = self.rng.coin().then(tier::Audit::default);
+            SimTask::new(self.group, async move |io| check_bucket(io, visitor, audit.as_mut()).await)
         };
         let is_mounted = self.fault != Fault::Unmounted || host != 0 || self.visits % 64 >= 48;
         Visit { worker: Worker::new(task), number: self.visits, is_mounted }
@@ -303,35 +288,34 @@ impl TierClients {
         self.shared = Some((self.put_keys.clone(), self.visits));
     }
 
-    fn use_bucket(&mut self, visit: &Visit, request: Next) -> Output {
+    fn use_bucket(&mut self, visit: &Visit, request: BucketRequest) -> Option<Bytes> {
         let bucket = if visit.is_mounted { &*self.bucket } else { &self.mount_point };
         let mut objects = bucket.0.lock().unwrap();
         match request {
-            Next::Get { key, bytes } => {
+            BucketRequest::Get(key, bytes) => {
                 let object = objects.get(&key).filter(|object| bytes.end <= object.len() as u64);
-                return Output::Object(object.map(|object| object.slice(bytes.start as usize..bytes.end as usize)));
+                return object.map(|object| object.slice(bytes.start as usize..bytes.end as usize));
             }
-            Next::Put { key, mut object } if key.contains(TOPIC) => {
+            BucketRequest::Put(key, mut object) if key.contains(TOPIC) => {
                 assert!(self.put_keys.insert(key.clone()), "tier: {key} is put twice");
                 if self.fault == Fault::DamagedPuts && self.rng.below(3) == 0 {
                     object = vec![0; object.len() - self.rng.below(2) as usize].into();
                 }
                 objects.insert(key, object);
             }
-            Next::Put { key, object } => {
+            BucketRequest::Put(key, object) => {
                 // The twin notices that its token was replaced.
                 if objects.insert(key.clone(), object) == Some(TWINS_TOKEN) {
                     objects.insert(key.replace(".token", ".shared"), "shared".into());
                 }
             }
-            Next::Delete(key) => {
+            BucketRequest::Delete(key) => {
                 let is_shared = self.shared.iter().any(|(keys, visits)| keys.contains(&key) && visit.number > *visits);
                 assert!(!is_shared, "tier: {key} is deleted, although the twin knows it");
                 self.events.extend(objects.remove(&key).filter(|_| key.contains(TOPIC)).map(|_| "object deleted"));
             }
-            other => panic!("tier: unexpected {other:?}"),
         }
-        Output::None
+        None
     }
 
     fn next_call(&mut self, role: &mut Role) -> Option<Call> {

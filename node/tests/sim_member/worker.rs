@@ -4,55 +4,48 @@
 //! noticed an election. It cuts pauses short, and may wait for any number of other events before it reads records or
 //! uses the bucket.
 
-use triune_member::api::{Call, Refusal, Time};
-use triune_mq::store::{Op, QueueReply};
-use triune_mq::testing::tasks::{Next, Now, Outcome, Output, Task, TaskError};
+use triune_member::api::{Call, Time};
+use triune_mq::store::Op;
+use triune_mq::testing::tasks::{BucketRequest, IoRequest, SimTask};
 use triune_sim::Rng;
 
-pub struct Worker<T> {
-    task: T,
-    /// The outcome of the last action, until the task takes it.
-    outcome: Outcome,
-    /// An action that the task has asked for, and that waits for a later turn.
-    delayed: Option<Next>,
+pub struct Worker {
+    pub task: SimTask<'static>,
+    /// A request of the task that waits for a later turn.
+    delayed: Option<IoRequest>,
 }
 
-impl<T: Task> Worker<T> {
-    pub fn new(task: T) -> Self {
-        Self { task, outcome: Ok(Output::None), delayed: None }
+/// Where a task has stopped.
+#[derive(Debug)]
+pub enum Stop {
+    Call(Call),
+    Bucket(BucketRequest),
+    Ended,
+}
+
+impl Worker {
+    pub fn new(task: SimTask<'static>) -> Self {
+        Self { task, delayed: None }
     }
 
     /// Runs the task up to its next call, use of the bucket, or end. Returns `None` if it has to wait for another turn.
-    pub fn advance(&mut self, time: Option<Time>, rng: &mut Rng) -> Option<Next> {
-        // A task that knows no time does nothing but pause.
+    pub fn advance(&mut self, time: Option<Time>, rng: &mut Rng) -> Option<Stop> {
+        // A task that knows no time does nothing but sleep.
         for _ in 0..STEPS_PER_TURN_MAX {
-            let next = match self.delayed.take() {
-                Some(next) => next,
-                None => self
-                    .task
-                    .step(Now { time, is_leader: true }, std::mem::replace(&mut self.outcome, Ok(Output::None))),
+            let Some(request) = self.delayed.take().or_else(|| self.task.resume(time)) else {
+                return Some(Stop::Ended);
             };
-            match next {
-                Next::Read | Next::Put { .. } | Next::Get { .. } | Next::Delete(_) if rng.below(4) == 0 => {
-                    self.delayed = Some(next);
+            match request {
+                IoRequest::Blocking | IoRequest::Bucket(_) if rng.below(4) == 0 => {
+                    self.delayed = Some(request);
                     return None;
                 }
-                Next::Read => self.task.read(),
-                Next::Pause(_) => {}
-                next => return Some(next),
+                IoRequest::Blocking | IoRequest::Sleep(_) => {}
+                IoRequest::Bucket(request) => return Some(Stop::Bucket(request)),
+                IoRequest::Call(call) => return Some(Stop::Call(call)),
             }
         }
         None
-    }
-
-    /// Keeps the answer to the task's call for its next step.
-    pub fn answered(&mut self, answer: Result<QueueReply, Refusal>) {
-        self.outcome = answer.map(Output::Reply).map_err(TaskError::Refused);
-    }
-
-    /// Keeps the outcome of the task's request to the bucket for its next step.
-    pub fn bucket_answered(&mut self, outcome: Outcome) {
-        self.outcome = outcome;
     }
 }
 

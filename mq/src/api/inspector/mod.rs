@@ -27,7 +27,7 @@ pub use self::search::{Cursor, Findings, Search};
 use super::monitor::{Monitor, Sizes};
 use super::rights::{Need, Rights};
 use crate::consumer_group::{LagReport, Roster};
-use crate::store::{Query, QueueReply};
+use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::{BatchError, QueueError, TopicDescription};
 
@@ -113,10 +113,11 @@ impl Inspector {
         name: &str,
     ) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
         rights_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
-        let Some(QueueReply::Topics(mut topics)) = self.monitor.ask_first(Query::Topics(Some(vec![name.into()]))).await
-        else {
-            return Err(InspectError::Unavailable);
-        };
+        let mut topics = self
+            .monitor
+            .ask_first(requests::describe_topics(vec![name.into()]))
+            .await
+            .ok_or(InspectError::Unavailable)?;
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
 
         let mut offsets = vec![0..0; topic.partitions as usize];
@@ -140,9 +141,7 @@ impl Inspector {
     ) -> Result<BTreeMap<String, Vec<u64>>, InspectError> {
         let rights = rights_to_describe(visitor);
         names.retain(|name| rights.topic(Need::Describe, name).is_ok());
-        let Some(QueueReply::Topics(topics)) = self.monitor.ask_first(Query::Topics(Some(names))).await else {
-            return Err(InspectError::Unavailable);
-        };
+        let topics = self.monitor.ask_first(requests::describe_topics(names)).await.ok_or(InspectError::Unavailable)?;
         let topics = Vec::from_iter(topics.into_iter().flatten());
         let names = Vec::from_iter(topics.iter().map(|topic| topic.name.clone()));
         let groups = BTreeSet::from_iter(topics.iter().flat_map(TopicDescription::groups));

@@ -15,12 +15,11 @@ use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, Results, all_refused};
 use super::super::rights::{Need, Rights};
-use super::super::unexpected;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use crate::api::KafkaApi;
 use crate::api::session::ConnectionId;
+use crate::api::{KafkaApi, LEADER_WAIT_MAX};
 use crate::share::{Ack, Copies, Op, Partition, Rest, Rules, Settle, Settlement, ShareReply};
-use crate::store::{self as mq, ShareQuery};
+use crate::store::requests;
 use crate::tasks::reads::finish;
 use crate::wire::{
     ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition, ShareAcknowledgedTopic,
@@ -244,9 +243,9 @@ impl KafkaApi {
     }
 
     async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
-        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), Consistency::Local).await {
-            Ok(mq::QueueReply::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
-            Ok(other) => unexpected(&other),
+        let call = requests::share_copies(partition, rest.offsets.clone()).local();
+        match self.call_in(group, call, LEADER_WAIT_MAX).await {
+            Ok(plan) => Ok(finish(plan).await.remove(0)?),
             Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
         }
     }

@@ -9,17 +9,16 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::future::{join_all, try_join_all};
-use triune_member::api::{Call, Consistency};
+use futures_util::future::try_join_all;
 
-use super::super::errors::{Kind, Rejection, Results, code_of};
+use super::super::errors::{Rejection, Results};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
-use super::super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use super::{code_in, share_answer};
+use super::super::{KafkaApi, LEADER_WAIT_MAX};
+use super::{code_in, coordinator_code};
 use crate::TopicDescription;
-use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
-use crate::store::{MqStore, Question, ShareQuery};
+use crate::share::{Heartbeat, Op, Partition, Reset, ShareReply};
+use crate::store::requests;
 use crate::wire::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
     ConsumerGroupHeartbeatResponse, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
@@ -82,12 +81,8 @@ impl KafkaApi {
     }
 
     pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
-        let answers = self.read_all_shares(Query::List(self.member_client.clock.now().log_ms)).await?;
-        let lists = answers.into_iter().map(|answer| match answer {
-            ShareReply::Listed(groups) => groups,
-            other => unexpected(&other),
-        });
-        Ok(lists.flatten().collect())
+        let now_ms = self.member_client.clock.now().log_ms;
+        self.list_all(|_| requests::list_share_groups(now_ms)).await.map_err(coordinator_code)
     }
 
     pub(in crate::api) async fn describe_share_offsets(
@@ -146,45 +141,26 @@ impl KafkaApi {
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
-    /// Makes one linearizable read in each global group.
-    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
-        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), Consistency::Linearizable);
-        let answers = join_all(self.global_groups().map(read)).await.into_iter();
-        answers
-            .map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup)))
-            .collect()
-    }
-
     async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.consumer_group(Need::Describe, id)?;
-        let query = ShareQuery::State(Query::Describe(id.into(), self.member_client.clock.now().log_ms));
-        let answer = self.read_share(self.group_of_name(id), query, Consistency::Linearizable).await;
-        match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?) {
-            ShareReply::Described(group) => {
-                let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
-                names.try_for_each(|name| rights.topic(Need::Describe, name))?;
-                Ok(group)
-            }
-            other => Err(code_in(&other)),
-        }
+        let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms).linearizable();
+        let group = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await.map_err(coordinator_code)??;
+        let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
+        names.try_for_each(|name| rights.topic(Need::Describe, name))?;
+        Ok(group)
     }
 
     /// Returns all start offsets of a share group, by the names of their topics.
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
-        let global = self.read_all_shares(Query::Offsets(id.into())).await?;
+        let global = self.read_all(|_| requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
         // This member may lack a replica of a data group, so it asks their leaders.
         let table = self.member_client.topology().borrow().placement.clone();
-        let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
-        let questions = table.data_rows().map(|(group, _)| self.call_in(group, question.clone(), LEADER_WAIT_MAX));
-        let of_data_groups =
-            try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::ConsumerGroup))?;
+        let call = requests::share_offsets_from_leader(id.into());
+        let calls = table.data_rows().map(|(group, _)| self.call_in(group, call.clone(), LEADER_WAIT_MAX));
+        let of_data_groups = try_join_all(Vec::from_iter(calls)).await.map_err(coordinator_code)?;
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
-        for answer in global.into_iter().chain(of_data_groups.into_iter().map(share_answer)) {
-            if let ShareReply::Code(code) = answer {
-                return Err(code);
-            }
-            let ShareReply::Offsets(topics) = answer else { unexpected(&answer) };
-            for mut topic in topics {
+        for topics in global.into_iter().chain(of_data_groups) {
+            for mut topic in topics? {
                 if let Some(earlier) = all.remove(&topic.topic_name) {
                     topic.partitions.extend(earlier.partitions);
                 }

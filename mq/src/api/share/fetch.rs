@@ -20,12 +20,12 @@ use triune_transport::GroupId;
 use super::super::errors::{Kind, Rejection, code_of};
 use super::super::rights::Rights;
 use super::super::session::Session;
-use super::super::{KafkaApi, unexpected};
+use super::super::{KafkaApi, LEADER_WAIT_MAX};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::share::{Acquire, Offer, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
-use crate::store::{self as mq, ShareQuery};
+use crate::store::requests;
 use crate::tasks::reads::finish;
 use crate::wire::{
     ErrorCode, Records, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition, ShareFetchedTopic,
@@ -245,11 +245,8 @@ impl KafkaApi {
     }
 
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = ShareQuery::Outlook(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
-        match self.read_share(group, query, Consistency::Local).await.map_err(unavailable)? {
-            mq::QueueReply::Outlook(outlook) => Ok(*outlook),
-            other => unexpected(&other),
-        }
+        let query = requests::share_outlook(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
+        self.call_in(group, query.local(), LEADER_WAIT_MAX).await.map_err(unavailable)
     }
 
     /// Sets the start offsets of partitions that the share group has not consumed before.

@@ -12,52 +12,37 @@ mod fetch;
 mod sessions;
 mod settings;
 
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Consistency, Refusal};
 use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
 use crate::share::{self, GroupSettings};
-use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
+use crate::store::requests;
 use crate::wire::ErrorCode;
 
 impl KafkaApi {
     async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
-        self.call_in(group, Call::write(Op::from(op)), LEADER_WAIT_MAX).await.map(share_answer)
+        self.call_in(group, requests::change_share_group(op), LEADER_WAIT_MAX).await
     }
 
     /// Logs an operation in the group that coordinates the share group.
     async fn coordinate(&self, op: share::Op) -> share::ShareReply {
         let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
-        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
-    }
-
-    async fn read_share(
-        &self,
-        group: GroupId,
-        query: ShareQuery,
-        consistency: Consistency,
-    ) -> Result<QueueReply, Refusal> {
-        let call = Call::read_with::<MqStore>(Query::Share(query.into()), consistency);
-        self.call_in(group, call, LEADER_WAIT_MAX).await
+        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(coordinator_code(refusal)))
     }
 
     /// Returns the settings of a share group, and whether it exists.
     async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), Refusal> {
-        let query = ShareQuery::State(share::Query::Settings(id.into()));
-        match share_answer(self.read_share(self.group_of_name(id), query, consistency).await?) {
-            share::ShareReply::Settings(settings, exists) => Ok((settings, exists)),
-            other => unexpected(&other),
-        }
+        let call = requests::share_settings(id.into()).with_consistency(consistency);
+        self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await
     }
 }
 
-fn share_answer(answer: QueueReply) -> share::ShareReply {
-    match answer {
-        QueueReply::Share(answer) => *answer,
-        other => unexpected(&other),
-    }
+/// Returns the code with which a coordinator reports `refusal`.
+fn coordinator_code(refusal: Refusal) -> ErrorCode {
+    code_of(&refusal, Kind::ConsumerGroup)
 }
 
 fn code_in(answer: &share::ShareReply) -> ErrorCode {

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use triune_member::api::Consistency;
 
+use super::super::KafkaApi;
 use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
-use super::super::{KafkaApi, unexpected};
-use super::code_in;
+use super::{code_in, coordinator_code};
 use crate::consumer_group::check_id;
-use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
+use crate::share::{Configure, GroupSetting, Op};
+use crate::store::requests;
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 
 impl KafkaApi {
@@ -66,11 +67,7 @@ impl KafkaApi {
 
     /// Lists the share groups, and the names that only have settings.
     pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
-        let lists = self.read_all_shares(Query::Names).await?.into_iter().map(|answer| match answer {
-            ShareReply::Names(names) => names,
-            other => unexpected(&other),
-        });
-        Ok(lists.flatten().collect())
+        self.list_all(|_| requests::share_group_names()).await.map_err(coordinator_code)
     }
 }
 

@@ -20,7 +20,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore, get_if_present, probe};
 
-use super::task::{Finding, TaskError};
+use super::io::{Finding, TaskError};
 use crate::{Block, Bucket, QueueError};
 
 /// One member's traffic with the bucket since it started.

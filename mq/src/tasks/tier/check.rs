@@ -2,7 +2,7 @@
 //! can tell whether an upload has reached the bucket that all of them share.
 //!
 //! ```text
-//! register    log Register, if the prefix does not know this member's directory or doubts another's
+//! register    log Register, if the group does not know this member's directory or doubts another's
 //! inherit     log Withdraw for the objects of earlier prefixes whose local copies are due to go
 //! look        get the prefix's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
 //! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
@@ -15,307 +15,181 @@
 //! 3. The audit goes on after a loss. It remembers one lost object, so every visit reports that one until it is back or
 //!    no longer in use.
 
-use bytes::Bytes;
-use triune_member::api::{Call, Consistency};
+use super::{Backlog, Visitor, get_token};
+use crate::store::requests::{self, QueueRead};
+use crate::tasks::io::{Finding, TaskError, TaskIo};
+use crate::tier::{Audit, CheckQuery, Checks, Keys, Op, ReadBack};
 
-use super::{Visitor, bytes_in, get_token, report, result_in, token_in, write};
-use crate::store::{MqStore, Query, QueueReply};
-use crate::tasks::task::{Finding, Next, Now, Outcome, Output, Task, TaskError};
-use crate::tier::{Audit, CheckQuery, Checks, Keys, Op, ReadBack, Verified};
+/// Runs one round of checks in the group, and advances `audit` if there is one.
+pub async fn check_bucket(io: &impl TaskIo, visitor: Visitor, audit: Option<&mut Audit>) -> Backlog {
+    try_check_bucket(io, visitor, audit).await.unwrap_or_else(|error| {
+        error.log("checking the bucket");
+        Backlog::Empty
+    })
+}
 
-/// One round of checks in one group.
-#[derive(Debug)]
-pub struct CheckVisit {
+async fn try_check_bucket(
+    io: &impl TaskIo,
     visitor: Visitor,
-    /// The progress of the audit, or `None` if this visit has none.
-    audit: Option<Audit>,
-    /// What is left to check, with the next item of each list last.
-    read_backs: Vec<ReadBack>,
-    recheck: Option<(String, u64)>,
-    audits: Vec<(String, u64)>,
-    /// A lost object that is not worth withdrawing, because none of its records are local.
-    irreparable: Option<String>,
+    mut audit: Option<&mut Audit>,
+) -> Result<Backlog, TaskError> {
+    let Some(checks) = register(io, visitor, audit.as_deref()).await? else { return Ok(Backlog::Empty) };
+    let Checks { ownership, expects_token, inherited, read_backs, audits, recheck, irreparable } = *checks;
+    // The member's directory has changed, and no other member has vouched for it yet.
+    if !ownership.admits(&visitor.registration()) {
+        return Ok(Backlog::Empty);
+    }
+    if !inherited.0.is_empty() {
+        io.call(requests::change_tier(Op::Withdraw(inherited))).await?;
+    }
+
+    if let Some(audit) = &mut audit {
+        if audits.is_empty() {
+            // The audit has passed the last key, and begins again.
+            audit.from.clear();
+        }
+        if recheck.is_none() {
+            // The lost object is no longer in use.
+            audit.lost = None;
+        }
+    }
+    let awaits_confirmation = ownership.awaits_confirmation(visitor.reader());
+    if read_backs.is_empty() && recheck.is_none() && audits.is_empty() && !awaits_confirmation {
+        return Ok(Backlog::Empty);
+    }
+
+    let token = get_token(io, &ownership).await?;
+    match &token {
+        None if expects_token => {
+            io.report(Finding::WrongBucket { key: ownership.token_key() });
+            return Ok(Backlog::Empty);
+        }
+        Some(token) if !ownership.has_issued(token) => {
+            check_unknown_token(io, visitor, ownership.token_key(), token).await?;
+            return Ok(Backlog::Empty);
+        }
+        Some(_) if awaits_confirmation => {
+            io.call(requests::change_tier(Op::Confirm(ownership.name().into()))).await?;
+        }
+        _ => {}
+    }
+
+    let sees_newest_token = token.is_some_and(|token| ownership.is_newest(&token));
+    let checker = ObjectChecker { io, sees_newest_token, irreparable };
+    let backlog = checker.release_local_copies(read_backs).await?;
+    if let Some(audit) = audit {
+        if let Some((key, len)) = recheck {
+            checker.recheck(audit, key, len).await?;
+        }
+        for (key, len) in audits {
+            checker.audit(audit, key, len).await?;
+        }
+    }
+    Ok(backlog)
+}
+
+/// Registers the member if necessary, and returns its checks. Returns `None` if the group does not use the bucket, or
+/// the cluster turns out to be a copy.
+async fn register(io: &impl TaskIo, visitor: Visitor, audit: Option<&Audit>) -> Result<Option<Box<Checks>>, TaskError> {
+    let Some(checks) = io.call(query_checks(io, visitor, audit)?.local()).await? else { return Ok(None) };
+    let registration = visitor.registration();
+    if !checks.ownership.awaits(&registration) {
+        return Ok(Some(checks));
+    }
+    if let Some(prefix) = io.call(requests::change_tier(Op::Register(registration))).await? {
+        io.report(Finding::Copied { prefix });
+        return Ok(None);
+    }
+    Ok(io.call(query_checks(io, visitor, audit)?.local()).await?)
+}
+
+/// Handles a token that this replica does not know. Either the replica lags, or the leader uses another bucket.
+async fn check_unknown_token(io: &impl TaskIo, visitor: Visitor, key: String, token: &str) -> Result<(), TaskError> {
+    // The leader's own visit follows, and decides whether the cluster was copied.
+    if io.is_leader() {
+        return Ok(());
+    }
+    let current = io.call(query_checks(io, visitor, None)?.linearizable()).await?;
+    if current.is_some_and(|checks| checks.ownership.token_key() == key && !checks.ownership.has_issued(token)) {
+        io.report(Finding::WrongBucket { key });
+    }
+    Ok(())
+}
+
+fn query_checks(
+    io: &impl TaskIo,
+    visitor: Visitor,
+    audit: Option<&Audit>,
+) -> Result<QueueRead<Option<Box<Checks>>>, TaskError> {
+    let now_ms = io.time().ok_or(TaskError::NotLeading)?.log_ms;
+    Ok(requests::tier_checks(CheckQuery { now_ms, reader: visitor.reader(), audit: audit.cloned() }))
+}
+
+/// Checks single objects, once the token has shown that the member sees the right bucket.
+struct ObjectChecker<'a, Io> {
+    io: &'a Io,
     /// Whether this member's bucket has the token that the leader has put last.
     sees_newest_token: bool,
-    /// Whether the visit has released local copies, so that the next ones may be due.
-    has_backlog: bool,
-    state: State,
+    /// A lost object that is not worth withdrawing, because none of its records are local.
+    irreparable: Option<String>,
 }
 
-/// What the visit waits for.
-#[derive(Debug)]
-enum State {
-    Start,
-    FindingChecks {
-        has_registered: bool,
-    },
-    Registering,
-    /// The answer to `Withdraw` for the objects of earlier prefixes.
-    Inheriting(Box<Checks>),
-    GettingToken(Box<Checks>),
-    /// The checks again, from a linearizable read, because the bucket's token is unknown.
-    ConfirmingToken {
-        key: String,
-        token: String,
-    },
-    ConfirmingBucket,
-    Downloading(ReadBack),
-    /// [`Task::read`], which verifies the bytes.
-    Verifying(ReadBack, Bytes, Option<Verified>),
-    Releasing,
-    /// The last byte of the object with this key, which an earlier visit has found lost.
-    Rechecking(String),
-    /// The last byte of the object with this key.
-    Auditing(String),
-    /// The shell, which reports the object with this key as lost.
-    ReportingLoss(String),
-    Withdrawing,
-    /// The last action. The visit then ends.
-    Ending,
-    Ended,
-}
-
-impl CheckVisit {
-    /// Creates a visit that continues `audit`, or audits nothing.
-    pub const fn new(visitor: Visitor, audit: Option<Audit>) -> Self {
-        Self {
-            visitor,
-            audit,
-            read_backs: Vec::new(),
-            recheck: None,
-            audits: Vec::new(),
-            irreparable: None,
-            sees_newest_token: false,
-            has_backlog: false,
-            state: State::Start,
+impl<Io: TaskIo> ObjectChecker<'_, Io> {
+    /// Downloads and verifies each range, and releases its local copy. After a release, the next ranges may be due.
+    async fn release_local_copies(&self, read_backs: Vec<ReadBack>) -> Result<Backlog, TaskError> {
+        let mut backlog = Backlog::Empty;
+        for read_back in read_backs {
+            let key = read_back.key.clone();
+            let verified = match self.io.get_object(key.clone(), read_back.bytes.clone()).await? {
+                Some(bytes) => self.io.run_blocking(move || read_back.verify(&bytes)).await?,
+                None => None,
+            };
+            let Some(verified) = verified else {
+                self.handle_loss(key).await?;
+                // Withdrawing an object takes later extents with it, so the other ranges may be out of date.
+                break;
+            };
+            if self.io.call(requests::change_tier(Op::Release(verified))).await?.is_none() {
+                // Another member has been faster. It gets the rest too, so that each byte is downloaded once.
+                return Ok(Backlog::Empty);
+            }
+            backlog = Backlog::Pending;
         }
+        Ok(backlog)
     }
 
-    /// Returns the audit for a later visit to continue, if this visit has one.
-    pub fn into_audit(self) -> Option<Audit> {
-        self.audit
+    /// Checks whether the object that an earlier visit found lost is back.
+    async fn recheck(&self, audit: &mut Audit, key: String, len: u64) -> Result<(), TaskError> {
+        if !self.has_last_byte(&key, len).await? {
+            return self.handle_loss(key).await;
+        }
+        audit.lost = None;
+        Ok(())
     }
 
-    /// Returns the next action. An error ends the visit.
-    fn advance(&mut self, now: Now, outcome: Outcome) -> Result<Next, TaskError> {
-        Ok(match std::mem::replace(&mut self.state, State::Ended) {
-            State::Start => self.find_checks(now, State::FindingChecks { has_registered: false })?,
-            State::FindingChecks { has_registered } => match outcome? {
-                Output::Reply(QueueReply::TierChecks(Some(checks))) => self.begin(checks, has_registered),
-                Output::Reply(QueueReply::TierChecks(None)) => self.done(),
-                _ => return Err(TaskError::UnexpectedReply),
-            },
-            State::Registering => match result_in(outcome)? {
-                Some(prefix) => self.end_with(Next::Report(Finding::Copied { prefix })),
-                None => self.find_checks(now, State::FindingChecks { has_registered: true })?,
-            },
-            State::Inheriting(checks) => {
-                result_in(outcome)?;
-                self.look(checks)
-            }
-            State::GettingToken(checks) => self.judge_token(now, *checks, token_in(outcome)?)?,
-            State::ConfirmingToken { key, token } => match outcome? {
-                Output::Reply(QueueReply::TierChecks(Some(checks)))
-                    if checks.ownership.token_key() == key && !checks.ownership.has_issued(&token) =>
-                {
-                    self.end_with(Next::Report(Finding::WrongBucket { key }))
-                }
-                _ => self.done(),
-            },
-            State::ConfirmingBucket | State::Withdrawing => {
-                result_in(outcome)?;
-                self.next_check()
-            }
-            State::Downloading(read_back) => match bytes_in(outcome)? {
-                Some(bytes) => {
-                    self.state = State::Verifying(read_back, bytes, None);
-                    Next::Read
-                }
-                None => self.report_loss(read_back.key),
-            },
-            State::Verifying(read_back, _, verified) => {
-                outcome?;
-                match verified {
-                    Some(verified) => {
-                        self.state = State::Releasing;
-                        self.log(Op::Release(verified))
-                    }
-                    None => self.report_loss(read_back.key),
-                }
-            }
-            State::Releasing => {
-                if result_in(outcome)?.is_some() {
-                    self.has_backlog = true;
-                } else {
-                    // Another member has been faster. It gets the rest too, so that each byte is downloaded once.
-                    self.read_backs.clear();
-                    self.has_backlog = false;
-                }
-                self.next_check()
-            }
-            State::Rechecking(key) => self.rechecked(key, bytes_in(outcome)?),
-            State::Auditing(key) => self.audited(key, bytes_in(outcome)?),
-            State::ReportingLoss(key) if self.sees_newest_token && self.irreparable.as_ref() != Some(&key) => {
-                self.state = State::Withdrawing;
-                self.log(Op::Withdraw(Keys(vec![key])))
-            }
-            State::ReportingLoss(_) => self.next_check(),
-            State::Ending => {
-                outcome?;
-                self.done()
-            }
-            State::Ended => panic!("the visit has ended"),
-        })
-    }
-
-    /// Asks the queue for this member's checks, and waits for them in the state `waiting`.
-    fn find_checks(&mut self, now: Now, waiting: State) -> Result<Next, TaskError> {
-        let query =
-            CheckQuery { now_ms: now.known_time()?.log_ms, reader: self.visitor.reader(), audit: self.audit.clone() };
-        let consistency = Consistency::linearizable_if(matches!(waiting, State::ConfirmingToken { .. }));
-        self.state = waiting;
-        Ok(Next::Call(Call::read_with::<MqStore>(Query::TierChecks(query), consistency).in_group(self.visitor.group)))
-    }
-
-    fn begin(&mut self, mut checks: Box<Checks>, has_registered: bool) -> Next {
-        let registration = self.visitor.registration();
-        if !has_registered && checks.ownership.awaits(&registration) {
-            self.state = State::Registering;
-            return self.log(Op::Register(registration));
-        }
-        // The member's directory has changed, and no other member has vouched for it yet.
-        if !checks.ownership.admits(&registration) {
-            return self.done();
-        }
-        if checks.inherited.0.is_empty() {
-            return self.look(checks);
-        }
-        let inherited = std::mem::take(&mut checks.inherited);
-        self.state = State::Inheriting(checks);
-        self.log(Op::Withdraw(inherited))
-    }
-
-    /// Gets the token, if there is anything to check.
-    fn look(&mut self, checks: Box<Checks>) -> Next {
-        if let Some(audit) = &mut self.audit {
-            if checks.audits.is_empty() {
-                // The audit has passed the last key, and begins again.
-                audit.from.clear();
-            }
-            if checks.recheck.is_none() {
-                // The lost object is no longer in use.
-                audit.lost = None;
-            }
-        }
-        let is_idle = checks.read_backs.is_empty() && checks.recheck.is_none() && checks.audits.is_empty();
-        if is_idle && !checks.ownership.awaits_confirmation(self.visitor.reader()) {
-            return self.done();
-        }
-        let next = get_token(&checks.ownership);
-        self.state = State::GettingToken(checks);
-        next
-    }
-
-    fn judge_token(&mut self, now: Now, checks: Checks, token: Option<String>) -> Result<Next, TaskError> {
-        let Checks { ownership, expects_token, read_backs, audits, recheck, irreparable, .. } = checks;
-        let confirms = token.is_some() && ownership.awaits_confirmation(self.visitor.reader());
-        match token {
-            None if expects_token => {
-                return Ok(self.end_with(Next::Report(Finding::WrongBucket { key: ownership.token_key() })));
-            }
-            // The leader's own visit follows, and decides whether the cluster was copied.
-            Some(token) if !ownership.has_issued(&token) && now.is_leader => return Ok(self.done()),
-            // Either this replica lags, or the leader puts its tokens into another bucket.
-            Some(token) if !ownership.has_issued(&token) => {
-                return self.find_checks(now, State::ConfirmingToken { key: ownership.token_key(), token });
-            }
-            _ => self.sees_newest_token = token.is_some_and(|token| ownership.is_newest(&token)),
-        }
-        self.read_backs = read_backs.into_iter().rev().collect();
-        self.audits = audits.into_iter().rev().collect();
-        self.recheck = recheck;
-        self.irreparable = irreparable;
-        if confirms {
-            self.state = State::ConfirmingBucket;
-            return Ok(self.log(Op::Confirm(ownership.name().into())));
-        }
-        Ok(self.next_check())
-    }
-
-    fn next_check(&mut self) -> Next {
-        if let Some(read_back) = self.read_backs.pop() {
-            let next = Next::Get { key: read_back.key.clone(), bytes: read_back.bytes.clone() };
-            self.state = State::Downloading(read_back);
-            next
-        } else if let Some((key, len)) = self.recheck.take() {
-            self.state = State::Rechecking(key.clone());
-            get_last_byte(key, len)
-        } else if let Some((key, len)) = self.audits.pop() {
-            self.state = State::Auditing(key.clone());
-            get_last_byte(key, len)
-        } else {
-            self.done()
-        }
-    }
-
-    fn rechecked(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
-        if last_byte.is_none() {
-            return self.report_loss(key);
-        }
-        self.audit.get_or_insert_default().lost = None;
-        self.next_check()
-    }
-
-    fn audited(&mut self, key: String, last_byte: Option<Bytes>) -> Next {
-        let audit = self.audit.get_or_insert_default();
+    async fn audit(&self, audit: &mut Audit, key: String, len: u64) -> Result<(), TaskError> {
+        let exists = self.has_last_byte(&key, len).await?;
         // This is the lowest key after it.
         audit.from = format!("{key}\0");
-        if last_byte.is_some() {
-            return self.next_check();
+        if exists {
+            return Ok(());
         }
         if audit.lost.is_none() {
             audit.lost = Some(key.clone());
         }
-        self.report_loss(key)
+        self.handle_loss(key).await
     }
 
-    fn report_loss(&mut self, key: String) -> Next {
-        // Withdrawing an object takes later extents with it, so the other ranges may be out of date.
-        self.read_backs.clear();
-        self.state = State::ReportingLoss(key.clone());
-        Next::Report(Finding::Lost { key })
+    async fn has_last_byte(&self, key: &str, len: u64) -> Result<bool, TaskError> {
+        Ok(self.io.get_object(key.into(), len.saturating_sub(1)..len).await?.is_some())
     }
 
-    fn end_with(&mut self, last: Next) -> Next {
-        self.state = State::Ending;
-        last
-    }
-
-    fn log(&self, op: Op) -> Next {
-        Next::Call(write(op).in_group(self.visitor.group))
-    }
-
-    const fn done(&self) -> Next {
-        Next::Done { has_backlog: self.has_backlog }
-    }
-}
-
-impl Task for CheckVisit {
-    fn step(&mut self, now: Now, outcome: Outcome) -> Next {
-        self.advance(now, outcome).unwrap_or_else(|error| {
-            report(&error, "cannot check the bucket");
-            self.state = State::Ended;
-            Next::Done { has_backlog: false }
-        })
-    }
-
-    fn read(&mut self) {
-        if let State::Verifying(read_back, bytes, verified) = &mut self.state {
-            *verified = read_back.verify(bytes);
+    /// Reports a lost object, and withdraws it so that its records are uploaded again.
+    async fn handle_loss(&self, key: String) -> Result<(), TaskError> {
+        self.io.report(Finding::Lost { key: key.clone() });
+        if self.sees_newest_token && self.irreparable.as_ref() != Some(&key) {
+            self.io.call(requests::change_tier(Op::Withdraw(Keys(vec![key])))).await?;
         }
+        Ok(())
     }
-}
-
-fn get_last_byte(key: String, len: u64) -> Next {
-    Next::Get { key, bytes: len.saturating_sub(1)..len }
 }

@@ -1,25 +1,29 @@
-//! The two tasks of tiered storage in one *group*, that is one replicated log. A *visit* does the work that is due, and
-//! ends. `shell.rs` starts one after the other. The queue says what is due, and its module `tier` has the rules.
+//! The two tasks of tiered storage. Each visit of a group does the work that is due, and ends. The rules are in
+//! [`crate::tier`].
 //!
 //! | task | runs on | does |
 //! |---|---|---|
-//! | `lead.rs` | the leader | keeps the prefix, deletes and uploads |
-//! | `check.rs` | every member that has the group | reads objects back, releases their local copies, and audits |
-//!
-//! An *object* in the bucket has batches of one topic. The group's *prefix* says which objects are its own, and the
-//! bucket has the prefix's *token*.
+//! | [`update_bucket`] | the leader | proves the group's [`PrefixOwnership`], deletes and uploads |
+//! | [`check_bucket`] | every replica | reads objects back, releases their local copies, and audits |
 
 mod check;
 mod lead;
 
-use triune_member::api::Call;
 use triune_transport::GroupId;
 
-pub use self::check::CheckVisit;
-pub use self::lead::TierVisit;
-use super::task::{Next, Outcome, Output, TaskError};
-use crate::store::{Op, QueueReply};
-use crate::tier::{self, PrefixOwnership, Registration};
+pub use self::check::check_bucket;
+pub use self::lead::update_bucket;
+use super::io::{TaskError, TaskIo};
+use crate::tier::{PrefixOwnership, Registration};
+
+/// Whether a visit has left work for the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backlog {
+    /// The next visit can wait for its interval.
+    Empty,
+    /// The visit has made progress, and the next one should start immediately.
+    Pending,
+}
 
 /// The member that visits a group.
 #[derive(Clone, Copy, Debug)]
@@ -50,39 +54,8 @@ impl Visitor {
     }
 }
 
-fn write(op: tier::Op) -> Call {
-    Call::write(Op::Tier(op))
-}
-
-fn get_token(ownership: &PrefixOwnership) -> Next {
-    Next::Get { key: ownership.token_key(), bytes: 0..PrefixOwnership::TOKEN_BYTES }
-}
-
-/// Takes the bytes from the outcome of [`Next::Get`]. Returns `None` if the object is missing.
-fn bytes_in(outcome: Outcome) -> Result<Option<bytes::Bytes>, TaskError> {
-    match outcome? {
-        Output::Object(bytes) => Ok(bytes),
-        _ => Err(TaskError::UnexpectedReply),
-    }
-}
-
-/// Takes the token from the outcome of [`get_token`], if the bucket has one.
-fn token_in(outcome: Outcome) -> Result<Option<String>, TaskError> {
-    Ok(bytes_in(outcome)?.map(|bytes| String::from_utf8_lossy(&bytes).into()))
-}
-
-/// Takes the result of a logged operation from its outcome. Each variant of [`tier::Op`] says what that is.
-fn result_in(outcome: Outcome) -> Result<Option<String>, TaskError> {
-    match outcome? {
-        Output::Reply(QueueReply::Tiered(result)) => Ok(result),
-        _ => Err(TaskError::UnexpectedReply),
-    }
-}
-
-/// Logs a failure. Only a refusal is a warning: the other errors are routine, or were logged where they happened.
-fn report(error: &TaskError, what: &str) {
-    match error {
-        TaskError::Refused(reason) => tracing::warn!(%reason, "{what}; it will be retried"),
-        reason => tracing::debug!(%reason, "{what}; it will be retried"),
-    }
+/// Reads the group's token, if the bucket has one.
+async fn get_token(io: &impl TaskIo, ownership: &PrefixOwnership) -> Result<Option<String>, TaskError> {
+    let bytes = io.get_object(ownership.token_key(), 0..PrefixOwnership::TOKEN_BYTES).await?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into()))
 }

@@ -36,10 +36,8 @@ pub(super) async fn global_groups(member_client: &MemberClient) -> Result<Vec<Gr
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(member_client: &MemberClient) -> Result<u32, Status> {
     // `false`: the read is local, not linearizable.
-    match call(member_client, FIRST_GROUP, Call::read_local::<mq::MqStore>(mq::Query::Layout)).await?.answer() {
-        Some(mq::QueueReply::Layout(layout)) => Ok(layout.map_or(0, |layout| layout.data_count)),
-        _ => Err(mismatch()),
-    }
+    let layout = mq::requests::layout().local().send(member_client).await.map_err(|refusal| status_of(&refusal))?;
+    Ok(layout.map_or(0, |layout| layout.data_count))
 }
 
 /// Returns views of these groups, once their flushes have reached these indexes.

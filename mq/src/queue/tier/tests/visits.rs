@@ -11,8 +11,9 @@ use crate::Setting::{LocalRetentionBytes, RemoteStorageEnable, SegmentBytes};
 use crate::queue::Queue;
 use crate::queue::tests::{append, record, restart, setup};
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::tasks::task::{Finding, Next, Now, Output, Task, TaskError};
-use crate::tasks::tier::{CheckVisit, TierVisit, Visitor};
+use crate::tasks::io::{Finding, TaskError};
+use crate::tasks::simulated::{BucketRequest, BucketResult, IoRequest, SimTask};
+use crate::tasks::tier::{Visitor, check_bucket, update_bucket};
 use crate::tier::Audit;
 
 type Objects = BTreeMap<String, Bytes>;
@@ -59,44 +60,46 @@ impl Group {
     }
 
     fn check(&mut self, member: u32) {
-        self.run(&mut CheckVisit::new(visitor(member), None), false);
+        self.run(check_task(member, None).on_follower());
     }
 
     /// Continues `audit` for one visit, and returns what that has found.
     fn audit(&mut self, audit: &mut Audit) -> Vec<Finding> {
-        let mut visit = CheckVisit::new(visitor(1), Some(audit.clone()));
-        self.run(&mut visit, false);
-        *audit = visit.into_audit().unwrap();
+        self.run(check_task(1, Some(audit)).on_follower());
         std::mem::take(&mut self.findings)
     }
 
     /// Runs both visits, as the shell does on the leader.
     fn lead(&mut self, member: u32) {
-        self.run(&mut CheckVisit::new(visitor(member), None), true);
-        self.run(&mut TierVisit::new(visitor(member), 0), true);
+        self.run(check_task(member, None));
+        self.run(SimTask::new(GroupId(0), async move |io| update_bucket(io, visitor(member), 0).await));
     }
 
-    fn run(&mut self, task: &mut impl Task, is_leader: bool) {
-        let now = Now { time: Some(Time { log_ms: NOW_MS, day_offset_ms: 0 }), is_leader };
-        let mut outcome = Ok(Output::None);
-        loop {
-            let next = task.step(now, outcome);
-            outcome = Ok(Output::None);
-            match next {
-                Next::Call(call) => outcome = Ok(Output::Reply(self.answer(&call))),
-                Next::Read => task.read(),
-                Next::Put { .. } if self.objects.values().map(Bytes::len).sum::<usize>() >= self.quota_bytes => {
-                    outcome = Err(TaskError::Bucket);
-                }
-                Next::Put { key, object } => _ = self.objects.insert(key, object),
-                Next::Get { key, bytes } => {
-                    let found = self.objects.get(&key).map(|it| it.slice(bytes.start as usize..bytes.end as usize));
-                    outcome = Ok(Output::Object(found));
-                }
-                Next::Delete(key) => _ = self.objects.remove(&key),
-                Next::Report(finding) => self.findings.push(finding),
-                Next::Pause(_) => {}
-                Next::Done { .. } => return,
+    fn run(&mut self, mut task: SimTask<'_>) {
+        while let Some(request) = task.resume(Some(Time { log_ms: NOW_MS, day_offset_ms: 0 })) {
+            match request {
+                IoRequest::Call(call) => task.complete_call(Ok(self.answer(&call))),
+                IoRequest::Bucket(request) => task.complete_bucket_request(self.use_bucket(request)),
+                IoRequest::Blocking | IoRequest::Sleep(_) => {}
+            }
+        }
+        self.findings.extend(task.take_findings());
+    }
+
+    fn use_bucket(&mut self, request: BucketRequest) -> BucketResult {
+        let is_full = self.objects.values().map(Bytes::len).sum::<usize>() >= self.quota_bytes;
+        match request {
+            BucketRequest::Get(key, bytes) => {
+                Ok(self.objects.get(&key).map(|it| it.slice(bytes.start as usize..bytes.end as usize)))
+            }
+            BucketRequest::Put(..) if is_full => Err(TaskError::Bucket),
+            BucketRequest::Put(key, object) => {
+                self.objects.insert(key, object);
+                Ok(None)
+            }
+            BucketRequest::Delete(key) => {
+                self.objects.remove(&key);
+                Ok(None)
             }
         }
     }
@@ -116,6 +119,10 @@ impl Group {
             _ => panic!("unexpected call"),
         }
     }
+}
+
+fn check_task(member: u32, audit: Option<&mut Audit>) -> SimTask<'_> {
+    SimTask::new(GroupId(0), async move |io| check_bucket(io, visitor(member), audit).await)
 }
 
 fn visitor(ordinal: u32) -> Visitor {

@@ -148,17 +148,26 @@ impl Swarm {
         self.classes.get(&class).copied().unwrap_or(Ppm::NEVER)
     }
 
-    /// A network with this swarm's rates: at full strength a loss of 1 % with sessions and 20 % without, 20 % copies,
-    /// 30 % overtaken.
-    pub fn net_config(&self, sessions: bool) -> NetConfig {
-        let scaled = |class, max: u32| Ppm((u64::from(self.strength(class).0) * u64::from(max) / 1_000_000) as u32);
+    /// A network with sessions and this swarm's rates. At full strength, it loses 1 % of the frames.
+    pub fn session_net(&self) -> NetConfig {
+        NetConfig { sessions: true, loss: self.rate(FaultClass::Loss, Ppm(10_000)), ..self.datagram_net() }
+    }
+
+    /// A network without sessions and with this swarm's rates. At full strength, it loses 20 % of the frames,
+    /// duplicates 20 % and reorders 30 %.
+    pub fn datagram_net(&self) -> NetConfig {
         NetConfig {
-            sessions,
-            loss: scaled(FaultClass::Loss, if sessions { 10_000 } else { 200_000 }),
-            duplication: scaled(FaultClass::Duplication, 200_000),
-            reorder: scaled(FaultClass::Reordering, 300_000),
+            sessions: false,
+            loss: self.rate(FaultClass::Loss, Ppm(200_000)),
+            duplication: self.rate(FaultClass::Duplication, Ppm(200_000)),
+            reorder: self.rate(FaultClass::Reordering, Ppm(300_000)),
             ..NetConfig::default()
         }
+    }
+
+    /// Scales `max` by the strength of `class`.
+    fn rate(&self, class: FaultClass, max: Ppm) -> Ppm {
+        Ppm((u64::from(self.strength(class).0) * u64::from(max.0) / 1_000_000) as u32)
     }
 
     /// The mean time of a disk sync: 200 µs, or up to 50 ms where slow disks are on.
@@ -501,6 +510,7 @@ mod tests {
         let on = (0..1_000).filter(|seed| draw(*seed).strength(FaultClass::BitFlip) != Ppm::NEVER).count();
         assert!((450..550).contains(&on), "{on}");
         let lossy = Swarm::of(&[FaultClass::Loss], Nanos::from_secs(1));
-        assert_eq!((lossy.net_config(true).loss, lossy.net_config(false).loss), (Ppm(10_000), Ppm(200_000)));
+        assert_eq!(lossy.session_net().loss, Ppm(10_000));
+        assert_eq!(lossy.datagram_net().loss, Ppm(200_000));
     }
 }

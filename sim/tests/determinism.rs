@@ -37,7 +37,7 @@ impl World {
         let rng = Rng::new(seed);
         let swarm = Swarm::draw(&mut rng.fork("swarm"), &FaultClass::ALL, Nanos::from_millis(300));
         let mut world = Self {
-            net: Net::new(swarm.net_config(seed.is_multiple_of(2)), &rng),
+            net: Net::new(if seed.is_multiple_of(2) { swarm.session_net() } else { swarm.datagram_net() }, &rng),
             queue: EventQueue::new(),
             out: Vec::new(),
             chaos: Chaos::new(swarm, &MEMBERS, Nanos::ZERO, &rng),

@@ -19,6 +19,8 @@ use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
+use crate::OpenMode;
+
 /// A file with a second descriptor for direct I/O. Both calls fail with `InvalidInput` if the device has larger blocks.
 pub(crate) struct DirectFile<'a> {
     cached: &'a File,
@@ -27,10 +29,11 @@ pub(crate) struct DirectFile<'a> {
 
 impl<'a> DirectFile<'a> {
     /// Opens the file of `cached` a second time. Returns `None` if the system or the file system has no direct I/O.
-    pub(crate) fn open(cached: &'a File, is_written: bool) -> Option<Self> {
+    pub(crate) fn open(cached: &'a File, mode: OpenMode) -> Option<Self> {
         // The file's own name may have been removed or given to another file.
         let path = format!("/proc/self/fd/{}", cached.as_raw_fd());
-        let direct = OpenOptions::new().read(true).write(is_written).custom_flags(O_DIRECT?).open(path).ok()?;
+        let direct =
+            OpenOptions::new().read(true).write(mode != OpenMode::Read).custom_flags(O_DIRECT?).open(path).ok()?;
         Some(Self { cached, direct })
     }
 
@@ -94,8 +97,7 @@ pub(crate) struct BlockFile {
 impl BlockFile {
     /// Opens the file of `cached` a second time. Returns `None` if the system or the file system has no direct I/O.
     pub(crate) fn open(cached: &File) -> Option<Self> {
-        let is_written = true;
-        let file = DirectFile::open(cached, is_written)?;
+        let file = DirectFile::open(cached, OpenMode::Write)?;
         Some(Self { direct: Some(file.direct), cached: cached.try_clone().ok()?, buffer: Vec::new() })
     }
 

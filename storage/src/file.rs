@@ -224,7 +224,7 @@ impl OpenFile {
         if !self.uses_direct_io {
             return None;
         }
-        match transfer(DirectFile::open(&self.file, self.mode != OpenMode::Read)?) {
+        match transfer(DirectFile::open(&self.file, self.mode)?) {
             // The device needs a larger alignment than the transfer has.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => None,
             result => Some(result),

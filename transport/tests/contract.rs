@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use triune_transport::contract::{Hosts, World};
+use triune_transport::contract::{Host, Hosts, World};
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::{MemConfig, MemNetwork, MemTransport};
 use triune_transport::tcp::{TcpConfig, TcpNetwork, TcpTransport};
@@ -117,9 +117,9 @@ struct MemHosts(MemNetwork, u32);
 
 #[async_trait(?Send)]
 impl Hosts for MemHosts {
-    fn host(&mut self) -> (String, Arc<dyn Network>) {
+    fn host(&mut self) -> Host {
         self.1 += 1;
-        (format!("host {}", self.1), Arc::new(self.0.clone()))
+        Host { addr: format!("host {}", self.1), network: Arc::new(self.0.clone()) }
     }
 
     async fn pause(&mut self) {
@@ -131,12 +131,12 @@ struct Sockets(fn(SocketAddr) -> Arc<dyn Network>);
 
 #[async_trait(?Send)]
 impl Hosts for Sockets {
-    fn host(&mut self) -> (String, Arc<dyn Network>) {
+    fn host(&mut self) -> Host {
         // Each host has its own loopback address, so that no other test can take the port before it is bound.
         static HOSTS: AtomicU8 = AtomicU8::new(1);
         let ip = Ipv4Addr::new(127, 26, std::process::id() as u8, HOSTS.fetch_add(1, Ordering::Relaxed));
         let addr = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
-        (addr.to_string(), self.0(addr))
+        Host { addr: addr.to_string(), network: self.0(addr) }
     }
 
     async fn pause(&mut self) {

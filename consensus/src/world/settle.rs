@@ -29,7 +29,9 @@ impl<S: Subject> World<S> {
         for fault in self.chaos.finish(None) {
             self.on_fault(fault);
         }
-        self.net.set_config(Swarm::calm().net_config(self.net.config().sessions));
+        let calm = Swarm::calm();
+        let net = if self.net.config().sessions { calm.session_net() } else { calm.datagram_net() };
+        self.net.set_config(net);
         self.sync_mean = Nanos::from_micros(200);
         let acked = self.counters.of("writes acknowledged");
         let end = self.now.after(Nanos::from_secs(60));

@@ -56,7 +56,8 @@ impl Setup {
         let batches = rng.below(4) == 0;
         let crash_hints = one_of(&mut rng.fork("hints"), &[Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS, Ppm::ALWAYS]);
         let crash_hints = if plan.is_pinned { Ppm::NEVER } else { crash_hints };
-        let net = NetConfig { queue_frames_max, crash_hints, ..swarm.net_config(sessions) };
+        let links = if sessions { swarm.session_net() } else { swarm.datagram_net() };
+        let net = NetConfig { queue_frames_max, crash_hints, ..links };
         let mut config = draw_config(rng, plan);
         if batches && !plan.is_pinned {
             // The clients are far slower than real ones. With these values, the leader still batches most of the time.
@@ -85,11 +86,10 @@ impl Setup {
     /// No faults, and default settings.
     pub(super) fn calm(voters: u64) -> Self {
         let swarm = Swarm::calm();
-        let sessions = true;
         Self {
             voters,
             spares: 0,
-            net: swarm.net_config(sessions),
+            net: swarm.session_net(),
             swarm,
             config: Config::new(GroupId(0), NodeId(1), 1),
             client_mean: Nanos::from_millis(20),

@@ -277,7 +277,7 @@ impl<S: OrderedStore> LsmStore<S> {
             if let Some(value) = value.filter(|_| is_kept && at == 0) {
                 manifest.sample.record(key, key.len() as u64 + value.whole_bytes(), &self.config);
             }
-            read += inputs.advance(&*view, is_kept)?;
+            read += if is_kept { inputs.advance(&*view)? } else { inputs.discard(&*view)? };
         }
         let mut batch = StoreBatch { ops: writer.finish() };
         *manifest.run_mut(at) = run;

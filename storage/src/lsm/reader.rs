@@ -53,18 +53,19 @@ impl Reader {
 
     /// Moves all runs past the current key. Returns the size of its rows, and of the blobs that it releases.
     ///
-    /// A consuming reader releases the blobs of all these rows, except those of the newest if that `is_kept`.
-    pub(super) fn advance(&mut self, view: &dyn StoreView, mut is_kept: bool) -> Result<usize, StoreError> {
+    /// A consuming reader releases the blobs of all these rows, except those of the newest.
+    pub(super) fn advance(&mut self, view: &dyn StoreView) -> Result<usize, StoreError> {
         let (mut key, mut bytes) = (std::mem::take(&mut self.key), 0);
         key.clear();
         key.extend_from_slice(self.current_key().unwrap_or_default());
+        let mut is_shadowed = false;
         while self.current_key().is_some_and(|next| next == key) {
             let at = self.order.remove(0);
             let cursor = self.cursors.get_mut(at).expect("the order has places of cursors");
-            if !is_kept {
+            if is_shadowed {
                 bytes += cursor.release_blobs();
             }
-            is_kept = false;
+            is_shadowed = true;
             bytes += cursor.advance(view)?;
             if let rank @ (Some(_), _) = self.rank(at) {
                 let is_before = |other: &usize| self.rank(*other) < rank;
@@ -75,6 +76,13 @@ impl Reader {
         }
         self.key = key;
         Ok(bytes)
+    }
+
+    /// Like [`Self::advance`], but also releases the blobs of the newest row.
+    pub(super) fn discard(&mut self, view: &dyn StoreView) -> Result<usize, StoreError> {
+        let newest = self.order.first().and_then(|at| self.cursors.get_mut(*at));
+        let released = newest.map_or(0, Cursor::release_blobs);
+        Ok(released + self.advance(view)?)
     }
 
     pub(super) fn loaded_bytes(&self) -> usize {
@@ -137,8 +145,7 @@ impl LsmView {
             if !wants_more {
                 break;
             }
-            let is_kept = true;
-            reader.advance(&*self.inner, is_kept)?;
+            reader.advance(&*self.inner)?;
         }
         self.readers.borrow_mut().insert(table, reader);
         Ok(())

@@ -58,7 +58,7 @@ use self::index::{LogIndex, Segment, Slot, StreamLog};
 #[cfg(feature = "testing")]
 pub use self::inspect::{Location, Pin, Section};
 use self::pages::PageWriter;
-use self::pool::Pool;
+use self::pool::{Pool, Reserve};
 pub use self::reader::WalReader;
 use self::recovery::Replay;
 pub use self::types::{
@@ -223,9 +223,8 @@ impl Wal {
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
 
-        // Nothing records whether the last segment's file has been written before.
-        let is_reused = false;
-        wal.open_pages(is_reused)?;
+        // Nothing records whether the last segment's file has been written before, so it counts as new.
+        wal.open_pages()?;
         wal.write_open_marker()?;
         wal.pool.fill_reserve()?;
         Ok((wal, recovered))
@@ -295,8 +294,7 @@ impl Wal {
     /// Recreates `segment` from `bytes`, because its name may not be durable. Its directory sync may have failed, and a
     /// later successful sync proves nothing about that name. Only a batch after the checkpoint does.
     fn rewrite_segment(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
-        let may_use_reserve = true;
-        let (path, file) = self.pool.take(segment.size, may_use_reserve)?;
+        let (path, file) = self.pool.take(segment.size, Reserve::MayUse)?;
         file.write_at(0, bytes)?;
         let Segment { seq, size, salt, .. } = *segment;
         let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt });
@@ -311,8 +309,7 @@ impl Wal {
     /// them.
     fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
-        let may_use_reserve = true;
-        let written = self.put(content, may_use_reserve).and_then(|_| self.sync());
+        let written = self.put(content, Reserve::MayUse).and_then(|_| self.sync());
         written.map_err(|error| match error {
             WalError::Disk(error) => OpenError::Disk(error),
             _ => OpenError::Disk(DiskError::NoSpace { path: self.dir.clone() }),
@@ -325,8 +322,7 @@ impl Wal {
     /// # Errors
     /// See [`WalError`]. After `NoSpace`, `TooLarge` and `Gap` nothing has changed.
     pub fn append(&mut self, batches: &[StreamBatch]) -> Result<Appended, WalError> {
-        let may_use_reserve = false;
-        self.append_with(batches, may_use_reserve)
+        self.append_with(batches, Reserve::Keep)
     }
 
     /// Like [`append`](Self::append), but may use the reserved segment when the disk is full. It is meant for writes
@@ -335,8 +331,7 @@ impl Wal {
     /// # Errors
     /// See [`WalError`].
     pub fn append_reserved(&mut self, batches: &[StreamBatch]) -> Result<Appended, WalError> {
-        let may_use_reserve = true;
-        self.append_with(batches, may_use_reserve)
+        self.append_with(batches, Reserve::MayUse)
     }
 
     /// Syncs the pending releases and tries to replace the reserve, so that an idle log notices free space.
@@ -349,7 +344,7 @@ impl Wal {
         self.require_reserve()
     }
 
-    fn append_with(&mut self, batches: &[StreamBatch], may_use_reserve: bool) -> Result<Appended, WalError> {
+    fn append_with(&mut self, batches: &[StreamBatch], reserve: Reserve) -> Result<Appended, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
@@ -357,16 +352,16 @@ impl Wal {
             return Ok(Appended { seq: self.next_seq - 1, bytes: 0 });
         }
         self.check_continuity(batches)?;
-        if !may_use_reserve && !batches.is_empty() {
+        if reserve == Reserve::Keep && !batches.is_empty() {
             self.require_reserve()?;
         }
         let content = Content { flags: 0, batches, bases: true, tables: false };
-        match self.put(content, may_use_reserve) {
+        match self.put(content, reserve) {
             // The disk is full, but writing a pending release may free a segment.
-            Err(WalError::NoSpace) if may_use_reserve && !self.released.is_empty() => {
-                self.put(Content { batches: &[], ..content }, may_use_reserve)?;
+            Err(WalError::NoSpace) if reserve == Reserve::MayUse && !self.released.is_empty() => {
+                self.put(Content { batches: &[], ..content }, reserve)?;
                 self.sync()?;
-                self.put(content, may_use_reserve)
+                self.put(content, reserve)
             }
             done => done,
         }
@@ -434,8 +429,7 @@ impl Wal {
         if self.needed_from(current) <= older {
             return Ok(());
         }
-        let may_use_reserve = false;
-        match self.require_reserve().and_then(|()| self.roll(0, 0, may_use_reserve)) {
+        match self.require_reserve().and_then(|()| self.roll(0, 0, Reserve::Keep)) {
             Ok(()) => self.ended_early = [newer, current],
             Err(WalError::NoSpace) => {}
             Err(error) => return Err(error),
@@ -462,8 +456,7 @@ impl Wal {
             return Err(WalError::Poisoned);
         }
         let content = Content { flags: FLAG_CLEAN, batches: &[], bases: true, tables: false };
-        let may_use_reserve = true;
-        match self.put(content, may_use_reserve) {
+        match self.put(content, Reserve::MayUse) {
             // On a full disk the marker is left out. The next opening then recovers as after a crash.
             Ok(_) | Err(WalError::NoSpace) => self.sync()?,
             Err(error) => return Err(error),
@@ -520,7 +513,7 @@ impl Wal {
     }
 
     /// Encodes and writes one batch, in a new segment if need be.
-    fn put(&mut self, mut content: Content<'_>, may_use_reserve: bool) -> Result<Appended, WalError> {
+    fn put(&mut self, mut content: Content<'_>, reserve: Reserve) -> Result<Appended, WalError> {
         let mut sizes = self.measure(content)?;
         // Writes of streams leave the end of the segment free. So a batch that only records a release, an opening or a
         // shutdown still fits when the disk has no room for a new segment.
@@ -528,7 +521,7 @@ impl Wal {
         let end = self.position + sizes.total() + kept_free;
         let fits = self.segment.as_ref().is_some_and(|segment| end <= segment.size);
         if !fits {
-            self.roll(content.flags & FLAG_OPEN, sizes.total(), may_use_reserve)?;
+            self.roll(content.flags & FLAG_OPEN, sizes.total(), reserve)?;
             if content.batches.is_empty() && content.flags & FLAG_CLEAN == 0 {
                 // Without writes of streams, the batch would record only bases or an opening. The checkpoint has
                 // recorded both.
@@ -749,7 +742,7 @@ impl Wal {
 
     /// Ends the current segment durably and begins the next one with a checkpoint of every stream. The checkpoint gets
     /// `flags` too, and `needed` bytes fit behind it.
-    fn roll(&mut self, flags: u16, needed: u64, may_use_reserve: bool) -> Result<(), WalError> {
+    fn roll(&mut self, flags: u16, needed: u64, reserve: Reserve) -> Result<(), WalError> {
         // Recovery takes the existence of the next segment as proof that all batches before it are durable.
         if let Some(segment) = &self.segment
             && self.has_unsynced_batch()
@@ -768,7 +761,7 @@ impl Wal {
         }
 
         let is_reused = self.pool.has_spare(size);
-        let taken = self.pool.take(size, may_use_reserve);
+        let taken = self.pool.take(size, reserve);
         let (path, file) = taken.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
 
         let seq = self.last_segment + 1;
@@ -789,13 +782,17 @@ impl Wal {
         self.released.clear();
         self.shared.write().segments.insert(seq, Arc::clone(&segment));
         self.segment = Some(segment);
-        self.open_pages(is_reused).map_err(|error| poison(&mut self.poisoned, error))
+        self.open_pages().map_err(|error| poison(&mut self.poisoned, error))?;
+        if is_reused && let Some(pages) = &mut self.pages {
+            pages.mark_reused();
+        }
+        Ok(())
     }
 
-    /// Lets `pages` continue the current segment. `is_reused` says that its file has served as a segment before.
-    fn open_pages(&mut self, is_reused: bool) -> Result<(), DiskError> {
+    /// Lets `pages` continue the current segment.
+    fn open_pages(&mut self) -> Result<(), DiskError> {
         if let Some(segment) = &self.segment {
-            self.pages = Some(PageWriter::open(Arc::clone(&segment.file), segment.size, self.position, is_reused)?);
+            self.pages = Some(PageWriter::open(Arc::clone(&segment.file), segment.size, self.position)?);
         }
         Ok(())
     }

@@ -39,8 +39,8 @@ pub(super) struct PageWriter {
 }
 
 impl PageWriter {
-    /// Continues a segment of `size` bytes at `position`. `is_reused` says that the file has served as a segment before.
-    pub(super) fn open(file: Arc<dyn DiskFile>, size: u64, position: u64, is_reused: bool) -> Result<Self, DiskError> {
+    /// Continues a segment of `size` bytes at `position`.
+    pub(super) fn open(file: Arc<dyn DiskFile>, size: u64, position: u64) -> Result<Self, DiskError> {
         let page_start = position - position % PAGE;
         let mut earlier = vec![0; (position - page_start) as usize];
         let mut filled = 0;
@@ -51,8 +51,13 @@ impl PageWriter {
                 count => filled += count,
             }
         }
-        let written_to = if is_reused { size } else { position.next_multiple_of(PAGE) };
+        let written_to = position.next_multiple_of(PAGE);
         Ok(Self { direct: file.open_direct(), file, size, page_start, earlier, written_to })
+    }
+
+    /// Records that the file has served as a segment before, so that all its blocks count as written.
+    pub(super) const fn mark_reused(&mut self) {
+        self.written_to = self.size;
     }
 
     /// The offset at which the next batch goes.

@@ -18,6 +18,13 @@ use super::recovery::segment_seq;
 use super::types::WalConfig;
 use crate::{Disk, DiskError, DiskFile, OpenMode};
 
+/// Whether a write may take the reserved segment when the disk is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reserve {
+    Keep,
+    MayUse,
+}
+
 #[derive(Debug)]
 pub(super) struct Pool {
     disk: Arc<dyn Disk>,
@@ -86,7 +93,7 @@ impl Pool {
     }
 
     /// Returns a file of `size` bytes and its temporary path: a spare, a new file, or on a full disk the reserve.
-    pub(super) fn take(&mut self, size: u64, may_use_reserve: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
+    pub(super) fn take(&mut self, size: u64, reserve: Reserve) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes
             && let Some(path) = self.spares.last()
         {
@@ -94,7 +101,9 @@ impl Pool {
             return Ok((self.spares.pop().unwrap_or_default(), file));
         }
         match self.make(size) {
-            Err(DiskError::NoSpace { .. }) if may_use_reserve && self.has_reserve && size == self.segment_bytes => {
+            Err(DiskError::NoSpace { .. })
+                if reserve == Reserve::MayUse && self.has_reserve && size == self.segment_bytes =>
+            {
                 let path = format!("{}/{RESERVE}", self.dir);
                 let file = self.disk.open(&path, OpenMode::Write)?;
                 self.has_reserve = false;

@@ -504,8 +504,7 @@ impl StreamReplay {
             self.doubt = None;
         }
         if let Some(piece) = write.state {
-            let known_faulty = false;
-            self.take_state(Some(piece), known_faulty, bytes);
+            self.take_state(Some(piece), bytes);
         }
         self.seq = write.seq;
         self.epoch = write.epoch;
@@ -550,17 +549,18 @@ impl StreamReplay {
         } else if self.doubt == Some(Doubt::Suspect) {
             self.doubt = None;
         }
-        self.take_state(table.state, table.state_faulty, bytes);
+        self.take_state(table.state, bytes);
+        self.state_faulty |= table.state_faulty;
         self.seq = table.seq;
         self.epoch = table.epoch;
         self.count = table.count;
     }
 
     /// Replaces the hard state with the one at `piece`, or marks it as faulty if that is damaged.
-    fn take_state(&mut self, piece: Option<Piece>, known_faulty: bool, bytes: &[u8]) {
+    fn take_state(&mut self, piece: Option<Piece>, bytes: &[u8]) {
         let intact = piece.and_then(|piece| piece_bytes(bytes, &piece));
         self.state = intact.map(Bytes::copy_from_slice);
-        self.state_faulty = known_faulty || (piece.is_some() && self.state.is_none());
+        self.state_faulty = piece.is_some() && self.state.is_none();
     }
 
     /// Whether a lost write may still matter. It no longer does once all entries that it could affect are released.

@@ -22,11 +22,20 @@ use crate::{
 /// The [`Network`] under test, for [`network_contract!`](crate::network_contract).
 #[async_trait(?Send)]
 pub trait Hosts {
-    /// Returns an unused address, and the network that binds it.
-    fn host(&mut self) -> (String, Arc<dyn Network>);
+    /// Returns a host with an unused address.
+    fn host(&mut self) -> Host;
 
     /// Lets the network work for a moment: about a millisecond.
     async fn pause(&mut self);
+}
+
+/// Where a test can bind a transport.
+#[derive(Clone)]
+pub struct Host {
+    /// The address at which peers reach the transport.
+    pub addr: String,
+    /// The network that binds that address.
+    pub network: Arc<dyn Network>,
 }
 
 /// Like [`transport_contract!`](crate::transport_contract), for the cases that take [`Hosts`](crate::contract::Hosts).
@@ -134,7 +143,7 @@ pub async fn an_address_can_be_bound_again_after_shutdown<H: Hosts>(hosts: &mut 
     let host = hosts.host();
     let a = End::bind(hosts.host(), 1, CLUSTER).await;
     let b = End::bind(host.clone(), 2, CLUSTER).await;
-    assert!(host.1.bind(binding(3, CLUSTER, &host.0, Arc::default())).await.is_err(), "the address is in use");
+    assert!(host.network.bind(binding(3, CLUSTER, &host.addr, Arc::default())).await.is_err(), "the address is in use");
     a.link(hosts, &b).await;
     b.transport.shutdown(0).await;
     until(hosts, "the link is down", || !a.transport.is_connected(b.id())).await;
@@ -151,7 +160,7 @@ struct End {
 }
 
 impl End {
-    async fn bind((addr, network): (String, Arc<dyn Network>), id: u64, cluster: ClusterId) -> Self {
+    async fn bind(Host { addr, network }: Host, id: u64, cluster: ClusterId) -> Self {
         let sink = Arc::new(Sink::default());
         match network.bind(binding(id, cluster, &addr, Arc::clone(&sink))).await {
             Ok(transport) => Self { addr, transport, sink },

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use super::carrier::Pipe;
+use super::carrier::{Carrier, Direct, Pipe};
 use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
 use super::{Security, Stream};
 use crate::{ExchangeError, NodeId};
@@ -110,8 +110,7 @@ impl From<DialError> for ExchangeError {
 /// # Cancel safety
 /// Cancelling closes the connection; the other end may have acted on it.
 pub async fn exchange(addr: &str, security: &Security, hello: &Hello, within: Duration) -> Result<Hello, DialError> {
-    let alpn = None;
-    let connecting = async { Ok(Box::new(connect(addr, security, alpn, within).await?) as _) };
+    let connecting = async { Ok(Box::new(connect(addr, security, Direct.alpn(), within).await?) as _) };
     exchange_over(connecting, hello, within).await
 }
 

@@ -217,10 +217,10 @@ pub(super) fn draw_options(kind: Kind, config: &mut Config, rng: &mut Rng) {
 /// well within its timeouts.
 pub(super) fn network(traits: &Traits, swarm: &Swarm, rng: &mut Rng) -> NetConfig {
     if traits.is_hasty {
-        return swarm.net_config(rng.below(4) == 0);
+        return if rng.below(4) == 0 { swarm.session_net() } else { swarm.datagram_net() };
     }
     let (calm, reorder_span) = (calm(traits), Nanos::from_millis(20));
-    NetConfig { delay_mean: calm.delay_mean, reorder_span, ..swarm.net_config(false) }
+    NetConfig { delay_mean: calm.delay_mean, reorder_span, ..swarm.datagram_net() }
 }
 
 pub(super) fn calm(traits: &Traits) -> NetConfig {

@@ -359,7 +359,7 @@ impl World {
             archiver: None,
             zones,
             tasks: BTreeMap::new(),
-            net: Net::new(NetConfig { crash_hints, ..swarm.net_config(true) }, &rng),
+            net: Net::new(NetConfig { crash_hints, ..swarm.session_net() }, &rng),
             nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
             // A sync takes 200 µs, or up to 50 ms where slow disks are on.
             sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),

@@ -109,8 +109,7 @@ impl Deletion {
             }
 
             budget.spend(cost::DELETE + key.len() / 64);
-            let tombstone = true;
-            let point = Point::new(write.next(), tombstone, tombstone_bytes(key));
+            let point = Point::tombstone(write.next(), tombstone_bytes(key));
             versions.push(point, [0; 2], 0);
             if lease != 0 && leases.last() != Some(&lease) {
                 leases.push(lease);

@@ -62,7 +62,8 @@ impl Change {
             EventKind::Put => self.kv.encode_to_vec(),
             EventKind::Delete => KeyValue { key: self.kv.key.clone(), ..KeyValue::default() }.encode_to_vec(),
         };
-        (self.rev.row_key(self.kind == EventKind::Delete).into(), value.into())
+        let key = if self.kind == EventKind::Delete { self.rev.tombstone_row_key() } else { self.rev.row_key() };
+        (key.into(), value.into())
     }
 }
 

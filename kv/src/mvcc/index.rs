@@ -30,9 +30,14 @@ pub(crate) struct Point {
 const TOMBSTONE_BIT: u32 = 1 << 31;
 
 impl Point {
-    pub(crate) fn new(rev: Rev, tombstone: bool, bytes: u64) -> Self {
+    pub(crate) fn put(rev: Rev, bytes: u64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(TOMBSTONE_BIT - 1);
-        Self { main: rev.main, sub: rev.sub, bytes_and_flag: if tombstone { bytes | TOMBSTONE_BIT } else { bytes } }
+        Self { main: rev.main, sub: rev.sub, bytes_and_flag: bytes }
+    }
+
+    pub(crate) fn tombstone(rev: Rev, bytes: u64) -> Self {
+        let point = Self::put(rev, bytes);
+        Self { bytes_and_flag: point.bytes_and_flag | TOMBSTONE_BIT, ..point }
     }
 
     pub(crate) const fn rev(self) -> Rev {
@@ -48,7 +53,7 @@ impl Point {
     }
 
     pub(crate) fn row_key(self) -> Vec<u8> {
-        self.rev().row_key(self.is_tombstone())
+        if self.is_tombstone() { self.rev().tombstone_row_key() } else { self.rev().row_key() }
     }
 
     const fn to_words(self) -> [i64; 2] {
@@ -354,11 +359,11 @@ mod tests {
     use super::*;
 
     fn put(index: &mut KeyIndex, key: &str, main: i64, version: i64) {
-        index.slot(key.as_bytes()).push(Point::new(Rev::new(main, 0), false, 10), [main, version], 0);
+        index.slot(key.as_bytes()).push(Point::put(Rev::new(main, 0), 10), [main, version], 0);
     }
 
     fn delete(index: &mut KeyIndex, key: &str, main: i64) {
-        index.slot(key.as_bytes()).push(Point::new(Rev::new(main, 0), true, 10), [0; 2], 0);
+        index.slot(key.as_bytes()).push(Point::tombstone(Rev::new(main, 0), 10), [0; 2], 0);
     }
 
     fn mains(index: &KeyIndex, key: &str) -> Vec<i64> {

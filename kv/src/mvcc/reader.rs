@@ -81,11 +81,9 @@ impl Reader<'_> {
         let tail_start = store.tail.first();
         if tail_start.is_none_or(|first| first > start) {
             let table = store.tables.revisions;
-            // Without the mark of a tombstone, a row key is the lowest that its change can have.
-            let tombstone = false;
-            let to = tail_start.map(|first| first.row_key(tombstone));
+            let to = tail_start.map(Rev::row_key);
             let to = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let from = start.row_key(tombstone);
+            let from = start.row_key();
             let mut corrupt = false;
             self.view()?.scan(table, (Bound::Included(&from), to), &mut |key, row| {
                 match Row::decode(key, Bytes::copy_from_slice(row)) {

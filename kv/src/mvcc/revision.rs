@@ -23,21 +23,33 @@ impl Rev {
         Self { main, sub }
     }
 
-    /// The key of this change's row.
-    pub(crate) fn row_key(self, tombstone: bool) -> Vec<u8> {
-        let mut key = Vec::with_capacity(Self::row_key_len(tombstone));
-        self.put_row_key(tombstone, &mut key);
+    /// The key of this change's row if it is a put. That is the lowest key that the change can have.
+    pub(crate) fn row_key(self) -> Vec<u8> {
+        let mut key = Vec::with_capacity(PLAIN_LEN);
+        self.put_revision(&mut key);
         key
     }
 
-    /// Appends [`Self::row_key`] to `buffer`.
+    /// The key of this change's row if it is a deletion.
+    pub(crate) fn tombstone_row_key(self) -> Vec<u8> {
+        let mut key = Vec::with_capacity(PLAIN_LEN + 1);
+        self.put_revision(&mut key);
+        key.push(TOMBSTONE_MARK);
+        key
+    }
+
+    /// Appends [`Self::row_key`] or [`Self::tombstone_row_key`] to `buffer`.
     pub(crate) fn put_row_key(self, tombstone: bool, buffer: &mut impl BufMut) {
-        buffer.put_i64(self.main);
-        buffer.put_u8(b'_');
-        buffer.put_i64(self.sub.into());
+        self.put_revision(buffer);
         if tombstone {
             buffer.put_u8(TOMBSTONE_MARK);
         }
+    }
+
+    fn put_revision(self, buffer: &mut impl BufMut) {
+        buffer.put_i64(self.main);
+        buffer.put_u8(b'_');
+        buffer.put_i64(self.sub.into());
     }
 
     pub(crate) fn row_key_len(tombstone: bool) -> usize {
@@ -65,18 +77,18 @@ mod tests {
     fn row_keys_sort_as_revisions_and_read_back() {
         let revs = [Rev::new(1, 0), Rev::new(1, 1), Rev::new(1, 300), Rev::new(2, 0), Rev::new(i64::MAX, u32::MAX)];
         for pair in revs.windows(2) {
-            assert!(pair[0].row_key(false) < pair[1].row_key(false));
-            assert!(pair[0].row_key(true) < pair[1].row_key(false));
+            assert!(pair[0].row_key() < pair[1].row_key());
+            assert!(pair[0].tombstone_row_key() < pair[1].row_key());
         }
         for rev in revs {
-            assert_eq!(Rev::parse(&rev.row_key(false)), Some((rev, false)));
-            assert_eq!(Rev::parse(&rev.row_key(true)), Some((rev, true)));
+            assert_eq!(Rev::parse(&rev.row_key()), Some((rev, false)));
+            assert_eq!(Rev::parse(&rev.tombstone_row_key()), Some((rev, true)));
         }
     }
 
     #[test]
     fn foreign_row_keys_are_refused() {
-        let good = Rev::new(7, 3).row_key(true);
+        let good = Rev::new(7, 3).tombstone_row_key();
         for len in 0..17 {
             assert_eq!(Rev::parse(&good[..len]), None);
         }

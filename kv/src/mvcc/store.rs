@@ -660,7 +660,10 @@ impl Store {
 }
 
 fn point_of(change: &Change) -> Point {
-    Point::new(change.rev, change.kind == EventKind::Delete, row_bytes(change))
+    match change.kind {
+        EventKind::Put => Point::put(change.rev, row_bytes(change)),
+        EventKind::Delete => Point::tombstone(change.rev, row_bytes(change)),
+    }
 }
 
 /// What the row of a change counts for the quota. The key of a put's row has 17 bytes, that of a deletion's 18.

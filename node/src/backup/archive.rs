@@ -48,7 +48,8 @@ impl Source {
     pub(crate) fn restore(
         &self,
         target: &Manifest,
-        (rewind, share): (Rewind, Option<Share>),
+        rewind: Rewind,
+        share: Option<Share>,
         dir: &Path,
         check: impl FnOnce(&StateFiles) -> anyhow::Result<()>,
     ) -> anyhow::Result<i64> {

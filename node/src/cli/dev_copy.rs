@@ -87,7 +87,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
             warn_of_tiered(checked.as_ref().map(|()| &tiered));
             Ok(())
         };
-        source.restore(&target, (EXACT, share), dir, check).map(drop)
+        source.restore(&target, EXACT, share, dir, check).map(drop)
     };
     Ok(Contents { groups, fill: Box::new(fill) })
 }

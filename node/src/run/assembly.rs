@@ -23,12 +23,18 @@ use crate::config::{Listener, PeerTransport, Resolved};
 use crate::traces::TraceExporter;
 use crate::{all_stores, read_through};
 
+/// Whether the terminal shows the progress of the member's long phases.
+pub(super) enum ProgressDisplay {
+    Shown,
+    Hidden,
+}
+
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
 pub(super) async fn run_member(
     config: &Resolved,
     files: OpenFiles,
     stop: watch::Receiver<bool>,
-    shows_progress: bool,
+    progress: ProgressDisplay,
     ready: impl FnOnce(ClusterId) + Send + 'static,
 ) -> End {
     let (host, certificates) = match assemble(config, files.for_clients(config), &stop).await {
@@ -45,7 +51,10 @@ pub(super) async fn run_member(
     let member_client = Arc::clone(host.member_client());
     let metrics = Arc::clone(host.metrics());
     let running = host.run(&*network, stop.clone(), ready);
-    if shows_progress { phases::show_during(member_client, metrics, stop, running).await } else { running.await }
+    match progress {
+        ProgressDisplay::Shown => phases::show_during(member_client, metrics, stop, running).await,
+        ProgressDisplay::Hidden => running.await,
+    }
 }
 
 /// Locks the data directory, adds the stores and opens the client ports. The caller chooses the network.

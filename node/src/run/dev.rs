@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use triune_member::host::{End, retire};
 use triune_transport::ClusterId;
 
-use super::assembly::run_member;
+use super::assembly::{ProgressDisplay, run_member};
 use super::open_files::OpenFiles;
 use super::start::{fail, ignore_hangups, on_signals};
 use super::{dev_dirs, dev_examples, logs, settings};
@@ -264,8 +264,7 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let shows_progress = false;
-    let end = runtime.block_on(run_member(member, files, stop.clone(), shows_progress, ready));
+    let end = runtime.block_on(run_member(member, files, stop.clone(), ProgressDisplay::Hidden, ready));
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

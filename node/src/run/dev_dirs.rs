@@ -41,7 +41,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     let folders = Vec::from_iter(folders.map(|(_, name)| Dev::folder_under(&dev.root, name)));
     let check_all = || {
         for dir in dirs.iter().chain(&folders) {
-            check(dir, &members, dev.fresh).map_err(End::refused)?;
+            check(dir, dev).map_err(End::refused)?;
         }
         Ok::<_, End>(())
     };
@@ -62,8 +62,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
 
 /// Whether `dev` can run in its directories without deleting anything.
 pub(crate) fn are_usable(dev: &Dev) -> bool {
-    let fresh = false;
-    dev.members.iter().all(|member| check(&member.node.data_dir, &marker_text(dev), fresh).is_ok())
+    dev.members.iter().all(|member| check(&member.node.data_dir, dev).is_ok())
 }
 
 /// Fails if `dir` belongs to `triune dev`.
@@ -87,8 +86,8 @@ fn is_marked(dir: &Path) -> bool {
     dir.join(DEV_MARKER).is_file()
 }
 
-/// Fails unless `dev` may use `dir` for these `members`. It changes nothing.
-fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
+/// Fails unless `dev` may use `dir`. It changes nothing.
+fn check(dir: &Path, dev: &Dev) -> anyhow::Result<()> {
     let path = dir.display();
     let unreadable = || format!("cannot read data directory {path}");
     if !is_marked(dir) {
@@ -96,11 +95,11 @@ fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
             contents(dir).with_context(unreadable)?.is_empty(),
             "{path} was not created by `triune dev` and is not empty; nothing was deleted. Choose another --data-dir"
         );
-    } else if !fresh && dir.join(IDENTITY).exists() {
+    } else if !dev.fresh && dir.join(IDENTITY).exists() {
         // The identity file shows that a member has run here. Its data is tied to the members of that run.
         let before = fs::read_to_string(dir.join(DEV_MARKER)).with_context(unreadable)?;
         ensure!(
-            before == members,
+            before == marker_text(dev),
             "{path} belongs to a cluster with different members ({before}); use the same --members and --port-offset as \
              before, choose another --data-dir, or delete the data with --fresh"
         );

@@ -6,7 +6,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use triune_member::host::{End, retire};
 
-use super::assembly::run_member;
+use super::assembly::{ProgressDisplay, run_member};
 use super::open_files::OpenFiles;
 use super::{dev_dirs, logs, settings};
 use crate::config::{Port, Resolved};
@@ -71,7 +71,8 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
     loop {
         let name = config.node.name.clone();
         let on_ready = move |cluster| tracing::info!(member = name, %cluster, "ready");
-        let end = run_member(config, files, stop.clone(), progress::is_visible(), on_ready).await;
+        let progress = if progress::is_visible() { ProgressDisplay::Shown } else { ProgressDisplay::Hidden };
+        let end = run_member(config, files, stop.clone(), progress, on_ready).await;
         match &end {
             End::CorruptState(..) => continue,
             End::Damaged(reason) => {

@@ -18,8 +18,16 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 use super::kit::*;
 use crate::typed::{Reply, read_call};
 
+/// The numbers of members, zones, global groups and data groups.
+pub(super) struct Shape {
+    pub(super) members: usize,
+    pub(super) zones: usize,
+    pub(super) global: u32,
+    pub(super) data: u32,
+}
+
 /// Partition n of the topic `t` is in the nth data group.
-pub(super) fn placed(protocol: ProtocolKind, members: usize, zones: usize, (global, data): (u32, u32)) -> Cluster {
+pub(super) fn placed(protocol: ProtocolKind, Shape { members, zones, global, data }: Shape) -> Cluster {
     let mut c = Cluster::with_protocols(3, global, MemberLimits::default(), 20, protocol.into());
     c.zones = zones;
     (0..3).for_each(|n| c.stop(n));
@@ -113,7 +121,7 @@ fn refusal(c: &mut Cluster, n: usize) -> String {
 #[test]
 fn groups_follow_the_members_as_they_come_and_go_and_keep_their_records() {
     for protocol in ProtocolKind::ALL {
-        let c = &mut placed(protocol, 3, 0, (2, 4));
+        let c = &mut placed(protocol, Shape { members: 3, zones: 0, global: 2, data: 4 });
         (0..12).for_each(|n| produce(c, n % 4, 10));
         (0..3).for_each(|_| join(c));
         balance(c);
@@ -135,13 +143,16 @@ fn groups_follow_the_members_as_they_come_and_go_and_keep_their_records() {
 #[test]
 fn nine_members_with_nine_global_groups_each_lead_one() {
     let leaders: BTreeSet<_> =
-        balance(&mut placed(ProtocolKind::Raft, 9, 0, (9, 1))).groups[..9].iter().map(|it| it.leader).collect();
+        balance(&mut placed(ProtocolKind::Raft, Shape { members: 9, zones: 0, global: 9, data: 1 })).groups[..9]
+            .iter()
+            .map(|it| it.leader)
+            .collect();
     assert_eq!(leaders.len(), 9);
 }
 
 #[test]
 fn a_member_without_a_replica_refuses_writes_but_learns_the_offsets_of_its_transaction() {
-    let c = &mut placed(ProtocolKind::Raft, 4, 0, (1, 1));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, global: 1, data: 1 });
     let other = (0..4).find(|n| !holders(c, FIRST_DATA_GROUP).contains(n)).unwrap();
     assert_eq!(c.call(other, append(0, 1)), Err(Refusal::NotHosted(FIRST_DATA_GROUP)));
     produce(c, 0, 1);
@@ -156,7 +167,7 @@ fn a_member_without_a_replica_refuses_writes_but_learns_the_offsets_of_its_trans
 
 #[test]
 fn the_loss_of_a_zone_stops_no_group() {
-    let c = &mut placed(ProtocolKind::Raft, 3, 2, (2, 6));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 2, global: 2, data: 6 });
     // Three of the first five voters share a zone, until the planner has a third.
     (0..2).for_each(|_| join(c));
     c.zones = 3;
@@ -171,7 +182,7 @@ fn the_loss_of_a_zone_stops_no_group() {
 
 #[test]
 fn a_group_without_a_quorum_stops_only_the_transactions_that_use_it() {
-    let c = &mut placed(ProtocolKind::Raft, 6, 0, (1, 2));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 6, zones: 0, global: 1, data: 2 });
     let dead = holders(c, group_of(1));
     dead[..2].iter().for_each(|n| c.stop(*n));
     c.run_for(Nanos::from_secs(5));
@@ -193,7 +204,7 @@ fn a_group_without_a_quorum_stops_only_the_transactions_that_use_it() {
 
 #[test]
 fn a_removal_is_refused_if_it_leaves_too_few_members_or_zones_or_too_little_space() {
-    let c = &mut placed(ProtocolKind::Raft, 3, 3, (1, 1));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 3, global: 1, data: 1 });
     assert!(refusal(c, 0).contains("needs 3 members"));
     produce(c, 0, 10_000);
     join(c);
@@ -205,7 +216,7 @@ fn a_removal_is_refused_if_it_leaves_too_few_members_or_zones_or_too_little_spac
 
 #[test]
 fn a_copy_keeps_the_pace_and_goes_on_after_its_link_was_cut() {
-    let c = &mut placed(ProtocolKind::Raft, 3, 0, (1, 1));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 1 });
     (0..100).for_each(|_| produce(c, 0, 100_000));
     c.call(0, Call::SetPace(Pace { bytes_per_s: Some(1 << 20), is_paused: false })).unwrap();
     join(c);
@@ -231,7 +242,7 @@ fn a_copy_keeps_the_pace_and_goes_on_after_its_link_was_cut() {
 
 #[test]
 fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled() {
-    let c = &mut placed(ProtocolKind::Raft, 3, 0, (1, 4));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 4 });
     c.call(0, Call::SetPace(Pace { is_paused: true, ..Pace::default() })).unwrap();
     join(c);
     c.run_for(Nanos::from_secs(10));
@@ -246,7 +257,7 @@ fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled
 
 #[test]
 fn a_lost_disk_is_replaced_in_all_its_groups() {
-    let c = &mut placed(ProtocolKind::Raft, 3, 0, (2, 2));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 2, data: 2 });
     (0..2).for_each(|partition| produce(c, partition, 1));
     c.stop(2);
     c.run_for(Nanos::from_secs(5));
@@ -259,7 +270,7 @@ fn a_lost_disk_is_replaced_in_all_its_groups() {
 /// Returns the frames that all members send for 100 writes, and the bytes that one sends to each peer in an idle
 /// second.
 fn traffic(members: usize, data: u32) -> (usize, usize) {
-    let c = &mut placed(ProtocolKind::Raft, members, 0, (1, data));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members, zones: 0, global: 1, data });
     let frames = |c: &Cluster| (0..members).map(|n| c.sent(n, Channel::Log)).sum::<usize>();
     produce(c, 0, 1);
     c.run_for(Nanos::from_secs(5));

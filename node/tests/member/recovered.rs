@@ -10,12 +10,12 @@ use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan as _, Recor
 use triune_transport::Nanos;
 
 use super::kit::Cluster;
-use super::placement::{append, balance, begin_removal, end_offset, holders, placed, produce};
+use super::placement::{Shape, append, balance, begin_removal, end_offset, holders, placed, produce};
 use crate::typed::{Reply, read_call};
 
 /// Members 4, 5 and 6 have the only data group, with three records. Only the first of them votes in group 0.
 fn cluster(protocol: ProtocolKind) -> Cluster {
-    let mut c = placed(protocol, 7, 0, (2, 1));
+    let mut c = placed(protocol, Shape { members: 7, zones: 0, global: 2, data: 1 });
     c.call(0, Call::SetPace(Pace { is_paused: true, ..Pace::default() })).unwrap();
     let target = [6, 5, 4].map(|n| c.nodes[n].id).to_vec();
     c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();

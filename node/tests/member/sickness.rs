@@ -9,7 +9,7 @@ use triune_member::testing::MemberLimits;
 use triune_transport::{GroupId, Nanos};
 
 use super::kit::*;
-use super::placement::placed;
+use super::placement::{Shape, placed};
 use super::serving::{grant, secs};
 use crate::typed::{Reply, WithKv as _};
 
@@ -93,7 +93,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
 #[ignore = "seconds: .ci/long has it"]
 fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
     for protocol in PROTOCOLS {
-        let mut c = placed(protocol, 4, 0, (1, 4));
+        let mut c = placed(protocol, Shape { members: 4, zones: 0, global: 1, data: 4 });
         let sick = c.leader().unwrap();
         assert!(groups_led(&c, sick) > 1);
         c.stuck_log = Some(sick);

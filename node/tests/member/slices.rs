@@ -135,11 +135,11 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
 
 #[test]
 fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
-    let lease_expiry = None;
     for call in [
         Some(Call::write(kv::Op::DeleteRange(delete_all()))),
         Some(txn([mvcc::Request::DeleteRange(delete_all())])),
-        lease_expiry,
+        // Without a call, the expiry of their lease deletes the keys.
+        None,
     ] {
         let mut c = filled(3);
         let leader = c.leader().unwrap();

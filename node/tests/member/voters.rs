@@ -10,7 +10,7 @@ use triune_member::testing::MemberLimits;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::kit::{Cluster, put};
-use super::placement::{balance, begin_removal, end_offset, group_of, holders, join, placed, produce};
+use super::placement::{Shape, balance, begin_removal, end_offset, group_of, holders, join, placed, produce};
 use super::serving::secs;
 
 /// A cluster with two global groups and no data groups. Member n is in the zone n % `zones`.
@@ -46,7 +46,10 @@ fn assert_global_groups_commit(c: &mut Cluster, n: usize) {
 #[test]
 fn four_members_in_three_zones_survive_the_loss_of_the_largest() {
     for protocol in ProtocolKind::ALL {
-        for mut c in [cluster(protocol, 4, 3, MemberLimits::default()), placed(protocol, 4, 3, (2, 2))] {
+        for mut c in [
+            cluster(protocol, 4, 3, MemberLimits::default()),
+            placed(protocol, Shape { members: 4, zones: 3, global: 2, data: 2 }),
+        ] {
             assert!(voters(&c).iter().all(|voters| voters.len() == 3), "{protocol:?}: {:?}", voters(&c));
             let table = Vec::from_iter(c.member(1).members().cloned());
             assert_eq!(c.nodes.iter().filter(|node| is_spare(&table, node.id)).count(), 1);
@@ -120,7 +123,7 @@ fn no_voter_is_replaced_if_that_is_turned_off() {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn a_data_group_replaces_a_voter_that_has_been_dead_for_five_minutes() {
-    let c = &mut placed(ProtocolKind::Raft, 4, 0, (1, 1));
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, global: 1, data: 1 });
     produce(c, 0, 1);
     let before = holders(c, group_of(0));
     c.stop(before[0]);

@@ -9,6 +9,7 @@
 //! 4. At most one of its attempts reports success.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// `T` is a point in time.
 pub struct History<T> {
@@ -38,11 +39,11 @@ impl<T: Copy + Ord + std::fmt::Debug> History<T> {
     /// Records the answer to an attempt. A failed compare also proves that the order exists.
     pub fn answered(&mut self, order: u64, end: T, succeeded: bool) {
         self.evidence(order).successes += u32::from(succeeded);
-        self.read(order, "its answer", (end, end), true);
+        self.read(order, "its answer", end..end, true);
     }
 
     /// Records a read that must not be stale.
-    pub fn read(&mut self, order: u64, store: &'static str, (start, end): (T, T), present: bool) {
+    pub fn read(&mut self, order: u64, store: &'static str, Range { start, end }: Range<T>, present: bool) {
         let evidence = self.evidence(order);
         if present {
             evidence.seen = evidence.seen.into_iter().chain([(end, store)]).min();
@@ -86,7 +87,7 @@ fn the_checker_finds_each_kind_of_violation() {
         let mut history = History::new();
         history.answered(1, 10, true);
         history.answered(1, 20, again);
-        history.read(1, "the cache", (missed_from, 30), false);
+        history.read(1, "the cache", missed_from..30, false);
         history.check(&[(1, found)].into())
     };
     assert_eq!(check(whole, 9, false), Ok(()));

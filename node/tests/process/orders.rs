@@ -88,9 +88,8 @@ impl Run {
     /// Follows the topic, and reads the other stores through other members: for the newest event, and for orders in flight.
     async fn observe(self: Rc<Self>, member: usize) {
         let (mut cache, mut offset) = (Redis::new(&self.redis[(member + 1) % MEMBERS], 8), 0);
-        let record = |order, store, start, present| {
-            self.history.borrow_mut().read(order, store, (start, Instant::now()), present)
-        };
+        let record =
+            |order, store, start, present| self.history.borrow_mut().read(order, store, start..Instant::now(), present);
         while !self.shared.is_over() {
             let batches =
                 timeout(CALL_LIMIT, fetch(&self.kafka[member], offset)).await.ok().flatten().unwrap_or_default();

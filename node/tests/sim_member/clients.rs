@@ -260,12 +260,12 @@ impl Clients {
     ) -> Result<(), String> {
         let Open { at, asked, .. } = open;
         let result = match (asked.kind, result) {
-            (Kind::Order(order), Ok(reply)) => match self.orders.answered(order, (at, now), reply) {
+            (Kind::Order(order), Ok(reply)) => match self.orders.answered(order, at, now, reply) {
                 Some(reply) => Ok(reply),
                 None => return Ok(()),
             },
             (Kind::RemoteEvent(order), Ok(reply)) => {
-                self.orders.fetched_remotely(order, (at, now), reply);
+                self.orders.fetched_remotely(order, at, now, reply);
                 return Ok(());
             }
             (Kind::RemoteEvent(_), Err(Refusal::NotHosted(_))) => return Ok(()),

@@ -66,7 +66,10 @@ impl Damage {
     }
 
     pub fn step(&mut self, now: Nanos, nodes: &[Node], is_quiet: bool, counters: &mut Counters) {
-        self.done.take_if(|flip| is_readable(&nodes[flip.node].files.store(flip.group), &[(Unbounded, Unbounded)]));
+        self.done.take_if(|flip| {
+            let (store, disk) = nodes[flip.node].files.store(flip.group);
+            is_readable(&store, &disk, &[(Unbounded, Unbounded)])
+        });
         if self.is_enabled && !is_quiet && self.done.is_none() {
             self.planned =
                 self.planned.take().filter(|flip| flip.is_in_current_store(nodes)).or_else(|| self.plan(nodes));
@@ -121,11 +124,10 @@ impl Damage {
 impl Flip {
     /// Topics can share a file. The flip is undone if it hits another one, whose clients do not expect damage.
     fn apply(&self, mask: u8) -> bool {
-        let ([own, next], store) =
-            ([self.topic, self.topic + 1].map(u64::to_be_bytes), (Arc::clone(&self.store), self.disk.clone()));
+        let [own, next] = [self.topic, self.topic + 1].map(u64::to_be_bytes);
         let others = [(Unbounded, Excluded(&own[..])), (Included(&next[..]), Unbounded)];
         let flip = || self.disk.flip(&self.path, self.at, mask);
-        flip() && (is_readable(&store, &others) || !flip())
+        flip() && (is_readable(&self.store, &self.disk, &others) || !flip())
     }
 
     fn is_in_current_store(&self, nodes: &[Node]) -> bool {
@@ -156,7 +158,7 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
 }
 
 /// Reads through a second store, so that the member's own must find the damage without help.
-fn is_readable((store, disk): &(Arc<Store>, MemDisk), ranges: &[KeyRange<'_>]) -> bool {
+fn is_readable(store: &Store, disk: &MemDisk, ranges: &[KeyRange<'_>]) -> bool {
     let disk = Arc::new(disk.power_loss(&mut |_| Fate::Kept));
     let twin = SegmentStore::open(Arc::clone(store.inner()), disk, "mq").unwrap();
     ranges.iter().all(|range| twin.view().unwrap().scan(RECORDS, *range, &mut |_, _| true).is_ok())

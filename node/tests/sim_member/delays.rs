@@ -90,7 +90,7 @@ impl DelayClients {
         if !self.is_finishing && (!self.pipeline.is_ready() || self.rng.below(5) == 0) {
             let day_ms = clocks.time(member).map_or(clocks.true_ms(), Time::day_ms);
             self.ahead_ms = self.ahead_ms.max(day_ms.saturating_sub(clocks.true_ms()));
-            return self.pipeline.call((id, member), &mut self.rng, |record, rng| {
+            return self.pipeline.call(id, member, &mut self.rng, |record, rng| {
                 // Some are overdue, and sort before records that have moved.
                 let due_ms = day_ms + rng.below(DELAY_MS_MAX * 4 / 3) - DELAY_MS_MAX / 3;
                 record.headers.push((DELIVER_AT_HEADER.into(), Some(due_ms.to_string().into())));

@@ -90,7 +90,7 @@ impl Orders {
     }
 
     /// Records a reply. For a transaction, returns the key-value store's part of it.
-    pub fn answered(&mut self, order: u64, (start, end): (Nanos, Nanos), reply: Reply) -> Option<Reply> {
+    pub fn answered(&mut self, order: u64, start: Nanos, end: Nanos, reply: Reply) -> Option<Reply> {
         if let Reply::Commit { succeeded, replies } = reply {
             self.history.answered(order, end, succeeded);
             self.acknowledged.entry(order).or_insert(end);
@@ -101,17 +101,17 @@ impl Orders {
             return row;
         }
         if let Some((store, present)) = shows(order, reply) {
-            self.history.read(order, store, (start, end), present);
+            self.history.read(order, store, start..end, present);
         }
         None
     }
 
     /// Records the reply to a fetch from a group other than 0.
-    pub fn fetched_remotely(&mut self, order: u64, span: (Nanos, Nanos), reply: Reply) {
+    pub fn fetched_remotely(&mut self, order: u64, start: Nanos, end: Nanos, reply: Reply) {
         let Some((store, present)) = shows(order, reply) else { return };
-        self.events.read(order, store, span, present);
+        self.events.read(order, store, start..end, present);
         if present {
-            self.history.read(order, store, span, true);
+            self.history.read(order, store, start..end, true);
         }
     }
 
@@ -148,7 +148,7 @@ impl Orders {
         if decided.awaited().is_some() {
             self.undelivered.push((order, decided, None));
         } else if let [record] = decided.records[..] {
-            self.events.read(order, "its arrival", (now, now), true);
+            self.events.read(order, "its arrival", now..now, true);
             self.offsets.extend(record.offset.map(|offset| (order, offset)));
         }
     }

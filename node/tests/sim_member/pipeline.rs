@@ -67,7 +67,8 @@ impl Pipeline {
     /// Returns the producer's next call, unless it waits for an answer. `edit` completes each new record.
     pub fn call(
         &mut self,
-        (id, member): (RequestId, usize),
+        id: RequestId,
+        member: usize,
         rng: &mut Rng,
         edit: impl Fn(&mut Record, &mut Rng),
     ) -> Option<(usize, Call)> {

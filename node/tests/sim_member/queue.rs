@@ -100,7 +100,7 @@ impl QueueClients {
             && self.transactional.open.is_none()
             && self.rng.below(2) == 0
         {
-            return self.transactional.call((id, member), layout, &mut self.rng);
+            return self.transactional.call(id, member, layout, &mut self.rng);
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.group_of(client.partition))) {
@@ -269,7 +269,7 @@ impl QueueClients {
             return Err(format!("offset {base_offset} precedes an older record"));
         }
         for (offset, value) in (base_offset..).zip(&client.values) {
-            self.see((client.partition, offset), value)?;
+            self.see(client.partition, offset, value)?;
         }
         if let Role::Idempotent(Some(sequence)) = &mut client.role {
             if self.rng.below(4) == 0 {
@@ -288,7 +288,7 @@ impl QueueClients {
             if at != *offset {
                 return Err(format!("the next record has offset {at}"));
             }
-            self.see((client.partition, at), &value)?;
+            self.see(client.partition, at, &value)?;
             *offset += 1;
         }
         let end = fetched.high_watermark;
@@ -298,7 +298,8 @@ impl QueueClients {
         Ok(())
     }
 
-    fn see(&mut self, at: (i32, i64), value: &Bytes) -> Result<(), String> {
+    fn see(&mut self, partition: i32, offset: i64, value: &Bytes) -> Result<(), String> {
+        let at = (partition, offset);
         let first = self.seen.entry(at).or_insert_with(|| value.clone());
         if first == value { Ok(()) } else { Err(format!("{at:?} was {first:?} and is now {value:?}")) }
     }

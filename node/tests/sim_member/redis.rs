@@ -146,7 +146,7 @@ impl RedisClients {
                 history.refused.extend(call.token);
                 history.check_refused()
             }
-            ["+OK", "$-1", _] => history.saw(&call, (self.last_token, Vec::new()), now, counters),
+            ["+OK", "$-1", _] => history.saw(&call, self.last_token, Vec::new(), now, counters),
             ["+OK", .., value, _] if value.ends_with(',') => {
                 // Other writes may come between the two commands of a pipeline.
                 let written = lines[1].strip_prefix(':').and_then(|length| value.get(..length.parse().ok()?));
@@ -204,20 +204,26 @@ impl History {
     fn saw_value(&mut self, call: &Call, tokens: &[u64], now: Nanos, counters: &mut Counters) -> Result<(), String> {
         let mut id = tokens[0];
         while call.in_memory && self.may_have_run_again(id) {
-            if self.clone().saw(call, (id, tokens.to_vec()), now, &mut Counters::new()).is_ok() {
+            if self.clone().saw(call, id, tokens.to_vec(), now, &mut Counters::new()).is_ok() {
                 break;
             }
             id += RERUN;
         }
-        self.saw(call, (id, tokens.to_vec()), now, counters)
+        self.saw(call, id, tokens.to_vec(), now, counters)
     }
 
     fn may_have_run_again(&self, id: u64) -> bool {
         self.generations.get(&id).and_then(|it| it.overtaken_at).is_some_and(|at| at < self.elected_at)
     }
 
-    fn saw(&mut self, call: &Call, seen: (u64, Vec<u64>), now: Nanos, counters: &mut Counters) -> Result<(), String> {
-        let (first, tokens) = seen;
+    fn saw(
+        &mut self,
+        call: &Call,
+        first: u64,
+        tokens: Vec<u64>,
+        now: Nanos,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
         if call.token.is_some() {
             counters.hit(SOMETIMES[usize::from(!call.in_memory)]);
             self.written_at = self.written_at.max(call.sent_at);

@@ -137,7 +137,7 @@ impl ShareClients {
     pub fn call(&mut self, id: RequestId, members: &[usize], clocks: &Clocks) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members).filter(|_| !self.has_finished())?;
         if !self.is_finishing && (!self.pipeline.is_ready() || self.rng.below(8) == 0) {
-            return self.pipeline.call((id, member), &mut self.rng, |_, _| {});
+            return self.pipeline.call(id, member, &mut self.rng, |_, _| {});
         }
         if self.pipeline.is_ready() && self.idle.len() + self.open.len() < WORKERS {
             let worker = self.next_worker();

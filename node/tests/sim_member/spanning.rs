@@ -178,8 +178,14 @@ impl SpanningClients {
     }
 
     /// Takes the coordinator's next step. Returns `None` if it has ended, or has just died.
-    pub fn step(&mut self, token: u64, time: (Nanos, u64), counters: &mut Counters) -> Result<Option<Next>, String> {
-        let (Some(mut driver), (now, log_ms)) = (self.drivers.remove(&token), time) else { return Ok(None) };
+    pub fn step(
+        &mut self,
+        token: u64,
+        now: Nanos,
+        log_ms: u64,
+        counters: &mut Counters,
+    ) -> Result<Option<Next>, String> {
+        let Some(mut driver) = self.drivers.remove(&token) else { return Ok(None) };
         let may_fail = self.has_faults && driver.log_rounds > 0;
         if may_fail && self.rng.below(40) == 0 {
             counters.hit("coordinator stopped between phases");

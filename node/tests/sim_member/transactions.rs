@@ -105,19 +105,14 @@ impl TransactionalClient {
     }
 
     /// Returns the producer's next call or a late one, each with its member, or nothing if the request gets stuck.
-    pub fn call(
-        &mut self,
-        (id, member): (RequestId, usize),
-        layout: GroupLayout,
-        rng: &mut Rng,
-    ) -> Option<(usize, Call)> {
+    pub fn call(&mut self, id: RequestId, member: usize, layout: GroupLayout, rng: &mut Rng) -> Option<(usize, Call)> {
         if self.stuck.first().is_some_and(|(number, ..)| *number < self.number) && rng.below(4) == 0 {
-            let (_, connection, call) = self.stuck.remove(0);
+            let (_, (member, connection), call) = self.stuck.remove(0);
             self.late.insert(id);
             // Behind a partition, the member may not know that the client has gone. A broker is then no safer, except
             // for the requests to the coordinator.
             let has_hung_up = rng.coin() || !op_of(&call).is_some_and(Op::has_one_connection);
-            return Some((connection.0, self.stamped(&connection, call, has_hung_up)));
+            return Some((member, self.stamped(member, &connection, call, has_hung_up)));
         }
         if self.connection.is_none() || (self.join.is_none() && rng.below(6) == 0) {
             self.connection = Some((member, Connection::new(id.0, self.progress_of(member))));
@@ -132,7 +127,7 @@ impl TransactionalClient {
         };
         if matches!(self.step, Step::Create | Step::Locate) || rng.below(12) > 0 {
             self.open = Some((id, connection.0));
-            return Some((connection.0, self.stamped(&connection, call, false)));
+            return Some((connection.0, self.stamped(connection.0, &connection.1, call, false)));
         }
         self.stuck.push((self.number, connection, call));
         (self.connection, self.join) = (None, None);
@@ -147,10 +142,10 @@ impl TransactionalClient {
         self.progress.get(&member).cloned().unwrap_or_default()
     }
 
-    fn stamped(&self, (member, connection): &(usize, Connection), call: Call, has_hung_up: bool) -> Call {
+    fn stamped(&self, member: usize, connection: &Connection, call: Call, has_hung_up: bool) -> Call {
         let needed = op_of(&call).filter(|_| !self.is_unstamped).and_then(|op| Some((op.stamp()?, op.clone())));
         let (Some(op), &Call::Write { group, .. }) = (needed, &call) else { return call };
-        Call::write(connection.stamped(op, group, &self.progress_of(*member), has_hung_up)).in_group(group)
+        Call::write(connection.stamped(op, group, &self.progress_of(member), has_hung_up)).in_group(group)
     }
 
     fn request(&self, layout: GroupLayout) -> Call {

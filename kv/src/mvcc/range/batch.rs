@@ -106,7 +106,7 @@ impl RowBatch {
 
             budget.spend(cost::SEEK);
             let view = reader.view()?;
-            let row = view.get(table, &rev.row_key(IS_TOMBSTONE))?.ok_or(StoreError::Corrupt { table: table.0 })?;
+            let row = view.get(table, &rev.row_key())?.ok_or(StoreError::Corrupt { table: table.0 })?;
             self.keep(&row, budget);
             if self.is_near(rev) && self.has_room(budget) {
                 self.load_neighbours(view, table, rev, budget)?;
@@ -129,7 +129,7 @@ impl RowBatch {
         budget.spend(cost::SEEK);
         // The cost of the unwanted rows since the last wanted one.
         let mut wasted = 0;
-        view.scan(table, (Bound::Excluded(&after.row_key(IS_TOMBSTONE)), Bound::Unbounded), &mut |key, row| {
+        view.scan(table, (Bound::Excluded(&after.row_key()), Bound::Unbounded), &mut |key, row| {
             let Some((rev, _)) = Rev::parse(key) else { return false };
             if self.first_wanted() == Some(rev) {
                 self.keep(row, budget);
@@ -171,8 +171,6 @@ impl RowBatch {
     }
 }
 
-/// A range reads only keys that exist, so no wanted row is that of a deletion.
-const IS_TOMBSTONE: bool = false;
 const BLOCK_BYTES: usize = 256 << 10;
 /// A row this few revisions ahead is probably on the same page or the next.
 const NEAR_REVISIONS: Revision = 16;

@@ -102,7 +102,7 @@ fn restore_archive(options: &Options, location: &Location, share: Option<Share>)
     print_line(&format!("restoring {} as of {time}", source.archive.folder()));
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
-    let revision = source.restore(&target, (options.rewind(), share), dir, |files| tiered.check_groups(files));
+    let revision = source.restore(&target, options.rewind(), share, dir, |files| tiered.check_groups(files));
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
     report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());

@@ -150,7 +150,8 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     // This only selects the advice below, so a failure must not prevent the addition.
     let placement = PlacementClient::find(&server, &common.target).await;
 
-    let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
+    let member = MemberAddRequest { peer_ur_ls: vec![peer_url(peer_addr, before.first())], is_learner: learner };
+    let request = add_request(name, member)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
@@ -223,8 +224,8 @@ async fn update(Update { change: Change { member, common }, peer_addr }: Update)
 }
 
 /// etcd's request has no field for the name, so it travels as metadata.
-fn add_request(name: &str, peer_url: String, is_learner: bool) -> anyhow::Result<tonic::Request<MemberAddRequest>> {
-    let mut request = tonic::Request::new(MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner });
+fn add_request(name: &str, member: MemberAddRequest) -> anyhow::Result<tonic::Request<MemberAddRequest>> {
+    let mut request = tonic::Request::new(member);
     request.metadata_mut().insert(NAME_HEADER, name.parse()?);
     Ok(request)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use triune_kv::api::is_status_of;
-use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
+use triune_kv::pb::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 use triune_member::api::Refusal;
 
 use super::{
@@ -75,8 +75,8 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         "becomes a voter once it has started and caught up, if the cluster needs one"
     };
     for InitialMember { name, peer } in missing {
-        let is_learner = false;
-        let request = add_request(name, peer_url(peer, members.first()), is_learner)?;
+        let voter = MemberAddRequest { peer_ur_ls: vec![peer_url(peer, members.first())], is_learner: false };
+        let request = add_request(name, voter)?;
         server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
         changes.push(format!("member {name} added; it {next}"));
     }

@@ -55,6 +55,13 @@ pub(super) type Partition = (String, i32);
 /// The partitions that another replica may serve, each with the reason why this member did not.
 pub(super) type Refused = Vec<(Partition, anyhow::Error)>;
 
+/// What a metadata request does about a topic that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
+
 impl Client {
     pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {
         let mut addrs = VecDeque::from(options.brokers);
@@ -121,8 +128,7 @@ impl Client {
         let names: BTreeSet<_> = refused.iter().map(|((name, _), _)| name.clone()).collect();
         let mut topics = BTreeMap::new();
         for name in names {
-            let create = false;
-            let metadata = self.metadata(&name, create)?;
+            let metadata = self.metadata(&name, IfMissing::Fail)?;
             topics.insert(name, metadata);
         }
 
@@ -152,14 +158,27 @@ impl Client {
     }
 
     /// Looks up a topic and learns the addresses of the other members.
-    pub(super) fn topic(&mut self, name: &str, create: bool) -> anyhow::Result<MetadataResponseTopic> {
-        Ok(self.metadata(name, create)?.0)
+    pub(super) fn topic(&mut self, name: &str) -> anyhow::Result<MetadataResponseTopic> {
+        Ok(self.metadata(name, IfMissing::Fail)?.0)
+    }
+
+    /// Like [`Self::topic`], but creates a missing topic if the cluster allows that.
+    pub(super) fn topic_or_create(&mut self, name: &str) -> anyhow::Result<MetadataResponseTopic> {
+        Ok(self.metadata(name, IfMissing::Create)?.0)
     }
 
     /// Looks up a topic. Also returns the address of each broker, by its ID.
-    fn metadata(&mut self, name: &str, create: bool) -> anyhow::Result<(MetadataResponseTopic, BTreeMap<i32, String>)> {
+    fn metadata(
+        &mut self,
+        name: &str,
+        if_missing: IfMissing,
+    ) -> anyhow::Result<(MetadataResponseTopic, BTreeMap<i32, String>)> {
         let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
-        let request = MetadataRequest { topics, allow_auto_topic_creation: create, ..Default::default() };
+        let request = MetadataRequest {
+            topics,
+            allow_auto_topic_creation: if_missing == IfMissing::Create,
+            ..Default::default()
+        };
         let mut response = self.call(&request)?;
         let addrs =
             BTreeMap::from_iter(response.brokers.iter().map(|it| (it.node_id, format!("{}:{}", it.host, it.port))));

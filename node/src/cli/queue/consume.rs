@@ -90,8 +90,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let mut client = Client::new(brokers)?;
     let mut cursors = BTreeMap::new();
     for topic in BTreeSet::from_iter(topics) {
-        let create = false;
-        let partitions = select_partitions(&client.topic(&topic, create)?, partition)?;
+        let partitions = select_partitions(&client.topic(&topic)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
             let name = (topic.clone(), index);
             let start = client.resolve(&name, stored.clone(), offset)?;
@@ -253,7 +252,7 @@ impl Cursor {
     }
 
     /// Prints the batches that begin below `end_offset`.
-    fn print(&mut self, name: &(String, i32), end_offset: i64, printer: &mut Printer) -> anyhow::Result<()> {
+    fn print(&mut self, name: &Partition, end_offset: i64, printer: &mut Printer) -> anyhow::Result<()> {
         while let Some(batch) = self.batches.pop_front_if(|batch| batch.base_offset() < end_offset) {
             let hint = || format!("cannot print offset {} of partition {} of {}", batch.base_offset(), name.1, name.0);
             let mut records = batch.records().with_context(hint)?;
@@ -271,7 +270,7 @@ impl Printer {
         self.bar.position() >= self.records_max
     }
 
-    fn print(&mut self, name: &(String, i32), record: &Record) -> io::Result<()> {
+    fn print(&mut self, name: &Partition, record: &Record) -> io::Result<()> {
         if self.is_done() {
             return Ok(());
         }

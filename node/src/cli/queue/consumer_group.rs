@@ -126,7 +126,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
     );
 
     // `false`: a missing topic is not created.
-    let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
+    let indexes = select_partitions(&client.topic(&topic)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
     let wanted: Vec<i64> = match to {
         Position::Offset(offset) => {

@@ -56,8 +56,7 @@ struct Producer {
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let mut client = Client::new(options.brokers)?;
-    let create = true;
-    let partitions = select_partitions(&client.topic(&options.topic, create)?, options.partition)?;
+    let partitions = select_partitions(&client.topic_or_create(&options.topic)?, options.partition)?;
     let identity = client.call(&InitProducerIdRequest::default())?;
     identity.error_code.into_result().context("cannot get a producer id")?;
     let interactive = io::stdin().is_terminal();

@@ -151,8 +151,7 @@ fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
 }
 
 fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<6>> {
-    let create = false;
-    let topic = client.topic(name, create)?;
+    let topic = client.topic(name)?;
     let all = select_partitions(&topic, None)?;
     let offsets = client.offsets(name, all.clone())?.into_iter().zip(client.offsets_at(name, all, EARLIEST_LOCAL)?);
     let mut listing =

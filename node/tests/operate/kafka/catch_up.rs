@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 100_000;
 /// Topics with their groups.
 const TOPICS: [(&str, u32); 3] = [("first", 0), ("second", 1), ("recreated", 1)];
 
-fn create(cluster: &Cluster, (topic, group): (&str, u32)) {
+fn create(cluster: &Cluster, topic: &str, group: u32) {
     until("the topic exists", || {
         let created = command(cluster, &format!("topic create {topic} --set triune.group={group}"), "");
         created.or_else(|_| command(cluster, &format!("consume {topic}"), "")).ok()
@@ -39,7 +39,9 @@ fn only_missing_records_are_sent(protocol: &'static str) {
     let flags = ["--groups=2", "--consensus-snapshot-entries=1", protocol];
     let (mut cluster, mut written) =
         (Cluster::start_with(Server::Triune { disk: "lossy" }, &flags), Default::default());
-    TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
+    for (topic, group) in TOPICS {
+        create(&cluster, topic, group);
+    }
     write(&cluster, &mut written, [20, 20, 1], 3);
     // A second flush shows that the first has been committed and has released its part of the log.
     write(&cluster, &mut written, [1, 1, 0], 3);
@@ -50,7 +52,8 @@ fn only_missing_records_are_sent(protocol: &'static str) {
         command(&cluster, "consume recreated", "").err()
     });
     written[2].clear();
-    create(&cluster, TOPICS[2]);
+    let (recreated, its_group) = TOPICS[2];
+    create(&cluster, recreated, its_group);
     (0..2).for_each(|_| write(&cluster, &mut written, [2, 2, 1], 2));
 
     let check_records = |cluster: &Cluster| {
@@ -87,7 +90,9 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     // The 3 MB of group 1 would take five minutes. Group 0 has far less.
     let flags = ["--groups=2", "--consensus-snapshot-entries=1", "--consensus-snapshot-rate=10000"];
     let (mut cluster, mut written) = (Cluster::start_with(Server::Triune { disk: "real" }, &flags), Default::default());
-    TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
+    for (topic, group) in TOPICS {
+        create(&cluster, topic, group);
+    }
     write(&cluster, &mut written, [0, 1, 0], 3);
     cluster.kill(2);
     until("group 1 has a leader", || command(&cluster, "consume second", "").ok());

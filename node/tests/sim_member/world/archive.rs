@@ -47,8 +47,8 @@ pub(super) struct Archiver {
     rng: Rng,
     bucket: Arc<MemObjects>,
     pub(super) archive: Archive,
-    /// The chain, with the member, its life and its epoch.
-    chain: Option<((usize, u64, u64), Chain)>,
+    /// The chain, and the term that writes it.
+    chain: Option<(Term, Chain)>,
     /// The call for a cut that has no answer yet.
     call: Option<RequestId>,
     /// What the clients knew when the last call began.
@@ -64,6 +64,14 @@ pub(super) struct Archiver {
     applied: BTreeMap<(GroupId, u64), Nanos>,
     /// Plants the mistake of cutting all logs at one log time.
     pub(super) cuts_by_log_time: bool,
+}
+
+/// One member's leadership, within one run of its process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Term {
+    member: usize,
+    life: u64,
+    epoch: u64,
 }
 
 impl Archiver {
@@ -146,7 +154,7 @@ impl Archiver {
     }
 
     /// Continues from the bucket, unless the chain belongs to this term.
-    fn enter_term(&mut self, term: (usize, u64, u64)) -> Result<bool, ArchiveError> {
+    fn enter_term(&mut self, term: Term) -> Result<bool, ArchiveError> {
         if self.chain.as_ref().is_some_and(|(own, _)| *own == term) {
             return Ok(false);
         }
@@ -241,9 +249,9 @@ impl World {
 
         let terms = self.nodes.iter().enumerate().filter_map(|(n, node)| {
             let view = node.member.as_ref()?.view().filter(|view| view.role == Role::Leader && !node.paused)?;
-            Some((n, node.life, view.epoch.0))
+            Some(Term { member: n, life: node.life, epoch: view.epoch.0 })
         });
-        let Some(term) = terms.max_by_key(|(_, _, epoch)| *epoch) else { return Ok(()) };
+        let Some(term) = terms.max_by_key(|term| term.epoch) else { return Ok(()) };
         let Ok(is_continued) = archiver.enter_term(term) else { return Ok(()) };
         self.counters.add("archive continued by another leader", is_continued.into());
         if let Some(late) = archiver.late.take_if(|_| archiver.rng.coin()) {
@@ -260,7 +268,7 @@ impl World {
         archiver.at_call = acknowledged;
         let (_, chain) = archiver.chain.as_ref().expect("it has entered the term");
         let call = Call::Cut { unless_at: chain.unless_at() };
-        self.input(term.0, MachineInput::Request(Request::call(id, call)))
+        self.input(term.member, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn cut_answered(&mut self, result: Result<Reply, Refusal>) {

@@ -33,7 +33,7 @@ impl World {
         // A member that does not know the cluster's time guesses it.
         let guess_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
         let log_ms = self.nodes[n].time(self.now).map_or(guess_ms, |time| time.log_ms);
-        match clients.step(token, (self.now, log_ms), &mut self.counters)? {
+        match clients.step(token, self.now, log_ms, &mut self.counters)? {
             Some(Next::Calls { calls, timeout }) => {
                 for (place, call) in calls.into_iter().enumerate() {
                     self.next_request += 1;

@@ -212,7 +212,7 @@ impl WatcherHub {
             self.join_pass(key);
         } else {
             let end = lane.ahead().map_or(store.revision() + 1, |(next, _)| next);
-            lane.pass.read(store, (&lane.spans, |key| self.watchers.get(&key)), end, &self.limits, budget)?;
+            lane.pass.read(store, &lane.spans, |key| self.watchers.get(&key), end, &self.limits, budget)?;
         }
         Ok(())
     }

@@ -97,7 +97,8 @@ impl Gathering {
     pub(super) fn read<'a>(
         &mut self,
         store: &Store,
-        (spans, receiver): (&SpanIndex, impl Fn(WatcherKey) -> Option<&'a Watcher>),
+        spans: &SpanIndex,
+        receiver: impl Fn(WatcherKey) -> Option<&'a Watcher>,
         end: Revision,
         limits: &WatchLimits,
         budget: &mut Budget,

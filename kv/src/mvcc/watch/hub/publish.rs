@@ -58,7 +58,7 @@ impl WatcherHub {
         }
 
         let mut work = self.publishing.take().unwrap_or_else(|| self.classify(revision));
-        work.gathering.read(store, (&work.spans, |key| self.watchers.get(&key)), revision + 1, &self.limits, budget)?;
+        work.gathering.read(store, &work.spans, |key| self.watchers.get(&key), revision + 1, &self.limits, budget)?;
         if work.gathering.next.main <= revision {
             // Give up as soon as the pace shows that the slices will not suffice. The first one does not count, because
             // it had only what the write had left of its budget.

@@ -74,7 +74,9 @@ pub use crate::model::families::Outcome;
 pub use crate::model::keyspace::{DeadRows, Garbage, Keyspace};
 pub use crate::model::resp::{Parser, ProtocolError, Request};
 pub use crate::scripting::{CallOrigin, Draft, Interruption};
-pub use crate::store::durable::{BatchExecution, Checkpoint, Durable, Loader, ReplyPolicy, RequestLimit, Scan, Stamp};
+pub use crate::store::durable::{
+    BatchExecution, BatchOutcome, Checkpoint, Durable, Loader, ReplyPolicy, RequestLimit, Scan, Stamp,
+};
 pub use crate::store::txn::Commit;
 
 /// Estimates the work of a command that runs next, in the unit of [`Budget`](crate::Budget).

@@ -19,7 +19,7 @@ use crate::messages::TxnId;
 use crate::model::error::LOADING;
 use crate::model::partition::StepResult;
 use crate::store::txn::Txn;
-use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
+use crate::store::{self as cache, CacheReply, CacheStore, LoanControl, Op, Query};
 
 /// Identifies the frames between two servers in the peer transport, which other services use too.
 pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Service };
@@ -89,8 +89,12 @@ impl DurableCall {
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
                 Call::read::<CacheStore>(Query::Batch { batch, now_ms })
             }
-            DurableRequest::Borrow(failures) => Call::read_local::<CacheStore>(Query::Borrow { failures }),
-            DurableRequest::GiveBack(loan) => Call::read_local::<CacheStore>(Query::GiveBack(loan)),
+            DurableRequest::AcquireLoan(failures) => {
+                Call::read_local::<CacheStore>(Query::Loan(LoanControl::Acquire { failures }))
+            }
+            DurableRequest::ReleaseLoan(loan) => {
+                Call::read_local::<CacheStore>(Query::Loan(LoanControl::Release(loan)))
+            }
             DurableRequest::Catalog { known, linearizable } => {
                 Call::read_with::<CacheStore>(Query::Catalog { known }, Consistency::linearizable_if(linearizable))
             }
@@ -120,6 +124,7 @@ impl DurableCall {
             Ok(Some(CacheReply::Stats(stats))) => DurableResult::Stats(stats),
             Ok(Some(CacheReply::Step(result))) => DurableResult::Step(result),
             Ok(Some(CacheReply::Loan(loan))) => DurableResult::Loan(loan),
+            Ok(Some(CacheReply::LoanUnavailable)) => DurableResult::LoanUnavailable,
             Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),

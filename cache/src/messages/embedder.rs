@@ -160,10 +160,10 @@ pub enum DurableRequest {
     /// connections share use this, and each is then sent again alone.
     TryRead(Batch),
     /// Borrow the keyspace of this member's replica, which must lead, for scripts that have failed this often before.
-    /// The loan ends with the `Write` of their commit, with `GiveBack`, or with the next `Borrow`.
-    Borrow(u32),
+    /// The loan ends with the `Write` of their commit, with `ReleaseLoan`, or with the next `AcquireLoan`.
+    AcquireLoan(u32),
     /// End the loan with this number, for which no commit will be logged. The result has no meaning.
-    GiveBack(u64),
+    ReleaseLoan(u64),
     /// Read the function libraries from group 0.
     Catalog {
         /// The version that the caller has, or 0.
@@ -185,12 +185,14 @@ pub enum DurableRequest {
 #[derive(Debug)]
 pub enum DurableResult {
     /// Answers `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) it also answers
-    /// `Versions` and `Borrow`.
+    /// `Versions`.
     Replies(Replies),
     /// Answers `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),
-    /// Answers `Borrow`.
+    /// Answers `AcquireLoan`.
     Loan(Loan),
+    /// Answers `AcquireLoan` if the replica cannot lend its keyspace now. Retry later.
+    LoanUnavailable,
     /// Answers `Catalog` with the version, and with the encoded libraries unless that is the known one.
     Catalog(u64, Option<Bytes>),
     /// Answers `Stats`.

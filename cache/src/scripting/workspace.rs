@@ -69,7 +69,7 @@ impl Workspace {
     /// Begins an attempt. It waits until the replica has applied the cache's entries that are in flight.
     pub(super) fn borrow(&mut self, host: &mut dyn ScriptHost, seed: u64) {
         self.receipts = Receipts::default();
-        let begun = match host.durable(self.group, DurableRequest::Borrow(self.failures)) {
+        let begun = match host.durable(self.group, DurableRequest::AcquireLoan(self.failures)) {
             DurableResult::Loan(loan) => Draft::new(&loan, host.read().unix_ms, seed, self.slots_digest)
                 .map(|draft| (loan, draft))
                 .map_err(Failure::from),
@@ -114,7 +114,7 @@ impl Workspace {
             self.commit = Some(DurableRequest::Read(commit));
         }
         // The replica holds other writes back until it sees the commit, so it must learn that none will be logged.
-        host.durable(self.group, DurableRequest::GiveBack(loan.number()));
+        host.durable(self.group, DurableRequest::ReleaseLoan(loan.number()));
     }
 
     /// The draft of the running attempt.

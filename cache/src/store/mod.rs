@@ -16,6 +16,6 @@ pub(crate) mod txn;
 
 #[cfg(feature = "replicated")]
 pub use self::engine::{
-    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, Op, Query, Report, Stored, limits,
-    refusal, rules_of,
+    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, LoanControl, Op, Query, Report,
+    Stored, limits, refusal, rules_of,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use triune_cache::store::{CacheReply, CacheStore, Input, Limits, Op, Query};
+use triune_cache::store::{CacheReply, CacheStore, Input, Limits, LoanControl, Op, Query};
 use triune_cache::testing::{Draft, Interruption};
 use triune_cache::txn::Txn;
 use triune_cache::{Batch, End};
@@ -86,7 +86,7 @@ impl Leader {
     }
 
     fn borrow(&mut self, failures: u32) -> Draft {
-        assert_eq!(self.ask(Query::Borrow { failures }), None);
+        assert_eq!(self.ask(Query::Loan(LoanControl::Acquire { failures })), None);
         self.take_loan()
     }
 
@@ -115,7 +115,7 @@ fn describe(reply: &CacheReply) -> String {
 fn plain_writes_come_before_the_loan_or_after_the_commit() {
     let mut leader = Leader::new();
     leader.propose(batch("INCR k"));
-    leader.ask(Query::Borrow { failures: 0 });
+    leader.ask(Query::Loan(LoanControl::Acquire { failures: 0 }));
     leader.propose(batch("INCR k"));
     assert!(leader.answers.is_empty());
     assert_eq!(leader.apply_log(), [":2"]);
@@ -245,7 +245,7 @@ fn the_write_of_another_leader_fails_the_commit_of_the_old_one() {
     let mut draft = leader.borrow(0);
     run(&mut draft, "INCR k").unwrap();
     leader.turn(CacheStore::end);
-    assert_eq!(describe(&leader.ask(Query::Borrow { failures: 0 }).unwrap()), "TurnedAway");
+    assert_eq!(leader.ask(Query::Loan(LoanControl::Acquire { failures: 0 })), Some(CacheReply::LoanUnavailable));
     for (seq, batch) in [(1, batch("INCRBY k 5")), (2, draft.finish(&Batch::default()))] {
         leader.log.push((CommandId { session: 2, seq }, Op::Batch(batch)));
     }
@@ -258,7 +258,7 @@ fn a_script_that_reads_is_confirmed_despite_later_writes_unless_they_bypass_the_
     let mut draft = leader.borrow(0);
     run(&mut draft, "GET k").unwrap();
     let check = draft.finish(&Batch::default());
-    leader.ask(Query::GiveBack(check.read_set.as_ref().unwrap().loan));
+    leader.ask(Query::Loan(LoanControl::Release(check.read_set.as_ref().unwrap().loan)));
     leader.propose(batch("INCR k"));
     leader.apply_log();
     assert_eq!(describe(&leader.read(check.clone()).unwrap()), "");

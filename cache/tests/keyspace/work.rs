@@ -1,6 +1,6 @@
 //! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
 
-use triune_cache::testing::{BatchExecution, DeadRows, ReplyPolicy, Stamp};
+use triune_cache::testing::{BatchExecution, BatchOutcome, DeadRows, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
@@ -50,8 +50,8 @@ pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> 
     let mut run = BatchExecution::new(batch, STAMP, ReplyPolicy::Collect).with_read_budget(Budget(budget));
     assert!(replica.state.resume(&mut run, &mut Budget(budget)), "the entry takes more than one turn");
     let read = match run.finish() {
-        Ok(replies) => return (replies, false),
-        Err(read) => read,
+        BatchOutcome::Executed(replies) => return (replies, false),
+        BatchOutcome::LongRead(read) => read,
     };
     replica.flush();
     let scan = |keys: std::ops::Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {

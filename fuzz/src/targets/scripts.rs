@@ -99,7 +99,7 @@ impl ScriptHost for Host {
     fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
         match request {
             DurableRequest::Step(_) => DurableResult::Step(StepResult::OwnerNumber(1)),
-            DurableRequest::Borrow(_) => DurableResult::Loan(Durable::default().lend(1)),
+            DurableRequest::AcquireLoan(_) => DurableResult::Loan(Durable::default().lend(1)),
             DurableRequest::Catalog { .. } => DurableResult::Catalog(0, Some(Default::default())),
             DurableRequest::Read(batch) => {
                 DurableResult::Replies(Durable::default().read(&batch, 0, &mut { Budget::UNLIMITED }).unwrap())

@@ -74,7 +74,10 @@ impl Clients {
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Refused(error) => Reply::refused(error),
-                DurableResult::Step(_) | DurableResult::Loan(_) | DurableResult::Catalog(..) => {
+                DurableResult::Step(_)
+                | DurableResult::Loan(_)
+                | DurableResult::LoanUnavailable
+                | DurableResult::Catalog(..) => {
                     unreachable!("connections take no steps and run no scripts")
                 }
                 DurableResult::Unknown => return clients.close_in_doubt(conn),

@@ -322,7 +322,7 @@ impl Owner {
                 (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
                     self.defer_tasks(tasks);
                     if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
-                        let request = DurableRequest::GiveBack(read_set.loan);
+                        let request = DurableRequest::ReleaseLoan(read_set.loan);
                         return (notice, Some(Effect::Durable(call, self.group, request)));
                     }
                 }

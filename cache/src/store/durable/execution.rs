@@ -66,6 +66,15 @@ pub struct BatchExecution {
     sections: Option<Box<Sections>>,
 }
 
+/// The result of a [`BatchExecution`].
+#[derive(Debug)]
+pub enum BatchOutcome {
+    /// The batch has its replies.
+    Executed(Replies),
+    /// The batch is a read above the budget, and has not run. Pass it to [`Checkpoint::read`](super::Checkpoint::read).
+    LongRead(Box<Batch>),
+}
+
 /// Whether a replica computes the replies of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyPolicy {
@@ -158,13 +167,13 @@ impl BatchExecution {
         Self { read_work_max: budget.0, ..self }
     }
 
-    /// Returns the replies.
-    ///
-    /// # Errors
-    /// `Err` is no failure: it returns a long read, which has not run. Pass it to
-    /// [`Checkpoint::read`](super::Checkpoint::read).
-    pub fn finish(self) -> Result<Replies, Box<Batch>> {
-        if self.kind == Kind::LongRead { Err(Box::new(self.batch)) } else { Ok(self.replies) }
+    /// Ends the execution.
+    pub fn finish(self) -> BatchOutcome {
+        if self.kind == Kind::LongRead {
+            BatchOutcome::LongRead(Box::new(self.batch))
+        } else {
+            BatchOutcome::Executed(self.replies)
+        }
     }
 
     /// The estimate of a write, as far as it has run.

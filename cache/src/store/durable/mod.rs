@@ -37,7 +37,7 @@ pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
-pub use execution::{BatchExecution, ReplyPolicy};
+pub use execution::{BatchExecution, BatchOutcome, ReplyPolicy};
 pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow, command_seeds};
 use loan::Lent;
 pub use loan::Loan;

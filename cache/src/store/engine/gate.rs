@@ -25,7 +25,6 @@ use triune_member::store::{Context, Ticket};
 use triune_transport::Nanos;
 
 use super::{CacheReply, CacheStore, Job, Op, job};
-use crate::{End, Replies};
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
@@ -150,7 +149,7 @@ impl CacheStore {
     /// Takes a request for a loan. The answer follows from [`Self::lend_if_drained`], or is a refusal.
     pub(super) fn ask_for_loan(&mut self, cx: &mut Context<Self>, ticket: Ticket, failures: u32) -> Option<CacheReply> {
         if matches!(self.gate.state, State::Unused) {
-            return Some(no_loan());
+            return Some(CacheReply::LoanUnavailable);
         }
         // One round of scripts runs at a time, so an earlier loan is not needed any more.
         self.open_gate(cx);
@@ -211,7 +210,7 @@ impl CacheStore {
     /// Takes the keyspace back or refuses the loan, and proposes what was held.
     fn open_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
-            cx.answer(ticket, Ok(no_loan()));
+            cx.answer(ticket, Ok(CacheReply::LoanUnavailable));
         }
         self.durable.reclaim();
         for Held { command, mut op, since } in self.gate.held.drain(..) {
@@ -237,11 +236,6 @@ impl CacheStore {
         self.gate.bypassed();
         self.gate.state = State::Unused;
     }
-}
-
-/// The answer that makes the scripts wait, and ask again.
-fn no_loan() -> CacheReply {
-    CacheReply::Replies(Replies { end: End::TurnedAway, ..Replies::default() })
 }
 
 /// The patience of a first attempt: several times what a round of short scripts takes.

@@ -16,7 +16,7 @@ use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
 use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, Publication, ReadyKey, Replies, Stats, Watch};
 
-/// A read of the durable databases.
+/// A request that a replica answers without a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants explain their fields")]
 pub enum Query {
@@ -34,11 +34,20 @@ pub enum Query {
     Copies(Vec<Watch>),
     /// In group 0, returns the function libraries unless they have the version `known`.
     Catalog { known: u64 },
-    /// At the leader, asks for a [`Loan`] of the keyspace. `failures` counts the earlier attempts of the same scripts.
-    /// Replies with [`End::TurnedAway`](crate::End::TurnedAway) mean that there is none at present.
-    Borrow { failures: u32 },
+    /// Starts or ends a [`Loan`]. It changes only the leader's local state, so it bypasses the log like a read.
+    Loan(LoanControl),
+}
+
+/// A change of the leader's [`Loan`] of its keyspace to scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoanControl {
+    /// Asks for a loan. Other writes are held back until it ends.
+    Acquire {
+        /// The number of earlier attempts of the same scripts.
+        failures: u32,
+    },
     /// Ends the loan with this number, for which no commit will be logged.
-    GiveBack(u64),
+    Release(u64),
 }
 
 /// The result of an operation or a query.
@@ -64,8 +73,10 @@ pub enum CacheReply {
     Copies(Box<Copies>),
     /// Answers [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known one.
     Catalog(u64, Option<Bytes>),
-    /// Answers [`Query::Borrow`].
+    /// Answers [`LoanControl::Acquire`].
     Loan(Loan),
+    /// Answers [`LoanControl::Acquire`] if this member does not lead or is busy. Retry later.
+    LoanUnavailable,
     /// Answers a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
     /// The operation has no result.

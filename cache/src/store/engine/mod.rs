@@ -60,7 +60,7 @@ use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
-use crate::store::durable::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
+use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
 use background::Background;
@@ -72,7 +72,7 @@ use leader::Preparations;
 use lock_queue::LockQueue;
 use long_read::LongRead;
 use messages::Request;
-pub use messages::{CacheReply, Event, Input, Limits, Query, Report};
+pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report};
 pub use op::{Finish, Op};
 use prepared::{PreparedLocks, Uncollected};
 pub use rights::rules_of;
@@ -333,7 +333,7 @@ impl Engine for CacheStore {
             }
             Query::Batch { .. } => self.durable.is_lent() || self.budget == Budget(0),
             Query::Versions { .. } | Query::Copies(_) | Query::Catalog { .. } => self.durable.is_lent(),
-            Query::Stats | Query::Ownership | Query::Slots | Query::Borrow { .. } | Query::GiveBack(_) => false,
+            Query::Stats | Query::Ownership | Query::Slots | Query::Loan(_) => false,
         };
         if must_wait {
             self.gate.note_waiter(cx.now);
@@ -522,9 +522,9 @@ impl CacheStore {
     fn finish_batch(&mut self, cx: &mut Context<Self>, execution: BatchExecution) -> Option<CacheReply> {
         self.note_work(cx.now, execution.work());
         match execution.finish() {
-            Ok(replies) => Some(self.answer_with(replies)),
-            // No error: the batch is a long read and has not run. Only the member whose client waits runs it.
-            Err(batch) => {
+            BatchOutcome::Executed(replies) => Some(self.answer_with(replies)),
+            // Only the member whose client waits runs it.
+            BatchOutcome::LongRead(batch) => {
                 if let Some(ticket) = self.ticket {
                     self.background.add_read(cx, LongRead { ticket, batch, seed: self.seed });
                 }
@@ -574,8 +574,8 @@ impl CacheStore {
                 let (version, encoded) = self.durable.catalog(known);
                 CacheReply::Catalog(version, encoded)
             }
-            Query::Borrow { failures } => return Ok(self.ask_for_loan(cx, ticket, failures)),
-            Query::GiveBack(loan) => {
+            Query::Loan(LoanControl::Acquire { failures }) => return Ok(self.ask_for_loan(cx, ticket, failures)),
+            Query::Loan(LoanControl::Release(loan)) => {
                 self.end_loan(cx, loan);
                 CacheReply::Done
             }

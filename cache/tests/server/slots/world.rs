@@ -96,8 +96,8 @@ impl Clock for Member {
 impl ScriptHost for Member {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
         match request {
-            DurableRequest::Borrow(_) => DurableResult::Loan(self.replicas[group.0 as usize].durable.lend(1)),
-            DurableRequest::GiveBack(_) => DurableResult::Unknown,
+            DurableRequest::AcquireLoan(_) => DurableResult::Loan(self.replicas[group.0 as usize].durable.lend(1)),
+            DurableRequest::ReleaseLoan(_) => DurableResult::Unknown,
             _ => unreachable!("no function runs here"),
         }
     }
@@ -514,10 +514,10 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::Step(step) => {
             DurableResult::Step(durable.step(step.clone(), stamp, ReplyPolicy::collect_if(is_own)))
         }
-        DurableRequest::Borrow(_) | DurableRequest::Catalog { .. } => {
+        DurableRequest::AcquireLoan(_) | DurableRequest::Catalog { .. } => {
             unreachable!("only a round asks for this")
         }
-        DurableRequest::CatchUp | DurableRequest::GiveBack(_) => DurableResult::Step(StepResult::Done),
+        DurableRequest::CatchUp | DurableRequest::ReleaseLoan(_) => DurableResult::Step(StepResult::Done),
     }
 }
 

@@ -201,6 +201,8 @@ pub enum DurableResult {
     Step(StepResult),
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Refused(String),
+    /// Like `Refused`, for a [`CommitRequest`] that its user may not make.
+    Denied(String),
     /// The request may have taken effect. An error would be a lie, so the connection is closed.
     Unknown,
 }

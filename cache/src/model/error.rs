@@ -84,5 +84,7 @@ pub(crate) fn printable(arg: &[u8]) -> String {
 
 /// Precedes the reason in the reply to an `EXEC` that has had no effect.
 pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
+/// How the error begins if a script calls a command that its user may not run.
+pub(crate) const SCRIPT_DENIED: &str = "ERR The user executing the script can't";
 /// The reply while a replicated log has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

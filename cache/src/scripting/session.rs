@@ -17,7 +17,7 @@ use super::workspace::{Failure, Workspace};
 use super::{ScriptHost, ServerCommand};
 use crate::messages::{Context, Denied, Mode, Publication};
 use crate::model::acl::{Denial, PackedRules, Rules};
-use crate::model::error::Result;
+use crate::model::error::{Result, SCRIPT_DENIED};
 use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
 use crate::{Batch, Call, Classes, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
 
@@ -281,7 +281,7 @@ impl<'a> Session<'a> {
             }
             Denial::Channel(..) => "publish to the channel mentioned in the command",
         };
-        Err(format!("ERR The user executing the script can't {action}").into())
+        Err(format!("{SCRIPT_DENIED} {action}").into())
     }
 }
 

@@ -67,6 +67,10 @@ pub(crate) enum CommitError {
     Rejected(String),
     /// Nothing has changed. A retry may succeed.
     Transient(String),
+    /// Nothing has changed, because the user lacks a permission. A retry would fail too.
+    PermissionDenied(String),
+    /// Nothing has changed, because the user is missing or disabled. A retry succeeds once that is fixed.
+    Unauthenticated(String),
     /// The transaction may have taken effect.
     Unknown,
 }
@@ -186,6 +190,7 @@ impl cache_service::Commits for Commits {
         }
         self.run_commands(Transaction::default(), exec, Origin::Client).await.map_err(|error| match error {
             CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Refused(text),
+            CommitError::PermissionDenied(text) | CommitError::Unauthenticated(text) => ExecError::Denied(text),
             CommitError::Unknown => ExecError::Unknown,
         })
     }
@@ -197,15 +202,15 @@ impl From<Error> for CommitError {
         match refusal {
             _ if refusal.as_own::<RetryReason>().is_some() => Self::Transient(format!("TRYAGAIN {refusal}")),
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
-                Self::Rejected(format!("NOPERM {refusal}"))
+                Self::PermissionDenied(format!("NOPERM {refusal}"))
             }
             _ if exceeds_limit(&refusal) => Self::Rejected(format!("LIMIT {refusal}")),
             Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } => {
                 Self::Rejected(format!("REJECTED {refusal}"))
             }
-            // A missing or disabled user is a mistake in the setup. With `Rejected`, a SQL source would give up every
+            // A missing or disabled user is a mistake in the setup. If that were final, a SQL source would give up every
             // transaction that it has, instead of waiting for the fix.
-            Refusal::Auth(_) => Self::Transient(format!("NOPERM {refusal}")),
+            Refusal::Auth(_) => Self::Unauthenticated(format!("NOPERM {refusal}")),
             // The text of this refusal already begins with a Redis error code.
             _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
                 Self::Transient(refusal.to_string())

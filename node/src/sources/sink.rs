@@ -80,8 +80,8 @@ impl Sink for StoreSink {
         match result {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
-            Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),
-            Err(CommitError::Transient(reason)) => Outcome::Failed(reason),
+            Err(CommitError::Rejected(reason) | CommitError::PermissionDenied(reason)) => Outcome::Refused(reason),
+            Err(CommitError::Transient(reason) | CommitError::Unauthenticated(reason)) => Outcome::Failed(reason),
             Err(CommitError::Unknown) => Outcome::Failed("a commit was not confirmed in time".into()),
         }
     }

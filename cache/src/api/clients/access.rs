@@ -20,7 +20,7 @@ use super::Clients;
 use super::commands::Refusal;
 use super::connection::Connection;
 use super::login::{Expiry, Login};
-use super::progress::{CommandKind, Progress, Stop};
+use super::progress::{AccessDenied, CommandKind, Progress, Stop};
 use crate::leader::owner::Effect;
 use crate::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
 use crate::model::acl::{Denial, Password, User, Users};
@@ -80,16 +80,21 @@ impl Connection {
 
 impl Clients {
     /// Returns the error for the client if the command is not allowed.
-    pub(super) fn authorize(&mut self, conn: &Connection, command: &Command, args: &[&[u8]]) -> Result<(), String> {
+    pub(super) fn authorize(&mut self, conn: &mut Connection, command: &Command, args: &[&[u8]]) -> Result<(), String> {
         if command.flags.contains(Flags::NO_AUTH) || conn.pending.has_run() {
             return Ok(());
         }
-        let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
+        let Some(login) = &conn.login else {
+            conn.pending.denied = Some(AccessDenied::Unauthenticated);
+            return Err("NOAUTH Authentication required.".into());
+        };
         // A subscriber cannot log in again in RESP2, and its health checks must work during the grace time.
         if login.has_expired && (command.name != "ping" || conn.subscriptions.is_empty()) {
+            conn.pending.denied = Some(AccessDenied::Unauthenticated);
             return Err("NOAUTH Authentication required: the token has expired.".into());
         }
         let Err(denial) = login.check(command, args) else { return Ok(()) };
+        conn.pending.denied = Some(AccessDenied::Unauthorized);
         self.log_denial(conn, command, denial);
         Err(match denial {
             Denial::Command => {
@@ -142,7 +147,7 @@ impl Clients {
         Ok(())
     }
 
-    fn refuse_token(&mut self, conn: &Connection, reason: &str) -> Stop {
+    fn refuse_token(&mut self, conn: &mut Connection, reason: &str) -> Stop {
         // The name beside a token means nothing, and a client may have put the token there too.
         self.log_failed_login(conn, b"(token)");
         format!("WRONGPASS {reason}").into()
@@ -234,7 +239,9 @@ impl Clients {
         self.log_refusal(conn, Refusal { reason, context, object, user: conn.user().to_owned() });
     }
 
-    fn log_failed_login(&mut self, conn: &Connection, name: &[u8]) {
+    fn log_failed_login(&mut self, conn: &mut Connection, name: &[u8]) {
+        conn.pending.denied = Some(AccessDenied::Unauthenticated);
+
         let object = conn.last_command.to_uppercase();
         self.log_refusal(conn, Refusal { reason: "auth".into(), context: "toplevel", object, user: printable(name) });
     }

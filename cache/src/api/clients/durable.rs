@@ -8,7 +8,7 @@ use std::mem;
 
 use super::Clients;
 use super::connection::Connection;
-use super::progress::{CommandKind, Stop};
+use super::progress::{AccessDenied, CommandKind, Stop};
 use crate::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
 use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
 
@@ -73,6 +73,10 @@ impl Clients {
                 },
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
+                DurableResult::Denied(error) => {
+                    conn.pending.denied = Some(AccessDenied::Unauthorized);
+                    Reply::refused(error)
+                }
                 DurableResult::Refused(error) => Reply::refused(error),
                 DurableResult::Step(_)
                 | DurableResult::Loan(_)

@@ -75,6 +75,8 @@ pub(crate) struct PendingCommand {
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,
     pub(super) stage: Stage,
+    /// Set by the code that denies the command, for the audit log.
+    pub(super) denied: Option<AccessDenied>,
     /// The size of the input, for `CLIENT LIST`. The buffer is taken out of a connection while it runs a command.
     pub(super) input_bytes: usize,
     /// Whether the command can do without the result, and so waits only briefly.
@@ -162,6 +164,15 @@ pub(crate) struct Blocking {
     pub(super) is_answered: bool,
     /// The reply that `CLIENT UNBLOCK` has chosen.
     pub(super) unblocked: Option<Bytes>,
+}
+
+/// Why a command was denied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AccessDenied {
+    /// The client is not logged in, or its credentials are invalid.
+    Unauthenticated,
+    /// The user lacks a permission.
+    Unauthorized,
 }
 
 /// How far a command has come at its client's member.

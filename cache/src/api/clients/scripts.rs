@@ -19,7 +19,7 @@ use super::Clients;
 use super::calls::accepted;
 use super::connection::{Connection, Multi};
 use super::login::Login;
-use super::progress::{Attempts, Progress, Sent, Stop};
+use super::progress::{AccessDenied, Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::messages::{
     Action, Client, ConnectionId, Context, FIRST, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotice, Status,
@@ -195,6 +195,9 @@ impl Clients {
             }
             _ => {
                 if let Some(report) = reply.report.as_deref() {
+                    if !report.denied.is_empty() {
+                        conn.pending.denied = Some(AccessDenied::Unauthorized);
+                    }
                     conn.pending.reports.push(report.clone());
                 }
                 return false;

@@ -47,9 +47,12 @@ pub struct Exec {
 /// Why an [`Exec`] has no replies.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecError {
-    /// Nothing has changed. The client gets this text, which begins with an error code such as `ERR` or `NOPERM`.
+    /// Nothing has changed. The client gets this text, which begins with an error code such as `ERR`.
     #[error("{0}")]
     Refused(String),
+    /// Like `Refused`, because the user lacks a permission. The audit log records it.
+    #[error("{0}")]
+    Denied(String),
     /// The transaction may have taken effect. An error would be a lie, so the connection is closed.
     #[error("the outcome of the transaction is unknown")]
     Unknown,
@@ -71,6 +74,7 @@ pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitReque
         }
         Ok(None) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
         Err(ExecError::Refused(error)) => DurableResult::Refused(error),
+        Err(ExecError::Denied(error)) => DurableResult::Denied(error),
         Err(ExecError::Unknown) => DurableResult::Unknown,
     }
 }

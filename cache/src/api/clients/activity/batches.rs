@@ -9,8 +9,8 @@ use triune_transport::Nanos;
 
 use crate::Command;
 use crate::api::clients::connection::Connection;
+use crate::api::clients::progress::AccessDenied;
 use crate::messages::LogTimes;
-use crate::model::error::DISCARDED;
 
 /// Takes a server's reports about its commands. It runs between commands, so it must be quick.
 pub trait CommandSink: fmt::Debug + Send {
@@ -103,7 +103,6 @@ pub(crate) struct Batches {
     sink: Option<Box<dyn CommandSink>>,
     count: u64,
     errors: u64,
-    is_denied: bool,
     /// The command that stands for the batch, and its duration.
     slowest: (&'static str, Nanos),
     /// The kind of `key`, or `None` if no command had a key.
@@ -140,20 +139,20 @@ impl Batches {
 
     /// Adds a command that has not passed its checks. Its arguments may be anything, so its key counts only if
     /// the user's rights were all that it lacked.
-    pub(crate) fn add_rejected(&mut self, db: u8, command: Option<&'static Command>, args: &[&[u8]], error: &[u8]) {
-        if let Some(command) = command.filter(|_| error.starts_with(b"NOPERM ")) {
-            self.keep_key(db, command, args);
+    pub(crate) fn add_rejected(&mut self, conn: &Connection, command: Option<&'static Command>, args: &[&[u8]]) {
+        if let Some(command) = command
+            && conn.pending.denied == Some(AccessDenied::Unauthorized)
+        {
+            self.keep_key(conn.db, command, args);
         }
         self.count += 1;
         self.slowest = (command.map_or("unknown", |command| command.name), Nanos::ZERO);
-        self.add_error(error);
+        self.add_error();
     }
 
-    /// Notes that the reply to the last command is this error, without the leading `-`.
-    pub(crate) fn add_error(&mut self, error: &[u8]) {
+    /// Notes that the reply to the last command is an error.
+    pub(crate) fn add_error(&mut self) {
         self.errors += 1;
-        let reason = error.strip_prefix(DISCARDED.as_bytes()).unwrap_or(error);
-        self.is_denied |= DENIALS.iter().any(|start| reason.starts_with(start.as_bytes()));
     }
 
     /// Reports the commands that were added, if any. Unless they have waited, they began at `began_at`.
@@ -167,14 +166,13 @@ impl Batches {
                 key: self.key_kind.map(|kind| (kind, self.key.as_slice())),
                 count: self.count,
                 errors: self.errors,
-                is_denied: self.is_denied,
+                is_denied: self.errors > 0 && conn.pending.denied.is_some(),
                 bytes: bytes as u64,
                 ..ServedBatch::of(conn, began_at, now)
             });
         }
         self.count = 0;
         self.errors = 0;
-        self.is_denied = false;
         self.key_kind = None;
     }
 
@@ -252,8 +250,6 @@ impl<'a> ServedBatch<'a> {
     }
 }
 
-/// How the errors about a login or a right begin.
-const DENIALS: [&str; 4] = ["NOAUTH ", "NOPERM ", "WRONGPASS ", "ERR The user executing the script can't "];
 /// On average, one of this many commands is sampled.
 const SAMPLE_EVERY: u64 = 32;
 const KEY_BYTES_MAX: usize = 128;

@@ -81,8 +81,8 @@ impl Clients {
     pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
         let Answered { command, args, error, duration } = answered;
         self.activity.batches.add(conn.db, command, args, duration);
-        if let Some(error) = error {
-            self.activity.batches.add_error(error);
+        if error.is_some() {
+            self.activity.batches.add_error();
             self.activity.refusals.note(self.router.time.now, conn, answered);
         }
         self.audit(conn, command, args, error);
@@ -106,7 +106,7 @@ impl Clients {
             (Stage::Received, Some(error)) => {
                 let command = Command::lookup(args).ok();
                 self.activity.statistics.reject(command, error);
-                self.activity.batches.add_rejected(conn.db, command, args, error);
+                self.activity.batches.add_rejected(conn, command, args);
             }
             _ => {}
         }

@@ -26,7 +26,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::activity::{Answered, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
-use crate::api::clients::progress::Stop;
+use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
 use crate::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
@@ -286,6 +286,7 @@ impl Clients {
             // One denied command discards the whole transaction here. It may be a guard, a command that states a
             // condition for the commit, and the others would then run without that condition.
             if let Some(action) = multi.denied.values().next() {
+                conn.pending.denied = Some(AccessDenied::Unauthorized);
                 return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
             }
             // Only publications are in `plan.groups`. The channels of `SPUBLISH` have slots, and must be in one group.

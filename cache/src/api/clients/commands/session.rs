@@ -8,7 +8,7 @@ use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::{Connection, ReplyMode};
 use crate::api::clients::login::Login;
-use crate::api::clients::progress::Stop;
+use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::messages::{Flow, Mode};
 use crate::model::acl::DEFAULT_USER;
 use crate::model::error::printable;
@@ -136,7 +136,10 @@ impl Clients {
 
         match credentials {
             Some((user, password)) => self.log_in(conn, user, password)?,
-            None if !conn.is_logged_in() => return Err(HELLO_NEEDS_LOGIN.into()),
+            None if !conn.is_logged_in() => {
+                conn.pending.denied = Some(AccessDenied::Unauthenticated);
+                return Err(HELLO_NEEDS_LOGIN.into());
+            }
             None => {}
         }
         if let Some(name) = new_name {

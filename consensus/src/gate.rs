@@ -74,7 +74,7 @@ impl<M> Gate<M> {
             match queue {
                 // An effect that is ready itself still queues behind earlier ones (invariant 2).
                 Some(queue) if waits || !queue.is_empty() => queue.push_back((after, effect)),
-                None if waits => self.open_queue(id, (after, effect)),
+                None if waits => self.open_queue(id, after, effect),
                 _ => {
                     released.push(effect);
                     continue;
@@ -84,12 +84,12 @@ impl<M> Gate<M> {
         }
     }
 
-    fn open_queue(&mut self, id: QueueId, first: (IoSeq, Effect<M>)) {
+    fn open_queue(&mut self, id: QueueId, after: IoSeq, effect: Effect<M>) {
         if self.queues.len() >= QUEUES_MAX {
             self.queues.retain(|(_, queue)| !queue.is_empty());
         }
         let place = self.queues.partition_point(|(at, _)| *at < id);
-        self.queues.insert(place, (id, VecDeque::from([first])));
+        self.queues.insert(place, (id, VecDeque::from([(after, effect)])));
     }
 
     /// Records that every write ≤ `seq` is durable, and appends the unblocked effects to `released`.

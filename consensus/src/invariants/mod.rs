@@ -45,6 +45,6 @@ pub use raft::RaftWatch;
 #[cfg(feature = "raft")]
 pub use raft_model::RaftModel;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-pub use subject::{Claim, Cluster, State, Subject, Watch};
+pub use subject::{Cluster, DurabilityRequirement, State, Subject, Watch};
 #[cfg(feature = "zab")]
 pub use zab::ZabWatch;

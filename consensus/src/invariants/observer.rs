@@ -27,7 +27,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch};
+use super::{Cluster, DurabilityRequirement, Image, Ledger, State, Subject, Watch};
 use crate::{Role, SnapshotMark, StateHash};
 
 /// Records a cluster's history and checks the invariants against it.
@@ -92,7 +92,7 @@ impl<S: Subject> Observer<S> {
 
     /// Checks a message that leaves `from` against that node's disk.
     pub fn sent(&mut self, from: NodeId, to: NodeId, msg: &S::Msg, cluster: &impl Cluster<S>) {
-        let Claim { epoch: Some(epoch), stored } = S::claim(msg) else {
+        let DurabilityRequirement { epoch: Some(epoch), stored } = S::durability_requirement(msg) else {
             return;
         };
         let image = cluster.image(from).expect("a sender has a disk");

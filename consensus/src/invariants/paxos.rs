@@ -25,7 +25,9 @@ use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, Ledger, PaxosModel, State, Subject, Watch, observer::has_or_repairs};
+use super::{
+    Cluster, DurabilityRequirement, Image, Ledger, PaxosModel, State, Subject, Watch, observer::has_or_repairs,
+};
 use crate::paxos::{AcceptOutcome, Paxos, PaxosMsg, PaxosState, config_of, hard_state_of, repair_target_of};
 use crate::{Configuration, EntryKind, Protocol, Role, StateHash};
 
@@ -69,12 +71,12 @@ impl Subject for Paxos {
         self.configuration_before(index).is_commit_quorum(has_stored)
     }
 
-    fn claim(msg: &PaxosMsg) -> Claim {
+    fn durability_requirement(msg: &PaxosMsg) -> DurabilityRequirement {
         let stored = match msg {
             PaxosMsg::Accepted { outcome: AcceptOutcome::Matched(index), .. } => Some(*index),
             _ => None,
         };
-        Claim { epoch: msg.ballot(), stored }
+        DurabilityRequirement { epoch: msg.ballot(), stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {

@@ -19,7 +19,9 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, Ledger, RaftModel, State, Subject, Watch, observer::has_or_repairs};
+use super::{
+    Cluster, DurabilityRequirement, Image, Ledger, RaftModel, State, Subject, Watch, observer::has_or_repairs,
+};
 use crate::raft::{AppendOutcome, Raft, RaftMsg, RaftState, hard_state_of, repair_target_of};
 use crate::{Configuration, Protocol, Role, StateHash};
 
@@ -63,7 +65,7 @@ impl Subject for Raft {
         Self::summary(self)
     }
 
-    fn claim(msg: &RaftMsg) -> Claim {
+    fn durability_requirement(msg: &RaftMsg) -> DurabilityRequirement {
         let epoch = match msg {
             // A pre-vote's term may never begin.
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => None,
@@ -73,7 +75,7 @@ impl Subject for Raft {
             RaftMsg::AppendReply { outcome: AppendOutcome::Matched(index), .. } => Some(*index),
             _ => None,
         };
-        Claim { epoch, stored }
+        DurabilityRequirement { epoch, stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {

@@ -37,7 +37,7 @@ pub struct State {
 
 /// What a message asserts about its sender's disk; checked against that disk when it is sent (G4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Claim {
+pub struct DurabilityRequirement {
     /// The sender takes part in this epoch, durably. `None`: the message promises nothing.
     pub epoch: Option<Epoch>,
     /// The sender has durably stored the log of that epoch's leader up to this index.
@@ -92,7 +92,7 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     }
 
     /// What a message asserts about its sender's disk.
-    fn claim(msg: &Self::Msg) -> Claim;
+    fn durability_requirement(msg: &Self::Msg) -> DurabilityRequirement;
 
     /// The highest epoch a durable hard state takes part in; zero when it is not this protocol's.
     fn durable_epoch(state: &Bytes) -> Epoch;

@@ -26,7 +26,7 @@ use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::zab_model::Model;
-use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch, observer::has_or_repairs};
+use super::{Cluster, DurabilityRequirement, Image, Ledger, State, Subject, Watch, observer::has_or_repairs};
 use crate::zab::{SyncId, Zab, ZabMsg, ZabState, hard_state_of, repair_target_of};
 use crate::{Config, Configuration, Entry, Protocol, Role, StateHash};
 
@@ -76,13 +76,13 @@ impl Subject for Zab {
         self.configurations_deciding(index).all(|config| config.is_commit_quorum(&has_stored))
     }
 
-    fn claim(msg: &ZabMsg) -> Claim {
+    fn durability_requirement(msg: &ZabMsg) -> DurabilityRequirement {
         let stored = match msg {
             ZabMsg::AckLeader { last: index, .. } | ZabMsg::Ack { index, .. } => Some(*index),
             ZabMsg::AckEpoch { summary, .. } => Some(summary.last.index),
             _ => None,
         };
-        Claim { epoch: msg.epoch(), stored }
+        DurabilityRequirement { epoch: msg.epoch(), stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {

@@ -5,6 +5,7 @@
 
 use triune_transport::NodeId;
 
+use super::{Applying, Receiver};
 use crate::Configuration;
 
 /// The reason to refuse a candidate while the promise to the last leader holds.
@@ -12,17 +13,23 @@ pub(crate) const LEADER_ACTIVE: &str = "this replica heard from a leader, or res
 /// The reason why a healthy replica does not campaign.
 pub(crate) const NOT_A_VOTER: &str = "this replica is not a full voter in its configuration";
 
-/// The reason why a voter with an intact log does not campaign.
-pub(crate) const STATE_LOST: &str = "this replica has lost its state and waits for a snapshot";
-
 /// Why the state of a replica's log keeps it out of an election, if it does.
-pub(crate) const fn log_problem(lost_entries: bool, repairing: bool, installing: bool) -> Option<&'static str> {
+pub(crate) const fn log_problem(lost_entries: bool, repairing: bool) -> Option<&'static str> {
     if lost_entries {
         Some("this replica's disk lost entries that it had acknowledged")
     } else if repairing {
         Some("this replica's log is damaged and is being repaired")
-    } else if installing {
+    } else {
+        None
+    }
+}
+
+/// Why a voter with an intact log does not campaign, if its state machine is the reason.
+pub(crate) fn state_problem(receiver: &Receiver, apply: &Applying) -> Option<&'static str> {
+    if receiver.is_installing() {
         Some("this replica is installing a snapshot")
+    } else if apply.has_lost_state() {
+        Some("this replica has lost its state and waits for a snapshot")
     } else {
         None
     }

@@ -95,6 +95,8 @@ pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};
 pub(crate) use thrift::Audience;
 #[cfg(any(feature = "raft", feature = "zab"))]
 pub(crate) use timer::ElectionTimer;
+#[cfg(any(feature = "raft", feature = "zab"))]
+pub(crate) use transfer::CampaignKind;
 pub(crate) use transfer::{Transfer, answer_step_down};
 pub(crate) use uncommitted::{Uncommitted, refuse, refuse_stopped};
 pub use wire::RoundId;

@@ -179,56 +179,90 @@ mod tests {
         EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
     }
 
-    fn check(
-        runs: &[EpochRange],
-        holes: &[(u64, u64)],
-        applied: (u64, u64),
-        expected: (u64, &[EpochRange], Option<(u64, u64)>),
-    ) {
-        let mark = SnapshotMark {
-            position: Position::new(applied.0, applied.1),
-            config: Configuration::default(),
-            config_index: Index::ZERO,
-        };
+    struct Expected<'a> {
+        base: u64,
+        runs: &'a [EpochRange],
+        lost: Option<(u64, u64)>,
+    }
+
+    fn check(runs: &[EpochRange], holes: &[(u64, u64)], applied: Position, expected: Expected<'_>) {
+        let mark = SnapshotMark { position: applied, config: Configuration::default(), config_index: Index::ZERO };
         let from = Recovered {
             runs: runs.to_vec(),
             holes: holes.iter().map(|(first, last)| (Index(*first), Index(*last))).collect(),
             applied: Some(mark),
             ..Recovered::default()
         };
-        let (base, runs, lost) = expected;
+        let Expected { base, runs, lost } = expected;
         let lost = lost.map(|(first, last)| (Index(first), Index(last)));
         let from_recovery = intact(&from);
-        assert_eq!((from_recovery.base.index, &from_recovery.runs[..], from_recovery.lost), (Index(base), runs, lost));
+        assert_eq!(from_recovery.base.index, Index(base));
+        assert_eq!(from_recovery.runs, runs);
+        assert_eq!(from_recovery.lost, lost);
     }
 
     #[test]
     fn without_holes_all_counts() {
-        check(&[run(1, 1, 4), run(2, 5, 9)], &[], (1, 3), (0, &[run(1, 1, 4), run(2, 5, 9)], None));
+        check(
+            &[run(1, 1, 4), run(2, 5, 9)],
+            &[],
+            Position::new(1, 3),
+            Expected { base: 0, runs: &[run(1, 1, 4), run(2, 5, 9)], lost: None },
+        );
     }
 
     #[test]
     fn damage_below_the_applied_index_is_ignored() {
-        check(&[run(1, 1, 2), run(1, 5, 6), run(2, 7, 9)], &[(3, 4)], (1, 6), (6, &[run(2, 7, 9)], None));
+        check(
+            &[run(1, 1, 2), run(1, 5, 6), run(2, 7, 9)],
+            &[(3, 4)],
+            Position::new(1, 6),
+            Expected { base: 6, runs: &[run(2, 7, 9)], lost: None },
+        );
     }
 
     #[test]
     fn from_the_first_hole_above_on_nothing_counts() {
         let runs = [run(1, 1, 4), run(2, 7, 9)];
-        check(&runs, &[(5, 6)], (1, 3), (0, &[run(1, 1, 4)], Some((5, 9))));
-        check(&runs, &[(5, 6), (10, 12)], (1, 3), (0, &[run(1, 1, 4)], Some((5, 12))));
-        check(&[run(1, 2, 4), run(2, 7, 9)], &[(1, 1), (5, 6)], (1, 3), (3, &[run(1, 4, 4)], Some((5, 9))));
+        check(&runs, &[(5, 6)], Position::new(1, 3), Expected { base: 0, runs: &[run(1, 1, 4)], lost: Some((5, 9)) });
+        check(
+            &runs,
+            &[(5, 6), (10, 12)],
+            Position::new(1, 3),
+            Expected { base: 0, runs: &[run(1, 1, 4)], lost: Some((5, 12)) },
+        );
+        check(
+            &[run(1, 2, 4), run(2, 7, 9)],
+            &[(1, 1), (5, 6)],
+            Position::new(1, 3),
+            Expected { base: 3, runs: &[run(1, 4, 4)], lost: Some((5, 9)) },
+        );
     }
 
     #[test]
     fn a_hole_around_what_is_applied_leaves_nothing() {
-        check(&[run(1, 1, 2), run(2, 7, 9)], &[(3, 6)], (1, 4), (0, &[], Some((5, 9))));
-        check(&[run(1, 1, 2)], &[(3, 6)], (1, 6), (0, &[], None));
+        check(
+            &[run(1, 1, 2), run(2, 7, 9)],
+            &[(3, 6)],
+            Position::new(1, 4),
+            Expected { base: 0, runs: &[], lost: Some((5, 9)) },
+        );
+        check(&[run(1, 1, 2)], &[(3, 6)], Position::new(1, 6), Expected { base: 0, runs: &[], lost: None });
     }
 
     #[test]
     fn a_log_that_is_to_be_reset_is_left_to_that() {
-        check(&[run(1, 1, 4)], &[(5, 6)], (3, 20), (0, &[run(1, 1, 4)], None));
-        check(&[run(1, 1, 4), run(1, 7, 9)], &[(5, 6)], (3, 8), (0, &[run(1, 1, 4)], None));
+        check(
+            &[run(1, 1, 4)],
+            &[(5, 6)],
+            Position::new(3, 20),
+            Expected { base: 0, runs: &[run(1, 1, 4)], lost: None },
+        );
+        check(
+            &[run(1, 1, 4), run(1, 7, 9)],
+            &[(5, 6)],
+            Position::new(3, 8),
+            Expected { base: 0, runs: &[run(1, 1, 4)], lost: None },
+        );
     }
 }

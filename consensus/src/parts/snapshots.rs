@@ -343,9 +343,17 @@ struct Incoming {
     submitted: u64,
     /// The embedder has stored the bytes below this offset.
     kept: u64,
-    /// Whether a write was requested. Without it, an empty snapshot would look complete before its only write.
-    begun: bool,
-    installing: bool,
+    stage: Stage,
+}
+
+/// How far an incoming snapshot has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// No write was requested yet, so even an empty snapshot is incomplete.
+    Accepted,
+    Writing,
+    /// The embedder replaces its state. The log is frozen meanwhile.
+    Installing,
 }
 
 impl Receiver {
@@ -355,7 +363,7 @@ impl Receiver {
 
     /// Whether an install is in progress, which freezes the log.
     pub(crate) fn is_installing(&self) -> bool {
-        self.0.as_ref().is_some_and(|incoming| incoming.installing)
+        self.0.as_ref().is_some_and(|incoming| incoming.stage == Stage::Installing)
     }
 
     /// Answers a repeated offer of the current snapshot. Returns whether it was one.
@@ -388,7 +396,7 @@ impl Receiver {
         let position = meta.mark.position;
         self.drop_partial(out);
         let offered_in = send_context.epoch;
-        self.0 = Some(Incoming { meta, offered_in, submitted: 0, kept: 0, begun: false, installing: false });
+        self.0 = Some(Incoming { meta, offered_in, submitted: 0, kept: 0, stage: Stage::Accepted });
         // An empty snapshot has no chunks, but the embedder still needs one write before the install.
         if empty {
             self.write(Bytes::new(), out);
@@ -398,7 +406,9 @@ impl Receiver {
 
     /// Stores a chunk if it contains the next byte. After a skip, that byte may be in its middle.
     pub(crate) fn on_chunk<M>(&mut self, position: Position, offset: u64, data: Bytes, out: &mut Effects<M>) {
-        let Some(incoming) = self.0.as_ref().filter(|i| i.meta.mark.position == position && !i.installing) else {
+        let Some(incoming) =
+            self.0.as_ref().filter(|i| i.meta.mark.position == position && i.stage != Stage::Installing)
+        else {
             return;
         };
         // The chunk starts beyond the next byte, so an earlier one was lost. The sender's next offer recovers from
@@ -418,7 +428,7 @@ impl Receiver {
             let meta = incoming.meta.clone();
             let offset = incoming.submitted;
             incoming.submitted += data.len() as u64;
-            incoming.begun = true;
+            incoming.stage = Stage::Writing;
             out.push(Effect::snapshot(SnapshotOp::Write { meta, offset, data }));
         }
     }
@@ -438,7 +448,7 @@ impl Receiver {
         // `upto` may lie beyond the submitted bytes, if the embedder already has them. It may also be a late answer
         // about an earlier transfer of the same snapshot. The next write then leaves a gap, and the embedder reports a
         // failure.
-        if incoming.begun && upto <= incoming.meta.bytes {
+        if incoming.stage != Stage::Accepted && upto <= incoming.meta.bytes {
             incoming.kept = incoming.kept.max(upto);
             incoming.submitted = incoming.submitted.max(upto);
         }
@@ -472,39 +482,39 @@ impl Receiver {
 
     /// Drops a partial snapshot at or below `index`.
     pub(crate) fn drop_upto<M>(&mut self, index: Index, out: &mut Effects<M>) {
-        if let Some(incoming) = self.0.take_if(|i| !i.installing && i.meta.mark.position.index <= index) {
+        if let Some(incoming) = self.0.take_if(|i| i.stage != Stage::Installing && i.meta.mark.position.index <= index)
+        {
             out.push(Effect::snapshot(SnapshotOp::Drop { position: incoming.meta.mark.position }));
         }
     }
 
     /// The fully received snapshot, unless its install has begun.
     pub(crate) fn complete(&self) -> Option<&SnapshotMeta> {
-        let whole = |i: &&Incoming| i.begun && i.kept == i.meta.bytes && !i.installing;
+        let whole = |i: &&Incoming| i.stage == Stage::Writing && i.kept == i.meta.bytes;
         self.0.as_ref().filter(whole).map(|incoming| &incoming.meta)
     }
 
     /// Starts the install. The log is frozen until it ends.
     pub(crate) fn install<M>(&mut self, out: &mut Effects<M>) {
         if let Some(incoming) = self.0.as_mut() {
-            incoming.installing = true;
+            incoming.stage = Stage::Installing;
             out.push(Effect::snapshot(SnapshotOp::Install { meta: incoming.meta.clone() }));
         }
     }
 
     /// Ends the install. Returns whether `mark` is the expected snapshot.
     pub(crate) fn installed(&mut self, mark: &SnapshotMark) -> bool {
-        self.0.take_if(|incoming| incoming.installing && incoming.meta.mark == *mark).is_some()
+        self.0.take_if(|incoming| incoming.stage == Stage::Installing && incoming.meta.mark == *mark).is_some()
     }
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Incoming { meta, offered_in, submitted, kept, begun, installing }| {
+        hash.option(self.0.as_ref(), |hash, Incoming { meta, offered_in, submitted, kept, stage }| {
             hash.meta(meta);
             hash.epoch(*offered_in);
             hash.number(*submitted);
             hash.number(*kept);
-            hash.flag(*begun);
-            hash.flag(*installing);
+            hash.number(*stage as u64);
         });
     }
 }

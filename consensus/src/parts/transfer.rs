@@ -25,6 +25,16 @@ struct Request {
     notified: bool,
 }
 
+/// Why a replica campaigns.
+#[cfg(any(feature = "raft", feature = "zab"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CampaignKind {
+    /// On its own initiative. Voters keep their promise to the last leader.
+    Election,
+    /// At the leader's request, which lifts that promise.
+    Transfer,
+}
+
 /// Answers [`AdminOp::StepDown`](crate::AdminOp::StepDown), and returns whether the replica must step down.
 pub(crate) fn answer_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
     let leads = role == Role::Leader;

@@ -276,8 +276,8 @@ impl Paxos {
     }
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
-        explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
-            .or(self.apply.has_lost_state().then_some(explain::STATE_LOST))
+        explain::log_problem(self.amnesia, self.repair.is_some())
+            .or(explain::state_problem(&self.receiver, &self.apply))
     }
 
     /// Steps down, or forgets a silent leader, after losing the quorum.

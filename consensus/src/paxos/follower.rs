@@ -230,8 +230,7 @@ impl Paxos {
 
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let synced = lead.synced;
-            let probe = false;
-            let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, probe);
+            let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries);
             peer.on_fetched(node, &self.send_context(), &self.log, entries, append, out);
         }
         self.lead = Some(lead);

@@ -255,8 +255,7 @@ impl Paxos {
                 continue;
             }
             if peer.next <= last {
-                let probe = false;
-                let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, probe);
+                let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries);
                 peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);
             } else {
                 self.send_empty_sync(node, peer, synced, out);
@@ -275,31 +274,34 @@ impl Paxos {
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
             peer.probed_at = Some(self.now);
-            let probe = true;
-            let msg = self.accept_msg(peer, synced, prev, Vec::new(), probe);
+            let msg = PaxosMsg::Accept(Accept { probe: true, ..self.next_accept(peer, synced, prev) });
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
         }
     }
 
-    /// Builds an `Accept` of the entries after `prev`. `probe` requests a reply even if there are none.
+    /// Builds an `Accept` of the entries after `prev`.
     pub(super) fn accept_msg(
         &self,
         peer: &mut Progress,
         synced: Index,
         prev: Position,
         entries: Vec<Entry>,
-        probe: bool,
     ) -> PaxosMsg {
+        PaxosMsg::Accept(Accept { entries, ..self.next_accept(peer, synced, prev) })
+    }
+
+    /// Builds an empty `Accept` that needs no reply, and records that `peer` is sent the decided index.
+    fn next_accept(&self, peer: &mut Progress, synced: Index, prev: Position) -> Accept {
         peer.commit_sent = self.decided;
-        PaxosMsg::Accept(Accept {
+        Accept {
             ballot: self.promised,
             synced,
             prev,
             decided: self.decided,
             matched: peer.matched,
-            probe,
-            entries,
-        })
+            probe: false,
+            entries: Vec::new(),
+        }
     }
 
     /// Sends the paper's `Decide`, as an `Accept` without entries, if the peer has not been told the decided index.
@@ -308,8 +310,7 @@ impl Paxos {
             && peer.commit_sent < self.decided
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
-            let probe = false;
-            let msg = self.accept_msg(peer, synced, prev, Vec::new(), probe);
+            let msg = self.accept_msg(peer, synced, prev, Vec::new());
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
         }
     }

@@ -24,7 +24,7 @@ use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{Replicates, explain, has_bug};
+use crate::parts::{CampaignKind, Replicates, explain, has_bug};
 use crate::{Effects, EntryKind, Role};
 
 impl Raft {
@@ -112,8 +112,8 @@ impl Raft {
             );
         }
         if tracing::enabled!(tracing::Level::DEBUG) && !self.may_campaign() {
-            let problem = explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing());
-            let problem = problem.or(self.apply.has_lost_state().then_some(explain::STATE_LOST));
+            let problem = explain::log_problem(self.amnesia, self.repair.is_some());
+            let problem = problem.or(explain::state_problem(&self.receiver, &self.apply));
             tracing::debug!(reason = problem.unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         }
     }
@@ -126,8 +126,7 @@ impl Raft {
     /// Why a candidate whose log ends at `last` was refused. For the log only.
     fn refusal_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
         // An install in progress does not prevent a vote, so it is never the reason.
-        let installing = false;
-        match explain::log_problem(self.amnesia, self.repair.is_some(), installing) {
+        match explain::log_problem(self.amnesia, self.repair.is_some()) {
             Some(problem) => problem,
             None if stale_term => "the candidate's term is out of date",
             None if sticky => explain::LEADER_ACTIVE,
@@ -148,17 +147,17 @@ impl Raft {
         self.votes.clear();
         self.votes.insert(self.cfg.node, true);
         if self.won() {
-            let transfer = false;
-            self.become_candidate(transfer, out);
+            self.become_candidate(CampaignKind::Election, out);
             return;
         }
         let msg = RaftMsg::PreVote { term: self.term.next(), last: self.log.last() };
         self.ask_voters(&msg, self.io.hard_state_write(), out);
     }
 
-    /// Begins a new term and requests votes. `transfer` is set if the leader asked for it with `TimeoutNow`.
-    pub(super) fn become_candidate(&mut self, transfer: bool, out: &mut Effects<RaftMsg>) {
+    /// Begins a new term and requests votes.
+    pub(super) fn become_candidate(&mut self, kind: CampaignKind, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
+        let transfer = kind == CampaignKind::Transfer;
         debug_assert!(transfer || !self.is_sticky(), "a candidate promised a leader its silence");
         self.asleep = false;
         self.role = Role::Candidate;
@@ -217,10 +216,7 @@ impl Raft {
     /// Moves on to the next role if the campaign is won or lost.
     fn count_votes(&mut self, out: &mut Effects<RaftMsg>) {
         match self.role {
-            Role::PreCandidate if self.won() => {
-                let transfer = false;
-                self.become_candidate(transfer, out);
-            }
+            Role::PreCandidate if self.won() => self.become_candidate(CampaignKind::Election, out),
             Role::Candidate if self.won() => self.become_leader(out),
             Role::PreCandidate | Role::Candidate if self.lost() => {
                 tracing::debug!(role = ?self.role, refused = ?self.refusers(), "no quorum: too many voters refused");

@@ -9,7 +9,7 @@ use triune_storage::IoSeq;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::Replicates;
+use crate::parts::{CampaignKind, Replicates};
 use crate::{AdminError, AdminId, Effects, Role};
 
 impl Raft {
@@ -53,8 +53,7 @@ impl Raft {
     /// Campaigns at once, without a pre-vote, because the leader has asked for it.
     pub(super) fn on_timeout_now(&mut self, out: &mut Effects<RaftMsg>) {
         if self.role != Role::Leader && self.may_campaign() {
-            let transfer = true;
-            self.become_candidate(transfer, out);
+            self.become_candidate(CampaignKind::Transfer, out);
         }
     }
 }

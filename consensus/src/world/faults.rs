@@ -20,6 +20,15 @@ use crate::{Config, Configuration, Index};
 /// ([`Config::drift_ppm`], 1 %).
 const DRIFT_SCALE: i32 = 4;
 
+/// How a member goes down.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Crash {
+    /// The process dies. Its unsynced writes survive in the page cache.
+    Kill,
+    /// The machine loses power. A random prefix of the unsynced writes survives.
+    PowerLoss,
+}
+
 impl<S: Subject> World<S> {
     pub(super) fn on_fault(&mut self, fault: Fault) {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
@@ -29,14 +38,10 @@ impl<S: Subject> World<S> {
 
         let mut deliveries = Vec::new();
         match fault {
-            Fault::Kill(id) => {
-                let keep_written = true;
-                self.crash(id, keep_written);
-            }
+            Fault::Kill(id) => self.crash(id, Crash::Kill),
             Fault::PowerLoss(id) => {
                 self.counters.hit("power losses");
-                let keep_written = false;
-                self.crash(id, keep_written);
+                self.crash(id, Crash::PowerLoss);
             }
             Fault::Start(id) => self.start(id),
             Fault::Pause(id) => {
@@ -99,8 +104,7 @@ impl<S: Subject> World<S> {
             return;
         }
 
-        let keep_written = true;
-        self.crash(id, keep_written);
+        self.crash(id, Crash::Kill);
         let member = self.members.at_mut(id);
         let base = member.node.image.base.index.0;
         let last = member.node.image.last().index.0;
@@ -140,15 +144,17 @@ impl<S: Subject> World<S> {
         self.members.0.values().filter_map(of).max()
     }
 
-    /// Crashes a process. With `keep_written`, unsynced writes survive in the page cache.
-    pub(super) fn crash(&mut self, id: NodeId, keep_written: bool) {
+    pub(super) fn crash(&mut self, id: NodeId, crash: Crash) {
         let member = self.members.at_mut(id);
         if !member.node.is_up() {
             return;
         }
 
         let written = member.node.pending.len() as u64;
-        let kept = if keep_written { written } else { self.rng.range(0, written) };
+        let kept = match crash {
+            Crash::Kill => written,
+            Crash::PowerLoss => self.rng.range(0, written),
+        };
         if kept < written {
             self.counters.hit("crashes with unsynced writes");
         }

@@ -12,6 +12,7 @@ use triune_sim::Swarm;
 use triune_storage::{Entry, Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
+use super::faults::Crash;
 use super::{Member, World};
 use crate::invariants::{Cluster, Subject};
 use crate::{Configuration, EntryKind, Role};
@@ -62,8 +63,8 @@ impl<S: Subject> World<S> {
         for node in order {
             if can_elect_and_commit(&config, |peer| peer != node && !down.contains(&peer)) {
                 down.insert(node);
-                let keep_written = self.rng.coin();
-                self.crash(node, keep_written);
+                let crash = if self.rng.coin() { Crash::Kill } else { Crash::PowerLoss };
+                self.crash(node, crash);
             }
         }
 
@@ -110,8 +111,7 @@ impl<S: Subject> World<S> {
         let others: Vec<NodeId> = config.members().into_iter().filter(|node| *node != leader).collect();
         if let Some(other) = self.rng.pick(&others).copied() {
             self.counters.hit("members restarted among sleepers");
-            let keep_written = true;
-            self.crash(other, keep_written);
+            self.crash(other, Crash::Kill);
             self.start(other);
         }
 
@@ -123,8 +123,7 @@ impl<S: Subject> World<S> {
         }
 
         self.counters.hit("leaders that died asleep");
-        let keep_written = true;
-        self.crash(leader, keep_written);
+        self.crash(leader, Crash::Kill);
         let elected = |world: &Self| world.leader().is_some_and(|member| epoch_of(member) > epoch);
         let end = self.now.after(Nanos::from_secs(15));
         self.run_until(|world| world.now >= end || elected(world));

@@ -41,7 +41,7 @@ use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
 use crate::parts::{
-    Audience, LogEnds, LogParts, Progress, Replicates, SendContext, ServesReads, State, has_bug, refuse,
+    Audience, CampaignKind, LogEnds, LogParts, Progress, Replicates, SendContext, ServesReads, State, has_bug, refuse,
 };
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
@@ -94,8 +94,7 @@ impl Zab {
             // The epoch has no zxids left. The error tells clients to retry, as during a leadership transfer.
             refuse(&mut overflow, &ProposeError::Transferring, out);
             if self.role == Role::Leader {
-                let is_transfer = false;
-                self.become_prospective(self.accepted.next(), is_transfer, out);
+                self.become_prospective(self.accepted.next(), CampaignKind::Election, out);
             }
         }
     }
@@ -169,8 +168,7 @@ impl Zab {
             // The synchronization was abandoned during the read.
             None => peer.progress.fetch = None,
             Some(sync) if !peer.announced => {
-                let has_hole_bug = false;
-                let diff = diff(epoch, sync, has_hole_bug);
+                let diff = diff(epoch, sync, &self.cfg);
                 peer.progress.on_fetched(node, &send_context, &self.log, entries, diff, out);
             }
             Some(sync) if self.is_possible_voter(node) => {
@@ -547,7 +545,7 @@ impl Zab {
         }
         // The leader goes on pinging after it has asked this replica to take over. Following it again would end the
         // transfer, and a leader that serves reads pings all the time.
-        if epoch == self.accepted && self.look.as_ref().is_some_and(|look| look.transfer) {
+        if epoch == self.accepted && self.look.as_ref().is_some_and(|look| look.kind == CampaignKind::Transfer) {
             return false;
         }
         // A candidate gains followers only through NEWEPOCH. An install must not be interrupted by a new history.

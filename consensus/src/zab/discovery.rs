@@ -54,9 +54,9 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{HistorySummary, LeaderPhase, SUMMARY_RANGES_MAX, SyncId, ZabMsg};
-use super::{EpochAck, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
-use crate::parts::{Repair, explain, has_bug};
-use crate::{Configuration, Effect, Effects, FetchId, PullKind, Role, RoundId};
+use super::{Cepoch, EpochAck, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
+use crate::parts::{CampaignKind, Repair, explain, has_bug};
+use crate::{Configuration, Effect, Effects, FetchId, PullKind, Role};
 
 /// A piece of this follower's history that is being read for the prospective leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,9 +67,8 @@ pub(super) struct Serving {
 
 // The prospective leader.
 impl Zab {
-    /// Step l.1.1: requests promises for `epoch`, which is above all known ones. `lifted` is set in a transfer, where
-    /// the followers' vote delay does not apply.
-    pub(super) fn become_prospective(&mut self, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
+    /// Step l.1.1: requests promises for `epoch`, which is above all known ones.
+    pub(super) fn become_prospective(&mut self, epoch: Epoch, kind: CampaignKind, out: &mut Effects<ZabMsg>) {
         assert!(epoch > self.accepted, "Z2: an epoch is promised once");
         self.clear_leader_state(out);
         tracing::debug!(?epoch, last = ?self.log.last(), "campaigning: requesting promises");
@@ -81,7 +80,7 @@ impl Zab {
         self.timer.restart(self.now, &self.cfg);
         let promise_write = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
         let lead = Leader::new(epoch, promise_write, self.now, self.now.after(self.cfg.heartbeat));
-        self.lead = Some(Box::new(Leader { lifted, ..lead }));
+        self.lead = Some(Box::new(Leader { lifted: kind == CampaignKind::Transfer, ..lead }));
         self.ask_for_promises(out);
         self.choose_history(out);
     }
@@ -109,17 +108,10 @@ impl Zab {
     }
 
     /// Handles f.1.1 at the leader (l.3.3): a replica asks to follow.
-    pub(super) fn on_cepoch(
-        &mut self,
-        from: NodeId,
-        round: RoundId,
-        accepted: Epoch,
-        in_force: (Index, Configuration),
-        out: &mut Effects<ZabMsg>,
-    ) {
+    pub(super) fn on_cepoch(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
         if self.look.is_some() {
             // CEPOCH is also the answer to this replica's pre-vote (`Look`).
-            self.on_look_answer(from, round, accepted, in_force, out);
+            self.on_look_answer(from, cepoch, out);
             return;
         }
         let Some(lead) = self.lead.as_ref() else {
@@ -129,6 +121,7 @@ impl Zab {
             return;
         }
 
+        let accepted = cepoch.accepted;
         if accepted <= lead.epoch {
             // In discovery all voters were asked, and are asked again with each ping.
             if self.is_elected() {
@@ -138,8 +131,7 @@ impl Zab {
             // The peer promised a failed leader and cannot follow in this epoch, so start a new one. This includes an
             // observer that promised as a voter, which would otherwise never learn of its demotion.
             tracing::debug!(peer = %from, epoch = ?accepted, "stepping down: a peer promised a newer epoch");
-            let lifted = false;
-            self.become_prospective(accepted.next(), lifted, out);
+            self.become_prospective(accepted.next(), CampaignKind::Election, out);
         }
     }
 
@@ -397,8 +389,7 @@ impl Zab {
         let is_overdue = has_asked && self.now.since(lead.since) >= Nanos(self.cfg.election_min.0 / 4);
         if is_overdue && self.cfg.node < rival {
             tracing::debug!(%rival, epoch = ?lead.epoch, "the vote is split");
-            let lifted = false;
-            self.become_prospective(lead.epoch.next(), lifted, out);
+            self.become_prospective(lead.epoch.next(), CampaignKind::Election, out);
         }
     }
 

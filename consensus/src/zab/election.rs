@@ -50,16 +50,15 @@ use std::collections::BTreeMap;
 use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, NodeId};
 
-use super::{Zab, peer::Peer, wire::ZabMsg};
-use crate::parts::{Replicates, explain};
+use super::{Cepoch, Zab, peer::Peer, wire::ZabMsg};
+use crate::parts::{CampaignKind, Replicates, explain};
 use crate::{AdminError, AdminId, Configuration, Effects, Role, RoundId};
 
 /// A pre-vote round.
 #[derive(Clone, Debug)]
 pub(super) struct Look {
     pub(super) round: RoundId,
-    /// Whether the leader asked this replica to take over.
-    pub(super) transfer: bool,
+    pub(super) kind: CampaignKind,
     /// The replicas that would follow, including this one, with their promised epochs.
     pub(super) answers: BTreeMap<NodeId, Epoch>,
     /// The newest committed configuration that any answer has reported, with its log index.
@@ -77,8 +76,7 @@ impl Zab {
         self.log_election_timeout();
         self.timer.restart(self.now, &self.cfg);
         if self.may_lead() {
-            let transfer = false;
-            self.start_looking(transfer, out);
+            self.start_looking(CampaignKind::Election, out);
         } else {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
             // A non-voter only forgets its silent leader.
@@ -94,7 +92,7 @@ impl Zab {
         }
         match &self.look {
             // A voter that was in its vote delay may be free by now. A new round would void the answers on their way.
-            Some(look) if !look.transfer => {
+            Some(look) if look.kind == CampaignKind::Election => {
                 for node in self.possible_voters().into_iter().filter(|node| !look.answers.contains_key(node)) {
                     let msg = ZabMsg::Look { round: look.round, transfer: false };
                     self.send(node, Channel::Vote, msg, self.io.hard_state_write(), out);
@@ -130,8 +128,8 @@ impl Zab {
     }
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
-        explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
-            .or(self.apply.has_lost_state().then_some(explain::STATE_LOST))
+        explain::log_problem(self.amnesia, self.repair.is_some())
+            .or(explain::state_problem(&self.receiver, &self.apply))
     }
 
     /// Whether a recent message from another leader prevents supporting `node`.
@@ -147,8 +145,9 @@ impl Zab {
     }
 
     /// Begins a pre-vote round.
-    pub(super) fn start_looking(&mut self, transfer: bool, out: &mut Effects<ZabMsg>) {
+    pub(super) fn start_looking(&mut self, kind: CampaignKind, out: &mut Effects<ZabMsg>) {
         assert!(!self.is_elected(), "a leader looks for none");
+        let transfer = kind == CampaignKind::Transfer;
         self.clear_leader_state(out);
         tracing::debug!(epoch = ?self.accepted, last = ?self.log.last(), transfer, "campaigning: requesting pre-votes");
         self.role = Role::PreCandidate;
@@ -156,7 +155,7 @@ impl Zab {
         let round = self.next_round();
         let newest = self.configs.at(self.commit).clone();
         let answers = BTreeMap::from([(self.cfg.node, self.accepted)]);
-        self.look = Some(Look { round, transfer, answers, newest });
+        self.look = Some(Look { round, kind, answers, newest });
         if self.try_to_lead(out) {
             return;
         }
@@ -202,14 +201,8 @@ impl Zab {
     }
 
     /// Handles CEPOCH (step f.1.1) during a pre-vote round.
-    pub(super) fn on_look_answer(
-        &mut self,
-        from: NodeId,
-        round: RoundId,
-        accepted: Epoch,
-        in_force: (Index, Configuration),
-        out: &mut Effects<ZabMsg>,
-    ) {
+    pub(super) fn on_look_answer(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
+        let Cepoch { round, accepted, config_index, config } = cepoch;
         let me = self.cfg.node;
         let known = self.possible_voters();
         let Some(look) = self.look.as_mut().filter(|look| look.round == round) else {
@@ -217,17 +210,17 @@ impl Zab {
         };
         // The peer has promised a later epoch, so this transfer is outdated. It must not lift the vote delay that
         // the peer owes to a later leader.
-        if look.transfer && accepted > self.accepted {
+        if look.kind == CampaignKind::Transfer && accepted > self.accepted {
             return;
         }
 
         look.answers.insert(from, accepted);
-        let transfer = look.transfer;
+        let transfer = look.kind == CampaignKind::Transfer;
         // The answer names a newer configuration, whose voters must be asked too (invariant 3).
-        if in_force.0 > look.newest.0 {
-            let new = in_force.1.voters.iter().filter(|node| **node != me && !known.contains(node));
+        if config_index > look.newest.0 {
+            let new = config.voters.iter().filter(|node| **node != me && !known.contains(node));
             let new: Vec<NodeId> = new.filter(|node| !look.answers.contains_key(node)).copied().collect();
-            look.newest = in_force;
+            look.newest = (config_index, config);
             for node in new {
                 self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard_state_write(), out);
             }
@@ -251,8 +244,8 @@ impl Zab {
             return false;
         }
         let epoch_max = look.answers.values().copied().max().unwrap_or_default().max(self.accepted);
-        let transfer = look.transfer;
-        self.become_prospective(epoch_max.next(), transfer, out);
+        let kind = look.kind;
+        self.become_prospective(epoch_max.next(), kind, out);
         true
     }
 }
@@ -301,8 +294,7 @@ impl Zab {
     pub(super) fn on_lead(&mut self, from: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let is_followed = self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch));
         if is_followed && epoch == self.accepted && self.may_lead() {
-            let transfer = true;
-            self.start_looking(transfer, out);
+            self.start_looking(CampaignKind::Transfer, out);
         }
     }
 

@@ -77,9 +77,9 @@ impl Hashed for Zab {
 }
 
 fn hash_look(hash: &mut StateHash<'_>, look: &Look) {
-    let Look { round, transfer, answers, newest } = look;
+    let Look { round, kind, answers, newest } = look;
     hash.round(*round);
-    hash.flag(*transfer);
+    hash.number(*kind as u64);
     hash.by_node(answers, |hash, epoch| hash.epoch(*epoch));
     hash.index(newest.0);
     hash.config(&newest.1);

@@ -84,7 +84,7 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
-use self::roles::{EpochAck, Following, Leader, Phase, Pulling, Stage};
+use self::roles::{Cepoch, EpochAck, Following, Leader, Phase, Pulling, Stage};
 use self::snapshot::SnapshotUpload;
 pub use self::status::{PeerDetail, ZabDetail};
 pub use self::wire::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
@@ -317,7 +317,10 @@ impl Zab {
 
         match msg {
             ZabMsg::Look { round, transfer } => self.on_look(from, round, transfer, out),
-            ZabMsg::Cepoch { round, accepted, in_force } => self.on_cepoch(from, round, accepted, *in_force, out),
+            ZabMsg::Cepoch { round, accepted, in_force } => {
+                let (config_index, config) = *in_force;
+                self.on_cepoch(from, Cepoch { round, accepted, config_index, config }, out);
+            }
             ZabMsg::NewEpoch { epoch, lifted } => self.on_new_epoch(from, epoch, lifted, out),
             ZabMsg::AckEpoch { epoch, sync, promised, repairing, summary } => {
                 self.on_ack_epoch(from, epoch, EpochAck { sync, promised, repairing, summary: *summary }, out);

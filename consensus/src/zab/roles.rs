@@ -14,7 +14,7 @@ use triune_transport::{Nanos, NodeId};
 use super::peer::Peer;
 use super::wire::{HistorySummary, LeaderPhase, SyncId};
 use crate::parts::{LeaseDemand, Rounds, Snapshots, Uncommitted};
-use crate::{AdminId, PullKind};
+use crate::{AdminId, Configuration, PullKind, RoundId};
 
 /// A follower's progress with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -142,6 +142,17 @@ impl Leader {
             Phase::Broadcast => LeaderPhase::Established,
         }
     }
+}
+
+/// The contents of a follower's CEPOCH.
+#[derive(Debug)]
+pub(super) struct Cepoch {
+    pub(super) round: RoundId,
+    /// The newest epoch that the follower has promised.
+    pub(super) accepted: Epoch,
+    pub(super) config_index: Index,
+    /// The newest configuration that the follower knows to be committed.
+    pub(super) config: Configuration,
 }
 
 /// The contents of a follower's ACK-E.

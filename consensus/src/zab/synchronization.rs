@@ -70,7 +70,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{EpochAck, Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
 use crate::parts::{Progress, Repair, SendContext, Snapshots, State, has_bug};
-use crate::{Effects, Role, RoundId};
+use crate::{Config, Effects, Role, RoundId};
 
 // The leader.
 impl Zab {
@@ -151,10 +151,9 @@ impl Zab {
             return;
         };
 
-        let hole = has_bug!(self.cfg, ZabHoleInDiff);
         let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
-        let diff = diff(epoch, sync, hole);
+        let diff = diff(epoch, sync, &self.cfg);
         peer.progress.send_appends_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
         let is_diff_sent = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
         if !is_diff_sent {
@@ -253,10 +252,10 @@ impl Zab {
     }
 }
 
-/// Builds one message of the DIFF. `hole` plants a bug that leaves out an entry.
-pub(super) fn diff(epoch: Epoch, sync: SyncId, hole: bool) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
+/// Builds one message of the DIFF.
+pub(super) fn diff(epoch: Epoch, sync: SyncId, cfg: &Config) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |_, prev, mut entries| {
-        if hole && entries.len() > 1 {
+        if has_bug!(cfg, ZabHoleInDiff) && entries.len() > 1 {
             entries.remove(0);
         }
         ZabMsg::Diff { epoch, sync, prev, entries }

@@ -58,8 +58,7 @@ fn entries(first: u64, terms: &[u64]) -> Vec<Entry> {
     terms.iter().zip(first..).map(entry).collect()
 }
 
-fn append(term: u64, prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> RaftMsg {
-    let prev = Position::new(prev.0, prev.1);
+fn append(term: u64, prev: Position, commit: u64, entries: Vec<Entry>) -> RaftMsg {
     RaftMsg::Append { term: Epoch(term), prev, commit: Index(commit), matched: Index::ZERO, entries }
 }
 
@@ -68,8 +67,8 @@ fn heartbeat(term: u64) -> RaftMsg {
     RaftMsg::Heartbeat { term: Epoch(term), commit: Index::ZERO, matched: Index::ZERO, round, lease: Nanos::ZERO }
 }
 
-fn vote(term: u64, last: (u64, u64)) -> RaftMsg {
-    RaftMsg::Vote { term: Epoch(term), last: Position::new(last.0, last.1), transfer: false }
+fn vote(term: u64, last: Position) -> RaftMsg {
+    RaftMsg::Vote { term: Epoch(term), last, transfer: false }
 }
 
 /// 3.4: a cluster without a leader elects one.
@@ -157,7 +156,7 @@ fn a_snapshot_overtaken_by_the_log_is_not_installed_over_it() {
     hand(&mut pump, 1, 3, RaftMsg::Offer { term: Epoch(5), meta: Box::new(meta) });
     hand(&mut pump, 1, 3, RaftMsg::Chunk { term: Epoch(5), position: Position::new(5, 10), offset: 0, data });
     // Before the disk has kept the chunk, the next leader sends the entries themselves.
-    hand(&mut pump, 2, 3, append(6, (0, 0), 0, entries(1, &[5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 6, 6])));
+    hand(&mut pump, 2, 3, append(6, Position::ZERO, 0, entries(1, &[5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 6, 6])));
     sync(&mut pump, 3);
     let outcome = AppendOutcome::Matched(Index(12));
     assert!(sent(&mut pump, 3).contains(&(2, RaftMsg::AppendReply { term: Epoch(6), outcome })));
@@ -183,7 +182,7 @@ fn a_newer_term_does_not_lift_the_promise_a_lease_rests_on() {
         3,
         RaftMsg::HeartbeatReply { term: Epoch(6), round: RoundId::default(), vote_delay: Nanos::ZERO },
     );
-    hand(&mut pump, 4, 3, vote(6, (4, 9)));
+    hand(&mut pump, 4, 3, vote(6, Position::new(4, 9)));
     hand(&mut pump, 5, 3, RaftMsg::PreVote { term: Epoch(7), last: Position::new(4, 9) });
     sync(&mut pump, 3);
     let granted = |msg: &RaftMsg| {
@@ -221,7 +220,7 @@ fn a_message_of_an_older_term_changes_nothing() {
     hand(&mut pump, 2, 3, heartbeat(4));
     sync(&mut pump, 3);
     sent(&mut pump, 3);
-    hand(&mut pump, 1, 3, append(3, (0, 0), 0, entries(1, &[3])));
+    hand(&mut pump, 1, 3, append(3, Position::ZERO, 0, entries(1, &[3])));
     assert_eq!((pump.view(NodeId(3)).last, pump.view(NodeId(3)).leader), (Position::ZERO, Some(NodeId(2))));
     let answer = sent(&mut pump, 3);
     assert!(answer.iter().all(|(to, msg)| *to == 1 && msg.term() == Some(Epoch(4))), "{answer:?}");
@@ -273,7 +272,7 @@ fn an_idle_leader_sends_heartbeats() {
 fn one_vote_a_term() {
     let mut pump = Pump::new(3);
     for (from, expected) in [(1, true), (2, false), (1, true)] {
-        hand(&mut pump, from, 3, vote(1, (0, 0)));
+        hand(&mut pump, from, 3, vote(1, Position::ZERO));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), expected, "to {from}");
     }
@@ -283,12 +282,12 @@ fn one_vote_a_term() {
 #[test]
 fn a_vote_survives_a_crash() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, vote(1, (0, 0)));
+    hand(&mut pump, 1, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(granted(&mut pump, 3));
     pump.crash(NodeId(3), 0);
     pump.restart(NodeId(3));
-    hand(&mut pump, 2, 3, vote(1, (0, 0)));
+    hand(&mut pump, 2, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(!granted(&mut pump, 3));
 }
@@ -297,12 +296,12 @@ fn a_vote_survives_a_crash() {
 #[test]
 fn a_vote_is_durable_before_it_is_sent() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, vote(1, (0, 0)));
+    hand(&mut pump, 1, 3, vote(1, Position::ZERO));
     assert!(!granted(&mut pump, 3), "before the sync");
     pump.crash(NodeId(3), 0);
     pump.restart(NodeId(3));
     assert_eq!((pump.view(NodeId(3)).epoch, pump.view(NodeId(3)).detail.vote), (Epoch(0), None));
-    hand(&mut pump, 2, 3, vote(1, (0, 0)));
+    hand(&mut pump, 2, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(granted(&mut pump, 3), "free to vote again");
 }
@@ -377,11 +376,11 @@ fn election_timeouts_are_randomised_within_their_range() {
 #[test]
 fn a_follower_rejects_entries_after_a_gap_or_a_conflict() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(2, (0, 0), 0, entries(1, &[1, 1])));
+    hand(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, &[1, 1])));
     sync(&mut pump, 3);
     assert_eq!(outcome(&mut pump, 3), Some(AppendOutcome::Matched(Index(2))));
     for prev in [(2, 2), (1, 3), (2, 5)] {
-        hand(&mut pump, 1, 3, append(2, prev, 0, entries(prev.1 + 1, &[2])));
+        hand(&mut pump, 1, 3, append(2, Position::new(prev.0, prev.1), 0, entries(prev.1 + 1, &[2])));
         sync(&mut pump, 3);
         assert!(matches!(outcome(&mut pump, 3), Some(AppendOutcome::Rejected { .. })), "after {prev:?}");
         assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 2));
@@ -413,13 +412,13 @@ fn every_follower_of_figure_3_6_ends_with_the_leaders_log() {
     ];
     for (case, follower) in ('a'..).zip(followers) {
         let mut pump = Pump::new(3);
-        hand(&mut pump, 3, 1, append(6, (0, 0), 0, entries(1, &leader)));
-        hand(&mut pump, 3, 2, append(7, (0, 0), 0, entries(1, follower)));
+        hand(&mut pump, 3, 1, append(6, Position::ZERO, 0, entries(1, &leader)));
+        hand(&mut pump, 3, 2, append(7, Position::ZERO, 0, entries(1, follower)));
         sync(&mut pump, 1);
         sync(&mut pump, 2);
         pump.net.clear();
         // 3 holds what the leader holds, and gives it its vote.
-        hand(&mut pump, 1, 3, append(6, (0, 0), 0, entries(1, &leader)));
+        hand(&mut pump, 1, 3, append(6, Position::ZERO, 0, entries(1, &leader)));
         sync(&mut pump, 3);
         pump.net.clear();
         for _ in 0..2 {
@@ -443,10 +442,10 @@ fn every_follower_of_figure_3_6_ends_with_the_leaders_log() {
 #[test]
 fn a_late_append_does_not_shorten_the_log() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, (0, 0), 0, entries(1, &[1, 1, 1])));
-    hand(&mut pump, 1, 3, append(1, (0, 0), 0, entries(1, &[1])));
+    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
+    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1])));
     assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 3));
-    hand(&mut pump, 1, 3, append(1, (1, 1), 0, Vec::new()));
+    hand(&mut pump, 1, 3, append(1, Position::new(1, 1), 0, Vec::new()));
     assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 3));
 }
 
@@ -454,8 +453,8 @@ fn a_late_append_does_not_shorten_the_log() {
 #[test]
 fn a_follower_commits_only_what_is_known_equal() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, (0, 0), 0, entries(1, &[1, 1, 1])));
-    hand(&mut pump, 2, 3, append(2, (1, 1), 3, Vec::new()));
+    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
+    hand(&mut pump, 2, 3, append(2, Position::new(1, 1), 3, Vec::new()));
     assert_eq!(pump.view(NodeId(3)).commit, Index(1), "entries 2 and 3 may be others' there");
 }
 
@@ -463,7 +462,7 @@ fn a_follower_commits_only_what_is_known_equal() {
 #[test]
 fn a_follower_confirms_only_what_is_durable() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, (0, 0), 0, entries(1, &[1, 1])));
+    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
     assert_eq!(outcome(&mut pump, 3), None);
     sync(&mut pump, 3);
     assert_eq!(outcome(&mut pump, 3), Some(AppendOutcome::Matched(Index(2))));
@@ -476,10 +475,10 @@ fn a_vote_goes_only_to_a_log_at_least_as_new() {
     let cases = [((2, 3), true), ((2, 4), true), ((3, 1), true), ((2, 2), false), ((1, 9), false), ((0, 0), false)];
     for (last, expected) in cases {
         let mut pump = Pump::new(3);
-        hand(&mut pump, 1, 3, append(2, (0, 0), 0, entries(1, mine)));
+        hand(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, mine)));
         sync(&mut pump, 3);
         pump.now = pump.now.after(Nanos::from_secs(3));
-        hand(&mut pump, 2, 3, vote(5, last));
+        hand(&mut pump, 2, 3, vote(5, Position::new(last.0, last.1)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), expected, "to {last:?}");
     }
@@ -489,7 +488,7 @@ fn a_vote_goes_only_to_a_log_at_least_as_new() {
 #[test]
 fn an_entry_of_an_older_term_commits_only_with_one_of_the_leaders_own() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 3, 1, append(1, (0, 0), 0, entries(1, &[1, 1])));
+    hand(&mut pump, 3, 1, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
     sync(&mut pump, 1);
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(1), Input::Timeout);
@@ -907,15 +906,15 @@ fn a_restarted_replica_keeps_the_promise_it_may_have_made() {
         // Its promise holds even with read-index reads and a shorter timeout after the restart.
         pump.configure(NodeId(3), |cfg| cfg.election_min = Nanos::from_millis(400));
         pump.restart(NodeId(3));
-        hand(&mut pump, 2, 3, vote(5, (4, 9)));
+        hand(&mut pump, 2, 3, vote(5, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), !heard);
         pump.now = pump.now.after(Nanos::from_millis(999));
-        hand(&mut pump, 2, 3, vote(6, (4, 9)));
+        hand(&mut pump, 2, 3, vote(6, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), !heard);
         pump.now = pump.now.after(Nanos::from_millis(1));
-        hand(&mut pump, 2, 3, vote(7, (4, 9)));
+        hand(&mut pump, 2, 3, vote(7, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert!(granted(&mut pump, 3));
     }
@@ -1061,7 +1060,7 @@ fn a_replica_whose_disk_failed_answers_waiting_requests_and_stops() {
     assert_eq!(read_outcome(&pump, read), Some(false));
     assert!(pump.notifications.contains(&(leader, Notification::Admin(transfer, Err(AdminError::Unknown)))));
     hand(&mut pump, 2, 1, heartbeat(9));
-    hand(&mut pump, 2, 1, vote(9, (9, 9)));
+    hand(&mut pump, 2, 1, vote(9, Position::new(9, 9)));
     assert_eq!(sent(&mut pump, 1), []);
     assert_eq!(pump.nodes[&leader].up().next_deadline(), None);
 }
@@ -1087,8 +1086,8 @@ fn a_replica_that_lost_acknowledged_entries_stops_responding() {
         .filter(|(of, notification)| *of == NodeId(3) && matches!(notification, Notification::Forgot))
         .count();
     assert_eq!(forgot, 1);
-    hand(&mut pump, 2, 3, append(4, (0, 0), 0, entries(1, &[4])));
-    hand(&mut pump, 1, 3, vote(5, (9, 9)));
+    hand(&mut pump, 2, 3, append(4, Position::ZERO, 0, entries(1, &[4])));
+    hand(&mut pump, 1, 3, vote(5, Position::new(9, 9)));
     sync(&mut pump, 3);
     let said = sent(&mut pump, 3);
     let harmless = |msg: &RaftMsg| match msg {

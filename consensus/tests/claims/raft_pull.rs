@@ -143,14 +143,14 @@ fn hand(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
     pump.step(NodeId(to), Input::Message { from: NodeId(from), link: LinkSession(1), msg });
 }
 
-fn suffix(term: u64, prev: (u64, u64), terms: &[u64]) -> RaftMsg {
-    let entries = entries(prev.1 + 1, terms);
-    let last = entries.last().map_or(Position::new(prev.0, prev.1), |entry| entry.position);
-    RaftMsg::Suffix { term: Epoch(term), last, ctx: 0, prev: Position::new(prev.0, prev.1), entries }
+fn suffix(term: u64, prev: Position, terms: &[u64]) -> RaftMsg {
+    let entries = entries(prev.index.0 + 1, terms);
+    let last = entries.last().map_or(prev, |entry| entry.position);
+    RaftMsg::Suffix { term: Epoch(term), last, ctx: 0, prev, entries }
 }
 
-fn append(term: u64, prev: (u64, u64), terms: &[u64]) -> RaftMsg {
-    let (entries, prev) = (entries(prev.1 + 1, terms), Position::new(prev.0, prev.1));
+fn append(term: u64, prev: Position, terms: &[u64]) -> RaftMsg {
+    let entries = entries(prev.index.0 + 1, terms);
     RaftMsg::Append { term: Epoch(term), prev, commit: Index::ZERO, matched: Index::ZERO, entries }
 }
 
@@ -158,7 +158,7 @@ fn append(term: u64, prev: (u64, u64), terms: &[u64]) -> RaftMsg {
 fn forsaken(terms: &[u64]) -> Pump {
     let mut pump = Pump::new(3);
     let term = *terms.last().unwrap();
-    hand(&mut pump, 2, 1, append(term, (0, 0), terms));
+    hand(&mut pump, 2, 1, append(term, Position::ZERO, terms));
     pump.finish_io(NodeId(1));
     pump.net.clear();
     pump.isolate(NodeId(1));
@@ -170,7 +170,7 @@ fn forsaken(terms: &[u64]) -> Pump {
 #[test]
 fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
     let mut pump = forsaken(&[1, 1]);
-    hand(&mut pump, 3, 1, suffix(4, (1, 2), &[3, 4]));
+    hand(&mut pump, 3, 1, suffix(4, Position::new(1, 2), &[3, 4]));
     let sent = |pump: &mut Pump| std::mem::take(&mut pump.net).into_iter().map(|flying| flying.msg).collect::<Vec<_>>();
     while pump.finish_io(NodeId(1)) {}
     assert!(!sent(&mut pump).iter().any(|msg| matches!(msg, RaftMsg::AppendReply { .. })));
@@ -185,7 +185,7 @@ fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
 #[test]
 fn a_replica_that_pulls_from_a_candidate_and_votes_for_it_does_not_depose_it() {
     let vote = RaftMsg::Vote { term: Epoch(2), last: Position::new(1, 3), transfer: false };
-    let piece = suffix(2, (1, 2), &[1]);
+    let piece = suffix(2, Position::new(1, 2), &[1]);
     for messages in [[vote.clone(), piece.clone()], [piece, vote]] {
         let mut pump = forsaken(&[1, 1]);
         for msg in messages {
@@ -221,8 +221,8 @@ fn a_voter_gives_its_candidate_time_to_win_before_it_supports_a_rival() {
 #[test]
 fn an_older_log_is_not_pulled() {
     let mut pump = forsaken(&[2, 2, 2]);
-    hand(&mut pump, 3, 1, suffix(2, (0, 0), &[1, 1, 1, 1]));
-    hand(&mut pump, 3, 1, suffix(2, (2, 1), &[2]));
+    hand(&mut pump, 3, 1, suffix(2, Position::ZERO, &[1, 1, 1, 1]));
+    hand(&mut pump, 3, 1, suffix(2, Position::new(2, 1), &[2]));
     assert_eq!(pump.view(NodeId(1)).last, Position::new(2, 3));
 }
 
@@ -231,12 +231,12 @@ fn an_older_log_is_not_pulled() {
 fn a_pull_that_cuts_goes_to_a_new_term() {
     for terms in [[3, 3, 3], [1, 3, 3]] {
         let mut pump = forsaken(&[1, 2]);
-        hand(&mut pump, 3, 1, suffix(4, (0, 0), &terms));
+        hand(&mut pump, 3, 1, suffix(4, Position::ZERO, &terms));
         let view = pump.view(NodeId(1));
         assert_eq!((view.last, view.epoch), (Position::new(3, 3), Epoch(5)));
     }
     let mut pump = forsaken(&[1, 2]);
-    hand(&mut pump, 3, 1, suffix(2, (2, 2), &[2]));
+    hand(&mut pump, 3, 1, suffix(2, Position::new(2, 2), &[2]));
     assert_eq!(pump.view(NodeId(1)).epoch, Epoch(2), "what only adds does not");
 }
 
@@ -245,9 +245,9 @@ fn a_leader_and_its_followers_do_not_pull() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     let before = pump.view(leader).last;
-    hand(&mut pump, 3, 1, suffix(1, (1, 1), &[1, 1]));
+    hand(&mut pump, 3, 1, suffix(1, Position::new(1, 1), &[1, 1]));
     assert_eq!(pump.view(leader).last, before);
-    hand(&mut pump, 3, 2, suffix(1, (1, 1), &[1, 1]));
+    hand(&mut pump, 3, 2, suffix(1, Position::new(1, 1), &[1, 1]));
     assert_eq!(pump.view(NodeId(2)).last, before);
 }
 
@@ -290,10 +290,10 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
 #[test]
 fn an_old_leader_does_not_count_a_follower_that_pulled() {
     let mut pump = forsaken(&[1, 2]);
-    hand(&mut pump, 3, 1, suffix(4, (0, 0), &[3, 3, 3]));
+    hand(&mut pump, 3, 1, suffix(4, Position::ZERO, &[3, 3, 3]));
     while pump.finish_io(NodeId(1)) {}
     pump.net.clear();
-    hand(&mut pump, 2, 1, append(2, (2, 2), &[2]));
+    hand(&mut pump, 2, 1, append(2, Position::new(2, 2), &[2]));
     while pump.finish_io(NodeId(1)) {}
     let confirms = |msg: &RaftMsg| matches!(msg, RaftMsg::AppendReply { outcome: AppendOutcome::Matched(_), .. });
     assert!(!pump.net.iter().any(|flying| confirms(&flying.msg)));

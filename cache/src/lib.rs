@@ -14,7 +14,8 @@
 //!
 //! # Reading order
 //!
-//! Each folder uses only those above it, and its `mod.rs` lists what it holds.
+//! Each folder uses only those above it, and its `mod.rs` lists what it holds. From `messages/` on, they need the
+//! feature `replicated`.
 //!
 //! | folder | contents |
 //! |---|---|
@@ -62,12 +63,16 @@
     allow(unreachable_pub, dead_code, unused_imports, reason = "only `testing` exports or calls some items")
 )]
 
+#[cfg(feature = "replicated")]
 mod api;
+#[cfg(feature = "replicated")]
 mod leader;
+#[cfg(feature = "replicated")]
 mod messages;
 #[cfg(feature = "server")]
 pub mod migrate;
 mod model;
+#[cfg(feature = "replicated")]
 mod scripting;
 pub mod store;
 #[cfg(feature = "testing")]
@@ -81,6 +86,7 @@ pub mod acl {
 
 #[cfg(feature = "server")]
 pub use api::{config, service};
+#[cfg(feature = "replicated")]
 pub use messages::{Load, Mode, SourceEvent, SourceValue};
 pub use model::bindings::Bindings;
 pub use model::classes::{Class, Classes, DATABASES};

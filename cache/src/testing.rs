@@ -63,7 +63,6 @@
 //! assert_eq!(output, b"+OK\r\n:42\r\n");
 //! ```
 
-#[cfg(feature = "replicated")]
 pub use crate::api::hosting;
 pub use crate::api::server;
 #[cfg(feature = "server")]

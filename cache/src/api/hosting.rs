@@ -8,13 +8,13 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, Consistency, LeaseNeed, Output, Refusal, Reply, Request};
+use triune_member::api::{Call, Consistency, Output, Refusal, Reply, Request};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
 use crate::Policy;
-use crate::api::server::{DurableRequest, DurableResult, Input, LeaseKind, Member};
+use crate::api::server::{DurableRequest, DurableResult, Input, Member};
 use crate::messages::TxnId;
 use crate::model::error::LOADING;
 use crate::model::partition::StepResult;
@@ -57,15 +57,6 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
 /// Returns the request for [`Effect::DurablePolicy`](crate::api::server::Effect::DurablePolicy).
 pub fn durable_policy(group: GroupId, policy: Policy) -> Request {
     Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
-}
-
-/// Returns what the member must be told for [`Effect::Lease`](crate::api::server::Effect::Lease).
-pub fn lease(group: GroupId, kind: LeaseKind) -> Request {
-    let need = match kind {
-        LeaseKind::Brief => LeaseNeed::Brief,
-        LeaseKind::Standing => LeaseNeed::Standing,
-    };
-    Request::Lease { group, need }
 }
 
 /// A request of the durable class on its way through the member.

@@ -104,27 +104,6 @@ pub struct Client {
     pub no_touch: bool,
 }
 
-/// The time that a request has spent in each stage of the log, as the member has measured it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogTimes {
-    /// The time for the other members.
-    pub replicating: Nanos,
-    /// The time for this member's disk.
-    pub syncing: Nanos,
-    /// The time from the commit to the result.
-    pub applying: Nanos,
-}
-
-impl LogTimes {
-    pub(crate) const fn plus(self, other: Self) -> Self {
-        Self {
-            replicating: self.replicating.after(other.replicating),
-            syncing: self.syncing.after(other.syncing),
-            applying: self.applying.after(other.applying),
-        }
-    }
-}
-
 /// A member as Cluster and Sentinel clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {

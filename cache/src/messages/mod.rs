@@ -19,7 +19,7 @@ pub(crate) use self::copies::{
 };
 pub(crate) use self::embedder::Departure;
 pub use self::embedder::{
-    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, LogTimes, Member,
+    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
     MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};

@@ -104,6 +104,9 @@ pub(crate) struct Report {
     /// request in RESP. No further command is added after 1 MiB.
     #[prost(bytes = "vec", tag = "3")]
     pub(crate) monitored: Vec<u8>,
+    /// How long the job ran at the leader, without its waits for a round and for the commit.
+    #[prost(uint64, tag = "4")]
+    pub(crate) run_nanos: u64,
 }
 
 /// The calls of one command that had the same outcome.

@@ -118,7 +118,9 @@ impl Round {
                 break;
             }
             begun += 1;
+            let began_at = session.host.read().now;
             let reply = engine.run_job(&mut session, context);
+            session.reporter.report.run_nanos = session.host.read().now.since(began_at).0;
             let Session { publications, position, reporter, .. } = session;
             let reply = Reply { report: Some(Box::new(reporter.report)), ..reply };
             task.reply = Some(reply);

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use triune_cache::Mode;
 use triune_cache::partition::{Ownership, Step, StepResult};
 use triune_cache::testing::server::{
-    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Member, Reading,
-    Server, Settings,
+    Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Reading, Server,
+    Settings,
 };
+use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(crate) const FIRST: GroupId = GroupId(0);
@@ -32,7 +33,7 @@ pub(crate) struct Node {
     pub(crate) server: Server,
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
-    pub(crate) lease_requests: Vec<LeaseKind>,
+    pub(crate) lease_requests: Vec<LeaseNeed>,
     auditor: Auditor,
 }
 

@@ -1,9 +1,10 @@
 //! Leases, elections, broken links and key locks, one rule in each test.
 
 use triune_cache::partition::{Layout, Ownership};
-use triune_cache::testing::server::{DurableResult, Effect, Input, LeaseKind};
+use triune_cache::testing::server::{DurableResult, Effect, Input};
 use triune_cache::txn::{Step, Txn, TxnId};
 use triune_cache::{Classes, End, Mode, Replies};
+use triune_member::api::LeaseNeed;
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST, id};
@@ -117,7 +118,7 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
 
 #[test]
 fn an_owner_with_memory_databases_asks_for_a_standing_lease_before_any_use() {
-    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseKind::Standing]);
+    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseNeed::Standing]);
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn an_owner_without_memory_databases_asks_for_a_lease_only_to_publish() {
     assert_eq!(cluster.nodes[1].lease_requests, []);
     let conn = cluster.connect(2);
     cluster.check(conn, "PUBLISH channel message", ":0");
-    assert_eq!(cluster.nodes[1].lease_requests, [LeaseKind::Brief]);
+    assert_eq!(cluster.nodes[1].lease_requests, [LeaseNeed::Brief]);
 }
 
 #[test]

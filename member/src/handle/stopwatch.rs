@@ -26,6 +26,18 @@ pub struct Stages {
     pub applying: Nanos,
 }
 
+impl Stages {
+    /// Adds the times stage by stage.
+    #[must_use]
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            replicating: self.replicating.after(other.replicating),
+            syncing: self.syncing.after(other.syncing),
+            applying: self.applying.after(other.applying),
+        }
+    }
+}
+
 /// Measures the calls of one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stopwatch {

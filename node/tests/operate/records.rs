@@ -125,7 +125,7 @@ fn records_have_users_and_outcomes_but_no_value_or_password() {
     assert_eq!(redis.call("AUTH root hunter2"), "+OK");
     until("the cache serves", || (redis.call("SET key hunter2") == "+OK").then_some(()));
     redis.call("hunter2 hunter2;INCR key;ACL SETUSER anna on >hunter2;MULTI;KV.PUT row hunter2;EXEC");
-    redis.call(r#"EVAL "return 1" 1 key"#);
+    redis.call(r#"EVAL "for i = 1, 2000000 do end" 1 key"#);
     command(&cluster, 0, "topic create orders --user=root:hunter2").unwrap();
     command(&cluster, 0, "user list --user=root:hunter2").unwrap();
     command(&cluster, 0, "user list --user=anna:hunter2").unwrap_err();
@@ -137,7 +137,8 @@ fn records_have_users_and_outcomes_but_no_value_or_password() {
         let fields = [("operation", operation), ("user", user), ("outcome", outcome)];
         assert!(find(&slow["requests"], &fields).is_some(), "{fields:?} in {slow}");
     }
-    assert_eq!(find(&slow["requests"], &[("operation", "eval")]).unwrap()["waiting_us"], 0);
+    let script = find(&slow["requests"], &[("operation", "eval")]).unwrap();
+    assert!(script["applying_us"].as_u64().unwrap() >= 1_000, "the script's run time is missing: {script}");
     for operation in ["get", "auth", "UserList"] {
         assert!(find(&slow["requests"], &[("operation", operation), ("outcome", "denied")]).is_some(), "{slow}");
     }

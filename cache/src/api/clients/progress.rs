@@ -14,9 +14,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use triune_member::Stages;
 use triune_transport::{GroupId, Nanos};
 
-use crate::messages::{LogTimes, Reply, Report, UserResult};
+use crate::messages::{Reply, Report, UserResult};
 use crate::{Class, Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.
@@ -65,7 +66,7 @@ pub(crate) struct PendingCommand {
     /// When the first call began.
     pub(super) started_at: Option<Nanos>,
     /// The time that its calls have spent in the log.
-    pub(super) log_times: LogTimes,
+    pub(super) stages: Stages,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
     pub(super) waiting_since: Option<Nanos>,
     /// Whether the command has waited for too long, so that its next attempt is refused.

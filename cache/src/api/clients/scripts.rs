@@ -198,6 +198,7 @@ impl Clients {
                     if !report.denied.is_empty() {
                         conn.pending.denied = Some(AccessDenied::Unauthorized);
                     }
+                    conn.pending.stages.applying = conn.pending.stages.applying.after(Nanos(report.run_nanos));
                     conn.pending.reports.push(report.clone());
                 }
                 return false;

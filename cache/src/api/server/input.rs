@@ -5,9 +5,10 @@
 //! their *owner*. The embedder passes each input to `Server::step`.
 
 use bytes::Bytes;
+use triune_member::Stages;
 use triune_transport::{GroupId, NodeId};
 
-use crate::messages::{ConnectionId, DurableResult, LogTimes, Member, SourceEvent, TxnId, UserResult};
+use crate::messages::{ConnectionId, DurableResult, Member, SourceEvent, TxnId, UserResult};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
 use crate::model::publication::Publication;
@@ -57,7 +58,7 @@ pub enum Input {
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
     /// Like `Durable`, from an embedder that has measured the stages of the request.
-    TimedDurable(u64, DurableResult, LogTimes),
+    TimedDurable(u64, DurableResult, Stages),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<ReadyKey>>),
     /// A transaction has released durable keys in this group, for which requests may wait.

@@ -30,15 +30,15 @@ use triune_transport::Nanos;
 pub use self::input::Input;
 use crate::api::clients::Clients;
 pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
+pub use crate::leader::owner::Effect;
 use crate::leader::owner::Owner;
-pub use crate::leader::owner::{Effect, LeaseKind};
 use crate::leader::router::Router;
 use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
 use crate::messages::TICK;
 pub use crate::messages::{
     Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
-    LogTimes, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
+    Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices, Stats};
@@ -175,8 +175,8 @@ impl Server {
             }
             Input::DurableReleased(group) => self.on_released(group),
             Input::Durable(call, result) => self.on_durable_result(call, result),
-            Input::TimedDurable(call, result, times) => {
-                self.clients.add_log_times(call, times);
+            Input::TimedDurable(call, result, stages) => {
+                self.clients.add_stages(call, stages);
                 self.on_durable_result(call, result);
             }
             Input::DurableReady(keys) => self.clients.on_durable_ready(keys),

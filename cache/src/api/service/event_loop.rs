@@ -260,7 +260,7 @@ impl EventLoop {
                 }
             }
             Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
-            Effect::Lease(group, kind) => self.tell_member(move || hosting::lease(group, kind)),
+            Effect::Lease(group, need) => self.tell_member(move || Request::Lease { group, need }),
             Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
             Effect::DurablePolicy(group) => {
                 // Retries can overtake each other, so each one reads the newest value.

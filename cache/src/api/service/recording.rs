@@ -6,9 +6,9 @@
 use std::pin::Pin;
 
 use triune_listener::requests::{AuditKind, Caller, Load, Name, Outcome, Record, Recorder, Subject, TraceContext};
-use triune_member::{Stages, Stopwatch};
+use triune_member::Stopwatch;
 
-use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, KeyKind, LogTimes, ServedBatch};
+use crate::api::server::{ChangeKind, CommandSink, DurableResult, Input, KeyKind, ServedBatch};
 
 impl CommandSink for Recorder {
     fn served(&mut self, batch: &ServedBatch<'_>) {
@@ -42,11 +42,6 @@ fn record_of(batch: &ServedBatch<'_>) -> Record {
         errors if batch.is_denied => (Outcome::Denied, errors),
         errors => (Outcome::Failed, errors),
     };
-    let LogTimes { replicating, syncing, mut applying } = batch.times;
-    // A script runs at the owner of its keys, outside the log. That is its own work, and must not look like a wait.
-    if batch.command.starts_with("eval") || batch.command.starts_with("fcall") {
-        applying = batch.duration.since(replicating.after(syncing));
-    }
     Record {
         operation: batch.command,
         caller,
@@ -61,7 +56,7 @@ fn record_of(batch: &ServedBatch<'_>) -> Record {
         bytes: batch.bytes,
         began_at: batch.began_at,
         duration: batch.duration,
-        stages: Stages { replicating, syncing, applying },
+        stages: batch.stages,
         is_long_poll: batch.is_blocking,
         audit: None,
     }
@@ -71,6 +66,5 @@ fn record_of(batch: &ServedBatch<'_>) -> Record {
 pub(super) async fn timed(call: u64, result: Pin<&mut impl Future<Output = DurableResult>>) -> Input {
     let mut stopwatch = Stopwatch::default();
     let result = stopwatch.time(result).await;
-    let Stages { replicating, syncing, applying } = stopwatch.stages();
-    Input::TimedDurable(call, result, LogTimes { replicating, syncing, applying })
+    Input::TimedDurable(call, result, stopwatch.stages())
 }

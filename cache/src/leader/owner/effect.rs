@@ -6,6 +6,7 @@
 //! unreplicated values under a lease. A *round* is a set of Lua scripts that the owner runs together.
 
 use bytes::Bytes;
+use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, NodeId};
 
 use crate::messages::{CommitRequest, ConnectionId, DurableRequest, Load, TxnId, UserRequest};
@@ -45,16 +46,7 @@ pub enum Effect {
     /// Write this warning to the log.
     Warn(String),
     /// The owner needs its lease. A leader gets one only on request, and an idle group sleeps and has none.
-    Lease(GroupId, LeaseKind),
+    Lease(GroupId, LeaseNeed),
     /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
     HandedOver(GroupId, u64, Option<NodeId>),
-}
-
-/// Which lease an owner asks for. After a crash of its member, the next election waits until that lease has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseKind {
-    /// A very short lease, which is renewed for a few ticks after each request.
-    Brief,
-    /// A longer lease, which is renewed for the rest of the term.
-    Standing,
 }

@@ -49,11 +49,12 @@ use std::ops::{ControlFlow, RangeBounds};
 
 use bytes::Bytes;
 use tracing::debug;
+use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::client_lists::ClientListQueries;
 use self::coherence::Coherence;
-pub use self::effect::{Effect, LeaseKind};
+pub use self::effect::Effect;
 use self::interests::Interests;
 use self::key_locks::KeyLocks;
 use self::memory::Backlogs;
@@ -441,7 +442,7 @@ impl Owner {
             self.is_used = false;
             self.may_request_lease = false;
             self.has_standing_lease |= is_standing;
-            effects.push(Effect::Lease(self.group, if is_standing { LeaseKind::Standing } else { LeaseKind::Brief }));
+            effects.push(Effect::Lease(self.group, if is_standing { LeaseNeed::Standing } else { LeaseNeed::Brief }));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Which databases are durable: the default, changes, and the loss of the others.
 
-use triune_cache::testing::server::{Input, LeaseKind, Settings};
+use triune_cache::testing::server::{Input, Settings};
 use triune_cache::{Classes, Mode};
+use triune_member::api::LeaseNeed;
 
 use super::world::World;
 use crate::cluster::{FIRST, id};
@@ -155,7 +156,7 @@ fn a_group_without_slots_takes_no_standing_lease_if_all_databases_are_durable() 
     assert_eq!(call(&mut world, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");
     world.until(|world| world.lease_requests.iter().any(|(group, _)| *group != FIRST));
     let requests = &world.lease_requests;
-    assert!(requests.iter().all(|(_, kind)| *kind == LeaseKind::Brief), "{requests:?}");
+    assert!(requests.iter().all(|(_, kind)| *kind == LeaseNeed::Brief), "{requests:?}");
 }
 
 #[test]

@@ -6,12 +6,13 @@ use std::mem;
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::testing::server::{
-    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, LeaseKind, Reading,
-    Round, ScriptHost, Server, ServerCommand, Settings,
+    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Reading, Round,
+    ScriptHost, Server, ServerCommand, Settings,
 };
 use triune_cache::testing::{Durable, Loader, ReplyPolicy, Stamp};
 use triune_cache::txn::{Txn, TxnId};
 use triune_cache::{Classes, End, Mode, Replies};
+use triune_member::api::LeaseNeed;
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -36,7 +37,7 @@ pub(super) struct World {
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
     /// What the owners have asked for. A leader gets its lease here without asking.
-    pub(super) lease_requests: Vec<(GroupId, LeaseKind)>,
+    pub(super) lease_requests: Vec<(GroupId, LeaseNeed)>,
     /// Each has been answered with the names of its commands.
     pub(super) commits: Vec<CommitRequest>,
     auditor: Auditor,

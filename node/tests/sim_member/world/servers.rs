@@ -208,7 +208,7 @@ impl World {
                 let id = self.call_member(n, call);
                 self.server_calls.insert(id, (n, number, durable));
             }
-            Effect::Lease(group, kind) => self.tell_member(n, hosting::lease(group, kind)),
+            Effect::Lease(group, need) => self.tell_member(n, Request::Lease { group, need }),
             Effect::Cancel(number) => {
                 let cancelled = self.server_calls.extract_if(.., |_, call| (call.0, call.1) == (n, number)).next();
                 cancelled.into_iter().for_each(|(id, _)| self.tell_member(n, Request::Cancel(id)));

@@ -5,12 +5,12 @@
 
 use std::fmt;
 
+use triune_member::Stages;
 use triune_transport::Nanos;
 
 use crate::Command;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::AccessDenied;
-use crate::messages::LogTimes;
 
 /// Takes a server's reports about its commands. It runs between commands, so it must be quick.
 pub trait CommandSink: fmt::Debug + Send {
@@ -92,7 +92,7 @@ pub struct ServedBatch<'a> {
     /// The time from then until all had their replies.
     pub duration: Nanos,
     /// The parts of that time. Commands that have waited for nothing have spent all of it applying.
-    pub times: LogTimes,
+    pub stages: Stages,
     /// The argument of a transaction's `TXN.TRACE`. It is not checked.
     pub traceparent: Option<&'a [u8]>,
 }
@@ -226,9 +226,9 @@ impl<'a> ServedBatch<'a> {
     /// Describes the connection's current command as a success.
     fn of(conn: &'a Connection, began_at: Nanos, now: Nanos) -> Self {
         let pending = &conn.pending;
-        let (began_at, times) = match pending.started_at {
-            Some(started_at) => (started_at, pending.log_times),
-            None => (began_at, LogTimes { applying: now.since(began_at), ..LogTimes::default() }),
+        let (began_at, stages) = match pending.started_at {
+            Some(started_at) => (started_at, pending.stages),
+            None => (began_at, Stages { applying: now.since(began_at), ..Stages::default() }),
         };
         Self {
             command: conn.last_command,
@@ -244,7 +244,7 @@ impl<'a> ServedBatch<'a> {
             bytes: 0,
             began_at,
             duration: now.since(began_at),
-            times,
+            stages,
             traceparent: pending.traceparent(),
         }
     }

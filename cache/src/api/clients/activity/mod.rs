@@ -17,6 +17,7 @@ mod statistics;
 
 use std::collections::BTreeSet;
 
+use triune_member::Stages;
 use triune_transport::Nanos;
 
 use self::batches::Batches;
@@ -28,7 +29,7 @@ use self::statistics::Statistics;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stage;
-use crate::messages::{ConnectionId, LogTimes, Reply, Status};
+use crate::messages::{ConnectionId, Reply, Status};
 use crate::{Command, Parser, Protocol};
 
 /// What this member has recorded about commands.
@@ -58,10 +59,10 @@ impl Clients {
     }
 
     /// Adds the stages of a request to the log to all commands that wait for it.
-    pub(crate) fn add_log_times(&mut self, request: u64, times: LogTimes) {
+    pub(crate) fn add_stages(&mut self, request: u64, stages: Stages) {
         for id in self.group_commit.calls_in(request).filter_map(|call| self.calls.get(&call)) {
             if let Some(Some(conn)) = self.connections.get_mut(id) {
-                conn.pending.log_times = conn.pending.log_times.plus(times);
+                conn.pending.stages = conn.pending.stages.plus(stages);
             }
         }
     }

@@ -428,8 +428,8 @@ fn a_follower_that_lags_behind_the_released_log_is_synchronised_again() {
     assert_eq!((commit(&pump, C), pump.nodes[&C].machine.value(0)), (Index(4), 4));
 }
 
-#[test]
-fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_as_it_was() {
+/// The leader A has crashed. C is isolated and has missed an entry, which B has compacted.
+fn leaderless_with_c_behind_a_snapshot() -> Pump {
     let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
     pump.elect_this(1);
     pump.isolate(C);
@@ -437,6 +437,12 @@ fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_a
     pump.settle();
     pump.crash(A, usize::MAX);
     pump.checkpoint(B);
+    pump
+}
+
+#[test]
+fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_as_it_was() {
+    let mut pump = leaderless_with_c_behind_a_snapshot();
     pump.cut.clear();
     pump.campaign(2);
     pump.settle_until(|f| matches!(f.msg, ZabMsg::Ack { .. }) && f.from == C);
@@ -449,13 +455,7 @@ fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_a
 
 #[test]
 fn a_follower_catches_up_if_the_log_is_compacted_beyond_its_snapshot() {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
-    pump.elect_this(1);
-    pump.isolate(C);
-    pump.put(A, 0, 1);
-    pump.settle();
-    pump.crash(A, usize::MAX);
-    pump.checkpoint(B);
+    let mut pump = leaderless_with_c_behind_a_snapshot();
     pump.restart(A);
     pump.cut.clear();
     let is_held = |f: &pump::InFlight<ZabMsg>| f.from == C && matches!(f.msg, ZabMsg::Ack { .. });

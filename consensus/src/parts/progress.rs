@@ -428,7 +428,7 @@ impl Progress {
             moved_at,
             heard_at,
             round,
-            round_trip: _, // affects only the length of a lease, which no search asks for
+            round_trip,
             no_vote_until,
             fetch,
             commit_sent,
@@ -448,6 +448,7 @@ impl Progress {
         hash.age(*moved_at);
         hash.age(*heard_at);
         hash.number(*round);
+        hash.number(round_trip.0);
         hash.until(*no_vote_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);

@@ -51,7 +51,7 @@ pub(super) struct Leader {
 #[cfg(feature = "check")]
 impl Leader {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        // No search asks for a lease.
+        // No search sends `Input::Lease`.
         let Self { peers, synced, heartbeat_at: _, rounds, uncommitted, lease_void, lease_demand: _, snapshots } = self;
         hash.by_node(peers, |hash, peer| peer.hash_into(hash));
         hash.index(*synced);

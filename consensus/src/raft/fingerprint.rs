@@ -86,7 +86,7 @@ impl Leader {
             uncommitted,
             change,
             lease_void,
-            lease_demand: _, // no search asks for a lease
+            lease_demand: _, // no search sends `Input::Lease`
             snapshots,
             active,
             idle_heartbeats,

@@ -113,7 +113,7 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
         uncommitted,
         change,
         lease_void,
-        lease_demand: _, // no search asks for a lease
+        lease_demand: _, // no search sends `Input::Lease`
         snapshots,
     } = lead;
     hash.epoch(*epoch);

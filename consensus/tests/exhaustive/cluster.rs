@@ -15,6 +15,7 @@
 //! - **Time.** Each member has its own, and it advances only by three actions: `Timeout` lets the longest election
 //!   timeout pass and fires it, `Beat` fires a leader's timer after 600 ms (so that what it sent looks stalled),
 //!   `Quiet` after all contacts have expired. A vote asked of a member that just heard a leader comes soon or late.
+//!   With [`Clock::Shared`], `Advance` moves all clocks instead, and `Timer` fires what is due.
 //! - **Symmetry.** States that differ only in which of the equal members is which are one, unless names decide something.
 
 use std::cell::RefCell;
@@ -25,8 +26,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use triune_consensus::invariants::{Observer, State};
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Configuration, Effect, Effects, Entry, Index, Input, IoSeq, Position,
-    Proposal, ProposalId, ReadId, Role, StateHash,
+    AdminId, AdminOp, Config, ConfigChange, Configuration, Effect, Effects, Entry, Epoch, Index, Input, IoSeq,
+    Position, Proposal, ProposalId, ReadId, Role, StateHash,
 };
 use triune_sim::Counters;
 use triune_sim::explore;
@@ -36,10 +37,15 @@ use crate::explored::{Explored, Weight};
 use crate::fold;
 use crate::member::{LONG, Member, Members};
 use crate::network::{InFlight, Net};
-use crate::scope::{Budget, Scope};
+use crate::scope::{Budget, Clock, Scope};
 
 /// Shorter than the minimum election timeout, and longer than a leader's retransmission timeout.
 const BEAT: Nanos = Nanos::from_millis(600);
+/// The step of a shared clock. A lease of 250 ms outlasts one step, and expires during the second.
+const ADVANCE: Nanos = Nanos::from_millis(150);
+/// The heartbeat intervals in which [`Cluster::leased`] elects its leader. The last one begins an election round of
+/// Paxos, so that the fewest rounds fall into the search.
+const WARM_UP_HEARTBEATS: usize = 31;
 
 /// An event, and whether the member's disk hangs during it.
 pub struct Step<M> {
@@ -69,6 +75,12 @@ pub enum Action<M> {
     Beat(NodeId),
     /// A leader's timer after a long silence.
     Quiet(NodeId),
+    /// The shared clock advances.
+    Advance,
+    /// A timer that is due by the shared clock.
+    Timer(NodeId),
+    /// A follower gets a false crash hint about its leader.
+    Hint(NodeId),
     /// The oldest write of a slow disk completes.
     Durable(NodeId),
     Propose(NodeId),
@@ -93,6 +105,9 @@ impl<M> Clone for Action<M> {
             Self::Timeout(node) => Self::Timeout(*node),
             Self::Beat(node) => Self::Beat(*node),
             Self::Quiet(node) => Self::Quiet(*node),
+            Self::Advance => Self::Advance,
+            Self::Timer(node) => Self::Timer(*node),
+            Self::Hint(node) => Self::Hint(*node),
             Self::Durable(node) => Self::Durable(*node),
             Self::Propose(node) => Self::Propose(*node),
             Self::Read(node) => Self::Read(*node),
@@ -112,6 +127,9 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
             Self::Timeout(node) => write!(f, "timeout of {node:?}"),
             Self::Beat(node) => write!(f, "timer of leader {node:?}"),
             Self::Quiet(node) => write!(f, "timer of leader {node:?} after a long silence"),
+            Self::Advance => write!(f, "all clocks advance"),
+            Self::Timer(node) => write!(f, "timer of {node:?}"),
+            Self::Hint(node) => write!(f, "crash hint at {node:?}"),
             Self::Durable(node) => write!(f, "write of {node:?} completes"),
             Self::Propose(node) => write!(f, "proposal at {node:?}"),
             Self::Read(node) => write!(f, "read at {node:?}"),
@@ -128,19 +146,22 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
 }
 
 impl<M> Action<M> {
-    /// The member it happens to.
-    fn whom(&self) -> NodeId {
+    /// The member it happens to, or `None` if it happens to all.
+    fn whom(&self) -> Option<NodeId> {
         match self {
             Self::Timeout(node)
             | Self::Beat(node)
             | Self::Quiet(node)
+            | Self::Timer(node)
+            | Self::Hint(node)
             | Self::Durable(node)
             | Self::Propose(node)
             | Self::Read(node)
             | Self::Change(node, _)
             | Self::Crash(node, _)
-            | Self::Break(node, _) => *node,
-            Self::Deliver { flying, .. } => flying.to,
+            | Self::Break(node, _) => Some(*node),
+            Self::Deliver { flying, .. } => Some(flying.to),
+            Self::Advance => None,
         }
     }
 }
@@ -162,7 +183,7 @@ struct Known<S: Explored> {
 
 impl<S: Explored> Frame<S> {
     pub fn config(&self, node: NodeId, boot: u64) -> Config {
-        let cfg = Config::new(GroupId(0), node, boot);
+        let cfg = Config { read: self.scope.read, ..Config::new(GroupId(0), node, boot) };
         #[cfg(feature = "mutants")]
         let cfg = Config { mutant: self.scope.mutant, ..cfg };
         cfg
@@ -197,6 +218,8 @@ pub struct Cluster<S: Explored> {
     /// Bit n: change n was asked.
     asked: u32,
     readers: Vec<Reader>,
+    /// The epoch of the first leader, if the search ends with the election of its successor.
+    leased_epoch: Option<Epoch>,
 }
 
 impl<S: Explored> Cluster<S> {
@@ -217,6 +240,7 @@ impl<S: Explored> Cluster<S> {
             left,
             asked: 0,
             readers: Vec::new(),
+            leased_epoch: None,
         };
         let mut seen = Counters::new();
         for to in cluster.frame.nodes.clone().into_iter().filter(|_| S::NEEDS_SESSIONS) {
@@ -232,9 +256,7 @@ impl<S: Explored> Cluster<S> {
         let budget = std::mem::replace(&mut cluster.left, Budget { elections: 1, ..Budget::default() });
         let mut seen = Counters::new();
         explore::World::apply(&mut cluster, &Action::Timeout(leader).into(), &mut seen);
-        while let Some(flying) = Rc::make_mut(&mut cluster.net).pop() {
-            explore::World::apply(&mut cluster, &Action::Deliver { flying, late: false, refused: 0 }.into(), &mut seen);
-        }
+        cluster.deliver_all(&mut seen);
         let state = cluster.members.at(leader).replica.state();
         let voters = cluster.members.0.iter().take(cluster.frame.scope.voters as usize);
         let settled = voters.into_iter().all(|member| member.applied == state.last.index);
@@ -242,6 +264,53 @@ impl<S: Explored> Cluster<S> {
         cluster.left = budget;
         cluster.frame.nodes.clone().into_iter().for_each(|node| cluster.refresh(node));
         cluster
+    }
+
+    /// The cluster with a leader that has just renewed its lease, and nothing in flight. Its timers have run as in
+    /// production, so the scope needs pre-votes and heartbeats.
+    pub fn leased(scope: Scope) -> Self {
+        let mut cluster = Self::new(scope);
+        let frame = Rc::clone(&cluster.frame);
+        let heartbeat = frame.config(NodeId(1), 1).heartbeat;
+        let mut seen = Counters::new();
+        for _ in 0..WARM_UP_HEARTBEATS {
+            cluster.advance(heartbeat);
+            for &node in &frame.nodes {
+                cluster.step(node, Input::Timeout, &mut seen);
+                cluster.settle(node, None, &mut seen);
+                cluster.deliver_all(&mut seen);
+            }
+        }
+        cluster.leased_epoch = cluster.oldest_lease();
+        assert!(cluster.leased_epoch.is_some(), "no leader has a lease: {}", explore::World::show(&cluster));
+        cluster
+    }
+
+    /// Delivers all messages and their replies, oldest first.
+    fn deliver_all(&mut self, seen: &mut Counters) {
+        while let Some(flying) = Rc::make_mut(&mut self.net).pop() {
+            explore::World::apply(self, &Action::Deliver { flying, late: false, refused: 0 }.into(), seen);
+        }
+    }
+
+    /// Advances all clocks.
+    fn advance(&mut self, time: Nanos) {
+        let frame = Rc::clone(&self.frame);
+        for &node in &frame.nodes {
+            self.members.at_mut(node).pass(time);
+            self.refresh(node);
+        }
+    }
+
+    /// The lowest epoch whose leader has an unexpired lease.
+    fn oldest_lease(&self) -> Option<Epoch> {
+        let holders = self.members.0.iter().filter(|member| member.replica.lease().is_some_and(|end| member.now < end));
+        holders.map(|member| member.replica.state().epoch).min()
+    }
+
+    fn has_leader_after(&self, epoch: Epoch) -> bool {
+        let mut states = self.members.0.iter().map(|member| member.replica.state());
+        states.any(|state| state.role == Role::Leader && state.epoch > epoch)
     }
 
     fn others(&self, node: NodeId) -> Vec<NodeId> {
@@ -412,6 +481,22 @@ impl<S: Explored> Cluster<S> {
         self.step(node, Input::Read(vec![id]), seen);
     }
 
+    fn fire_timer(&mut self, node: NodeId, seen: &mut Counters) {
+        if self.members.at(node).replica.state().role == Role::Leader {
+            self.left.beats -= 1;
+        } else {
+            self.left.elections -= 1;
+        }
+        self.step(node, Input::Timeout, seen);
+    }
+
+    fn hint(&mut self, node: NodeId, seen: &mut Counters) {
+        self.left.hints -= 1;
+        seen.add("crash hints under a lease", u64::from(self.oldest_lease().is_some()));
+        let leader = self.members.at(node).replica.state().leader.expect("only a follower gets a hint");
+        self.step(node, Input::CrashHint(leader), seen);
+    }
+
     fn change(&mut self, node: NodeId, number: usize, seen: &mut Counters) {
         self.left.changes -= 1;
         self.asked |= 1 << number;
@@ -429,11 +514,10 @@ impl<S: Explored> Cluster<S> {
             hash.node(*at);
             hash.number(began_at.0);
         }
-        hash.number(self.left.word());
         hash.number(self.asked.into());
         let members = order.iter().map(|node| self.members.at(*node).prints[n]);
         let net = self.net.print(n, S::NEEDS_SESSIONS || self.frame.scope.window < usize::MAX);
-        fold([hash.finish(), net].into_iter().chain(members))
+        fold([hash.finish(), explore::fingerprint_of(&self.left), net].into_iter().chain(members))
     }
 
     /// All peers grant a member's pre-vote.
@@ -453,12 +537,19 @@ impl<S: Explored> Cluster<S> {
 
     /// What may happen next.
     fn open(&self, out: &mut Vec<Action<S::Msg>>) {
+        if self.leased_epoch.is_some_and(|epoch| self.has_leader_after(epoch)) {
+            // The other scopes search what a new leader does.
+            return;
+        }
+        if self.left.advances > 0 {
+            out.push(Action::Advance);
+        }
         for &node in &self.frame.nodes {
             self.open_at(node, out);
         }
         let scope = &self.frame.scope;
         for flying in self.net.next(S::NEEDS_SESSIONS) {
-            let recent = scope.rehearsals && self.members.at(flying.to).recent;
+            let recent = scope.rehearsals && scope.clock == Clock::PerMember && self.members.at(flying.to).recent;
             out.push(Action::Deliver { flying: Rc::clone(flying), late: false, refused: 0 });
             if recent && S::is_disturbance(&flying.msg) {
                 out.push(Action::Deliver { flying: Rc::clone(flying), late: true, refused: 0 });
@@ -485,11 +576,21 @@ impl<S: Explored> Cluster<S> {
             let open = (0..self.frame.scope.changes.len()).filter(|change| self.asked >> change & 1 == 0);
             out.extend(open.map(|change| Action::Change(node, change)));
         }
-        if !leads && self.left.elections > 0 && !member.replica.configuration().1.voters.is_empty() {
-            out.push(Action::Timeout(node));
+        let timers_left = if leads { self.left.beats } else { self.left.elections };
+        if timers_left > 0 {
+            match self.frame.scope.clock {
+                Clock::PerMember if leads => out.extend([Action::Beat(node), Action::Quiet(node)]),
+                Clock::PerMember if !member.replica.configuration().1.voters.is_empty() => {
+                    out.push(Action::Timeout(node))
+                }
+                Clock::Shared if member.replica.next_deadline().is_some_and(|at| at <= member.now) => {
+                    out.push(Action::Timer(node))
+                }
+                _ => {}
+            }
         }
-        if leads && self.left.beats > 0 {
-            out.extend([Action::Beat(node), Action::Quiet(node)]);
+        if !leads && self.left.hints > 0 && state.leader.is_some() {
+            out.push(Action::Hint(node));
         }
         if self.left.reads > 0 && (leads || state.leader.is_some()) {
             out.push(Action::Read(node));
@@ -593,7 +694,10 @@ impl<S: Explored> explore::World for Cluster<S> {
         let mut actions = Vec::new();
         self.open(&mut actions);
         for action in actions {
-            let node = action.whom();
+            let Some(node) = action.whom() else {
+                out.push(action.into());
+                continue;
+            };
             let held = self.members.at(node).is_hung() || self.frame.scope.slow && self.may_crash(node);
             let (quick, hangs) = match action {
                 Action::Crash(..) => (true, 0..0),
@@ -610,7 +714,7 @@ impl<S: Explored> explore::World for Cluster<S> {
 
     fn apply(&mut self, step: &Self::Action, seen: &mut Counters) {
         let Step { action, hangs } = step;
-        let refused = self.members.at(action.whom()).prints.clone();
+        let refused = action.whom().map(|node| self.members.at(node).prints.clone());
         match action {
             Action::Timeout(node) => {
                 self.left.elections -= 1;
@@ -625,6 +729,12 @@ impl<S: Explored> explore::World for Cluster<S> {
                 self.members.at_mut(*node).pass(if matches!(action, Action::Beat(_)) { BEAT } else { LONG });
                 self.step(*node, Input::Timeout, seen);
             }
+            Action::Advance => {
+                self.left.advances -= 1;
+                self.advance(ADVANCE);
+            }
+            Action::Timer(node) => self.fire_timer(*node, seen),
+            Action::Hint(node) => self.hint(*node, seen),
             Action::Durable(node) => self.complete(*node, seen),
             Action::Propose(node) => self.propose(*node, seen),
             Action::Read(node) => self.read(*node, seen),
@@ -639,9 +749,11 @@ impl<S: Explored> explore::World for Cluster<S> {
             }
             Action::Deliver { flying, late, refused } => self.deliver(flying, *late, *refused, seen),
         }
-        self.settle(action.whom(), *hangs, seen);
+        if let Some(node) = action.whom() {
+            self.settle(node, *hangs, seen);
+        }
         if let Action::Change(node, number) = *action
-            && self.members.at(node).prints == refused
+            && refused.is_some_and(|prints| self.members.at(node).prints == prints)
         {
             // A rejected change does not count towards the limit.
             self.left.changes += 1;
@@ -656,6 +768,12 @@ impl<S: Explored> explore::World for Cluster<S> {
 
     fn check(&self) -> Result<(), String> {
         self.observer.check_state(&self.frame.nodes, &self.members);
+        if self.frame.scope.clock == Clock::Shared
+            && let Some(epoch) = self.oldest_lease()
+            && self.has_leader_after(epoch)
+        {
+            return Err(format!("a successor leads while the lease of epoch {} lasts", epoch.0));
+        }
         Ok(())
     }
 

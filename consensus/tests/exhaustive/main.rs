@@ -29,9 +29,9 @@ use std::time::Instant;
 
 use cluster::Cluster;
 use explored::Explored;
-use scope::{Budget, Scope};
+use scope::{Budget, Clock, Scope};
 use triune_consensus::raft::Raft;
-use triune_consensus::{ConfigChange, StateHash};
+use triune_consensus::{ConfigChange, ReadMode, StateHash};
 use triune_sim::explore::{Explored as Outcome, Explorer};
 use triune_transport::NodeId;
 
@@ -145,6 +145,24 @@ fn first_term() -> Scope {
     Scope { crashing: Some(NodeId(3)), slow: true, window: 2, ..Scope::new(3, budget) }
 }
 
+/// Starting with a leader under a lease: two false crash hints, one renewal of the lease and one campaign, before or
+/// after the lease expires. No election timeout passes, so only the hints can cause an election.
+fn crash_hints() -> Scope {
+    let budget = Budget { hints: 2, advances: 2, beats: 1, elections: 1, ..Budget::default() };
+    Scope {
+        clock: Clock::Shared,
+        read: ReadMode::Lease,
+        rehearsals: true,
+        heartbeats: true,
+        refusals: false,
+        copies: false,
+        ..Scope::new(3, budget)
+    }
+}
+
+/// Events that must occur in the scope with crash hints.
+const FAILED_OVER: [&str; 2] = ["crash hints under a lease", "elections won"];
+
 /// Events that must occur in scope S.
 const CHANGED_LEADERS: [&str; 5] =
     ["elections won", "commits", "truncations", "crashes that lost writes", "entries read back"];
@@ -180,6 +198,12 @@ fn a_candidate_with_an_older_log_takes_the_newer() {
 fn by_hand_a_candidate_with_an_older_log_takes_the_newer_one_crash() {
     let sometimes = ["elections won", "commits", "logs pulled", "truncations", "crashes that lost writes"];
     proved("pulls and a crash", led::<Raft>(&pulls_and_a_crash()), &sometimes);
+}
+
+#[test]
+#[ignore = "long; run it in the sim profile"]
+fn a_false_crash_hint_elects_no_leader_during_a_lease() {
+    proved("crash hints", [Cluster::<Raft>::leased(crash_hints())], &FAILED_OVER);
 }
 
 #[test]
@@ -243,6 +267,12 @@ mod multi_paxos {
     fn any_change_from_two_voters_one_leader_change_one_crash() {
         let scope = membership_of(2, 1, env("TRIUNE_SCOPE_ELECTIONS", 1) as u8, 1..=3);
         proved("membership from two voters, a leader change", led::<Paxos>(&scope), &CHANGED);
+    }
+
+    #[test]
+    #[ignore = "long; run it in the sim profile"]
+    fn a_false_crash_hint_elects_no_leader_during_a_lease() {
+        proved("crash hints", [Cluster::<Paxos>::leased(crash_hints())], &FAILED_OVER);
     }
 
     #[test]
@@ -332,6 +362,12 @@ mod zab_scopes {
     }
 
     #[test]
+    #[ignore = "long; run it in the sim profile"]
+    fn a_false_crash_hint_elects_no_leader_during_a_lease() {
+        proved("crash hints", [Cluster::<Zab>::leased(crash_hints())], &FAILED_OVER);
+    }
+
+    #[test]
     #[ignore = "by hand: many minutes, not yet run to the end"]
     fn by_hand_any_sequence_of_changes_with_the_learner_brought_in() {
         let scope = with_a_ping(membership(env("TRIUNE_SCOPE_CHANGES", 2) as u8, 0, [1]));
@@ -357,15 +393,42 @@ mod mutants {
 
     use super::*;
 
-    fn dies<S: Explored>(name: &str, mutant: Mutant, roots: impl IntoIterator<Item = Cluster<S>>) {
+    /// Returns the message of the violation.
+    fn dies<S: Explored>(name: &str, mutant: Mutant, roots: impl IntoIterator<Item = Cluster<S>>) -> String {
         std::panic::set_hook(Box::new(|_| ()));
         let explored = search(&format!("{mutant:?} in {name}"), roots);
         let Ended::Violated(found) = explored.ended else { panic!("{mutant:?} survives: {explored}") };
         println!("  {}", found.message);
+        found.message
     }
 
     fn sick(mutant: Mutant, scope: Scope) -> Scope {
         Scope { mutant: Some(mutant), ..scope }
+    }
+
+    fn breaks_a_lease<S: Explored>(mutant: Mutant) {
+        let violation = dies("crash hints", mutant, [Cluster::<S>::leased(sick(mutant, crash_hints()))]);
+        assert!(violation.contains("a successor leads while the lease"), "{violation}");
+    }
+
+    #[test]
+    #[ignore = "long; run it in the sim profile"]
+    fn a_crash_hint_that_ends_a_lease_is_found_in_raft() {
+        breaks_a_lease::<Raft>(Mutant::HintEndsLease);
+    }
+
+    #[cfg(feature = "paxos")]
+    #[test]
+    #[ignore = "long; run it in the sim profile"]
+    fn a_crash_hint_that_ends_a_lease_is_found_in_paxos() {
+        breaks_a_lease::<Paxos>(Mutant::PaxosHintEndsLease);
+    }
+
+    #[cfg(feature = "zab")]
+    #[test]
+    #[ignore = "long; run it in the sim profile"]
+    fn a_crash_hint_that_ends_a_lease_is_found_in_zab() {
+        breaks_a_lease::<Zab>(Mutant::ZabHintEndsLease);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What may happen in a search, and how often.
 
-use triune_consensus::ConfigChange;
+use triune_consensus::{ConfigChange, ReadMode};
 use triune_transport::NodeId;
 
 /// What may happen.
@@ -10,6 +10,8 @@ pub struct Scope {
     /// Members started outside the configuration.
     pub spares: u64,
     pub budget: Budget,
+    pub clock: Clock,
+    pub read: ReadMode,
     /// Changes that may be asked of a leader, each at most once.
     pub changes: Vec<ConfigChange>,
     /// The member that may crash, and whose disk may hang first.
@@ -37,6 +39,15 @@ pub struct Scope {
     pub mutant: Option<triune_consensus::Mutant>,
 }
 
+/// How time passes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Clock {
+    /// A member's clock jumps ahead whenever its timer is to fire. No lease would be safe under such drift.
+    PerMember,
+    /// All clocks advance together, and a timer fires only once it is due.
+    Shared,
+}
+
 /// How much may still happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Budget {
@@ -52,14 +63,10 @@ pub struct Budget {
     pub breaks: u8,
     /// Single messages of a session that its sender could not hand over.
     pub drops: u8,
-}
-
-impl Budget {
-    /// As one number.
-    pub fn word(self) -> u64 {
-        let Self { elections, proposals, crashes, beats, changes, reads, breaks, drops } = self;
-        u64::from_le_bytes([elections, proposals, crashes, beats, changes, reads, breaks, drops])
-    }
+    /// False reports to a follower that its leader has crashed.
+    pub hints: u8,
+    /// Advances of a shared clock.
+    pub advances: u8,
 }
 
 impl Scope {
@@ -68,6 +75,8 @@ impl Scope {
             voters,
             spares: 0,
             budget,
+            clock: Clock::PerMember,
+            read: ReadMode::ReadIndex,
             crashing: None,
             slow: false,
             rehearsals: false,
@@ -93,8 +102,8 @@ impl Scope {
         for _ in 1..=self.voters {
             orders = orders.iter().flat_map(|order| self.longer(order)).collect();
         }
-        if !self.changes.is_empty() {
-            // The changes name members.
+        if !self.changes.is_empty() || self.budget.hints > 0 {
+            // The changes name members, and node ids order the turns after a crash hint.
             return vec![self.nodes()];
         }
         if let Some(marked) = self.crashing.filter(|node| node.0 <= self.voters) {

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::Arc;
 
-use anyhow::ensure;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use triune_transport::tcp::Stream;
@@ -16,18 +15,27 @@ pub struct Dialer {
     tls: Option<Arc<ClientConfig>>,
 }
 
+/// An `https` endpoint was given without a TLS configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("{endpoint} uses TLS; pass its CA certificate with --cacert")]
+pub struct TlsRequired {
+    endpoint: String,
+}
+
 impl Dialer {
     /// Makes a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plain.
     ///
     /// # Errors
     /// If the URL needs TLS, and there is none.
-    pub fn new(endpoint: &str, mut tls: Option<ClientConfig>) -> anyhow::Result<Self> {
+    pub fn new(endpoint: &str, mut tls: Option<ClientConfig>) -> Result<Self, TlsRequired> {
         if let Some(config) = &mut tls {
             config.alpn_protocols = vec![b"h2".into()];
         }
         let tls = tls.map(Arc::new);
         let secure = endpoint.strip_prefix("https://");
-        ensure!(secure.is_none() || tls.is_some(), "{endpoint} uses TLS; pass its CA certificate with --cacert");
+        if secure.is_some() && tls.is_none() {
+            return Err(TlsRequired { endpoint: endpoint.to_owned() });
+        }
         let addr = secure.or_else(|| endpoint.strip_prefix("http://")).unwrap_or(endpoint);
         Ok(Self { addr: addr.trim_end_matches('/').to_owned(), tls })
     }

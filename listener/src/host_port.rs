@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use crate::error::ServeError;
+
 /// `host:port` to connect to; the host may be a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort(String);
@@ -14,11 +16,10 @@ impl HostPort {
     ///
     /// # Errors
     /// If no client can connect to it, because it is `0.0.0.0` or has port 0.
-    pub fn advertising(addr: SocketAddr) -> anyhow::Result<Self> {
-        anyhow::ensure!(
-            !addr.ip().is_unspecified() && addr.port() != 0,
-            "clients cannot be sent to {addr}; serve on this machine's own address, or advertise one with `listen`"
-        );
+    pub fn advertising(addr: SocketAddr) -> Result<Self, ServeError> {
+        if addr.ip().is_unspecified() || addr.port() == 0 {
+            return Err(ServeError::Unadvertisable(addr));
+        }
         Ok(addr.into())
     }
 

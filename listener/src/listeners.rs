@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use tokio::net::TcpListener;
 use triune_member::Watchdog;
 use triune_member::host::Host;
@@ -15,6 +14,7 @@ use triune_transport::tcp::Security;
 
 use crate::accept::Acceptor;
 use crate::connections::{ConnectionLimit, Connections};
+use crate::error::BindError;
 use crate::login::{AuthSettings, Logins};
 use crate::metrics::Collectors;
 use crate::protocol::Protocol;
@@ -136,7 +136,12 @@ impl Listeners {
     ///
     /// # Errors
     /// If the address is in use, or is not one of this machine's.
-    pub async fn bind(&self, addr: SocketAddr, protocol: Protocol, limit: ConnectionLimit) -> anyhow::Result<Acceptor> {
+    pub async fn bind(
+        &self,
+        addr: SocketAddr,
+        protocol: Protocol,
+        limit: ConnectionLimit,
+    ) -> Result<Acceptor, BindError> {
         bind(addr, protocol, limit, &self.certificates, self.logins.member_client().watchdog()).await
     }
 }
@@ -150,7 +155,7 @@ pub async fn bind_without_member(
     protocol: Protocol,
     connections_max: usize,
     certificates: &Certificates,
-) -> anyhow::Result<Acceptor> {
+) -> Result<Acceptor, BindError> {
     let limit = Connections::new(connections_max).limit(connections_max, protocol.rejection);
     bind(addr, protocol, limit, certificates, &Watchdog::default()).await
 }
@@ -161,12 +166,8 @@ async fn bind(
     limit: ConnectionLimit,
     certificates: &Certificates,
     watchdog: &Watchdog,
-) -> anyhow::Result<Acceptor> {
-    let Protocol { name, .. } = protocol;
-    let socket = TcpListener::bind(addr).await.with_context(|| {
-        format!(
-            "{name} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{name}-addr"
-        )
-    })?;
+) -> Result<Acceptor, BindError> {
+    let name = protocol.name;
+    let socket = TcpListener::bind(addr).await.map_err(|source| BindError { port: name, addr, source })?;
     Ok(Acceptor::new(socket, limit, certificates.for_port(protocol), watchdog.watch(format!("the {name} port"))))
 }

@@ -23,7 +23,8 @@ async fn a_port_in_use_is_named_with_its_flag() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let cluster = LocalCluster::start(async |host| {
         let listeners = Listeners::new(host, Settings::default());
-        listeners.bind(taken.local_addr()?, PROTOCOL, listeners.fixed_limit(1, PROTOCOL)).await.map(drop)
+        listeners.bind(taken.local_addr()?, PROTOCOL, listeners.fixed_limit(1, PROTOCOL)).await?;
+        Ok(())
     });
     let text = cluster.await.unwrap_err().to_string();
     assert!(text.contains("--admin-addr"), "{text}");

@@ -48,7 +48,7 @@ use tokio::sync::Semaphore;
 use tonic::Request;
 use triune_listener::login::Logins;
 use triune_listener::requests::{Recorder, TraceContext};
-use triune_listener::{HostPort, Listeners};
+use triune_listener::{HostPort, Listeners, ServeError};
 use triune_member::api::{Call, Consistency, Header, Refusal, Reply, WaitPolicy};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
@@ -91,7 +91,7 @@ pub fn add_store(
     listeners: &Listeners,
     settings: &Settings,
     followed: Vec<Bytes>,
-) -> anyhow::Result<Handle<KvStore>> {
+) -> Result<Handle<KvStore>, ServeError> {
     if let Some(keep) = settings.history()? {
         host.spawn(auto_compaction::run(Arc::clone(host.member_client()), keep, boot_time));
     }
@@ -130,7 +130,7 @@ pub async fn serve(
     listeners: &Listeners,
     addr: SocketAddr,
     settings: &Settings,
-) -> anyhow::Result<Handle<KvStore>> {
+) -> Result<Handle<KvStore>, ServeError> {
     let advertise = HostPort::advertising(addr)?;
     let store = add_store(host, listeners, settings, Vec::new())?;
     let request_bytes_max = settings.request_bytes_max;

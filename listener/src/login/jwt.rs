@@ -4,7 +4,6 @@
 
 use std::fmt;
 
-use anyhow::{Context as _, anyhow, ensure};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
@@ -22,32 +21,51 @@ pub struct JwtKey {
     verifying: DecodingKey,
 }
 
+/// Why a [`JwtKey`] cannot be created. Correct the method or the key.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum JwtKeyError {
+    #[error("unknown method {0}; use {METHODS}")]
+    UnknownMethod(String),
+    #[error("the file holds no PEM key or certificate")]
+    NoPem,
+    #[error("the secret must have at least 32 bytes")]
+    ShortSecret,
+    #[error(transparent)]
+    InvalidSecret(#[from] jsonwebtoken::errors::Error),
+    #[error("the key does not suit {0:?} ({1}); elliptic keys must be in PKCS #8 format")]
+    WrongPrivateKey(Algorithm, jsonwebtoken::errors::Error),
+    #[error("the public key does not suit {0:?}")]
+    WrongPublicKey(Algorithm),
+}
+
 impl JwtKey {
     /// Takes the name of an algorithm (RFC 7518, section 3.1) and a PEM private key, or for HS… the secret itself.
     /// With only a public key or a certificate, tokens are verified but not issued.
     ///
     /// # Errors
     /// The method is unknown, or the key does not suit it.
-    pub fn new(method: &str, key: &[u8]) -> anyhow::Result<Self> {
+    pub fn new(method: &str, key: &[u8]) -> Result<Self, JwtKeyError> {
         provider::install();
-        let method: Algorithm = method.parse().map_err(|_| anyhow!("unknown method {method}; use {METHODS}"))?;
+        let method: Algorithm = method.parse().map_err(|_| JwtKeyError::UnknownMethod(method.to_owned()))?;
         if let Some(public) = public_key_only(key) {
             return Ok(Self { method, signing: None, verifying: verifying_key(method, &public)? });
         }
 
-        let der = || PrivateKeyDer::from_pem_slice(key).ok().context("the file holds no PEM key or certificate");
+        let der = || PrivateKeyDer::from_pem_slice(key).map_err(|_| JwtKeyError::NoPem);
         let signing = match method.family() {
             AlgorithmFamily::Hmac => {
-                ensure!(key.len() >= 32, "the secret must have at least 32 bytes");
+                if key.len() < 32 {
+                    return Err(JwtKeyError::ShortSecret);
+                }
                 EncodingKey::from_secret(key)?
             }
             AlgorithmFamily::Rsa => EncodingKey::from_rsa_der(der()?.secret_der()),
             AlgorithmFamily::Ec => EncodingKey::from_ec_der(der()?.secret_der()),
             AlgorithmFamily::Ed => EncodingKey::from_ed_der(der()?.secret_der()),
         };
-        let pair = SigningKey::new(method, &signing).map_err(|error| {
-            anyhow!("the key does not suit {method:?} ({error}); elliptic keys must be in PKCS #8 format")
-        })?;
+        let pair = SigningKey::new(method, &signing).map_err(|error| JwtKeyError::WrongPrivateKey(method, error))?;
         let verifying = match pair.public_key() {
             Some(public) => verifying_key(method, public)?,
             None => DecodingKey::from_secret(key)?,
@@ -93,12 +111,12 @@ fn public_key_only(pem: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The length of a public key tells its type.
-fn verifying_key(method: Algorithm, public: &[u8]) -> anyhow::Result<DecodingKey> {
+fn verifying_key(method: Algorithm, public: &[u8]) -> Result<DecodingKey, JwtKeyError> {
     match (method, public.len()) {
         (_, 256..) if method.family() == AlgorithmFamily::Rsa => Ok(DecodingKey::from_rsa_der(public)),
         (Algorithm::ES256, 65) | (Algorithm::ES384, 97) => Ok(DecodingKey::from_ec_der(public)),
         (Algorithm::EdDSA, 32) => Ok(DecodingKey::from_ed_der(public)),
-        _ => Err(anyhow!("the public key does not suit {method:?}")),
+        _ => Err(JwtKeyError::WrongPublicKey(method)),
     }
 }
 

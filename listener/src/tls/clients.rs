@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use triune_transport::tcp::Stream;
 
+use super::error::TlsError;
 use super::pem::{Files, provider, server_config};
 use super::reload::{Reloading, Source};
 use super::settings::{ClientAuth, ClientTls};
@@ -82,9 +83,10 @@ impl Source for Settings {
         }
     }
 
-    fn build(&self, files: &Files) -> anyhow::Result<ServerConfig> {
+    fn build(&self, files: &Files) -> Result<ServerConfig, TlsError> {
         let ClientTls { cert, key, client_auth } = &self.0;
-        let signed_by = |ca| anyhow::Ok(WebPkiClientVerifier::builder_with_provider(files.roots(ca)?, provider()));
+        let signed_by =
+            |ca| files.roots(ca).map(|roots| WebPkiClientVerifier::builder_with_provider(roots, provider()));
         let verifier = match client_auth {
             ClientAuth::Off => WebPkiClientVerifier::no_client_auth(),
             ClientAuth::Optional { ca } => signed_by(ca)?.allow_unauthenticated().build()?,

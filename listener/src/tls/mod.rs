@@ -6,6 +6,7 @@
 //! 3. Sessions are never resumed, so every new connection is checked against the current files and the current time.
 
 mod clients;
+mod error;
 mod peers;
 mod pem;
 mod reload;
@@ -15,11 +16,11 @@ mod subject;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use prometheus_client::metrics::counter::Counter;
 use triune_transport::tcp::Security;
 
 pub use self::clients::PortTls;
+pub use self::error::{LoadError, TlsError};
 use self::pem::Files;
 pub use self::pem::{ClientIdentity, read_client_config, system_client_config};
 use self::reload::Reloading;
@@ -42,12 +43,12 @@ impl Certificates {
     ///
     /// # Errors
     /// If a file cannot be read, or the other members would reject the certificate.
-    pub fn load(clients: Option<ClientTls>, peers: Option<PeerTls>) -> anyhow::Result<Self> {
+    pub fn load(clients: Option<ClientTls>, peers: Option<PeerTls>) -> Result<Self, LoadError> {
         let clients = clients.map(|tls| Reloading::new(clients::Settings(tls)));
         let peers = peers.map(|tls| Reloading::new(peers::Settings(tls)));
         Ok(Self {
-            clients: clients.transpose().context("TLS for clients")?,
-            peers: peers.transpose().context("TLS between members")?,
+            clients: clients.transpose().map_err(LoadError::Clients)?,
+            peers: peers.transpose().map_err(LoadError::Peers)?,
             failed_handshakes: Counter::default(),
         })
     }

@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -14,6 +13,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use triune_transport::tcp::{PeerTls, server_name};
 
+use super::error::TlsError;
 use super::pem::{Files, client_config, provider, server_config};
 use super::reload::{Reloading, Source};
 use super::settings;
@@ -37,7 +37,7 @@ impl Source for Settings {
     }
 
     /// Checks this member's certificate as the others will, so that a wrong file cannot cut the member off.
-    fn build(&self, files: &Files) -> anyhow::Result<Configs> {
+    fn build(&self, files: &Files) -> Result<Configs, TlsError> {
         let settings::PeerTls { ca, cert, key, name, .. } = &self.0;
         let roots = files.roots(ca)?;
         let identity = files.identity(cert, key)?;
@@ -45,15 +45,13 @@ impl Source for Settings {
         let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
         let acceptors = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
 
-        let (own, intermediates) = identity.cert.split_first().context("the certificate chain is empty")?;
-        let host = server_name(self.0.advertise.as_str())?;
+        let (own, intermediates) = identity.cert.split_first().ok_or_else(|| TlsError::NoCertificates(cert.clone()))?;
+        let host = server_name(self.0.advertise.as_str()).map_err(TlsError::InvalidPeerAddress)?;
         let now = UnixTime::now();
-        let rejected = || format!("members that trust {} would reject {}", ca.display(), cert.display());
-        dialers.verify_client_cert(own, intermediates, now).with_context(rejected)?;
-        acceptors.verify_server_cert(own, intermediates, &host, &[], now).with_context(rejected)?;
-        check_name(own, name.as_ref()).with_context(|| {
-            format!("{} lacks the DNS name that marks a member; add it, or change --tls-peer-name", cert.display())
-        })?;
+        let rejected = |source| TlsError::RejectedByPeers { ca: ca.clone(), cert: cert.clone(), source };
+        dialers.verify_client_cert(own, intermediates, now).map_err(rejected)?;
+        acceptors.verify_server_cert(own, intermediates, &host, &[], now).map_err(rejected)?;
+        check_name(own, name.as_ref()).map_err(|error| TlsError::MissingPeerName(cert.clone(), error))?;
         Ok(Configs {
             server: Arc::new(server_config(Arc::clone(&identity), dialers)?),
             client: Arc::new(client_config(roots, Some(identity))?),
@@ -68,13 +66,11 @@ impl Source for Settings {
 
 impl Settings {
     /// Fails if clients and members share a CA and there is no peer name, because nothing would tell them apart.
-    fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> anyhow::Result<()> {
+    fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> Result<(), TlsError> {
         let (None, Some(client_ca)) = (&self.0.name, &self.0.client_ca) else { return Ok(()) };
-        ensure!(
-            files.roots(client_ca)?.roots.iter().all(|root| !members.roots.contains(root)),
-            "clients and members share a CA, so any client could act as a member; set --tls-peer-name, or use a \
-             separate --tls-peer-ca"
-        );
+        if files.roots(client_ca)?.roots.iter().any(|root| members.roots.contains(root)) {
+            return Err(TlsError::SharedCa);
+        }
         Ok(())
     }
 }

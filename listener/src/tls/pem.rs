@@ -1,10 +1,9 @@
-//! Turns PEM files into rustls configurations. Errors name the file and never quote it, because it may hold a key.
+//! Turns PEM files into rustls configurations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow, bail};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -14,6 +13,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig};
 
+use super::error::TlsError;
 use super::subject::{Validity, validity};
 
 /// The contents of some files at one moment.
@@ -28,27 +28,24 @@ impl Files {
     }
 
     /// Returns the certificates in `ca`, which is one of these files.
-    pub(super) fn roots(&self, ca: &Path) -> anyhow::Result<Arc<RootCertStore>> {
+    pub(super) fn roots(&self, ca: &Path) -> Result<Arc<RootCertStore>, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates(ca)? {
-            roots.add(certificate).with_context(|| format!("{} contains an invalid certificate", ca.display()))?;
+            roots.add(certificate).map_err(|error| TlsError::InvalidCa(ca.into(), error))?;
         }
         Ok(Arc::new(roots))
     }
 
     /// Returns the certificate chain in `cert` with its private `key`, if they match and the chain is valid now.
-    pub(super) fn identity(&self, cert: &Path, key: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
+    pub(super) fn identity(&self, cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, TlsError> {
         let chain = self.certificates(cert)?;
-        let secret = PrivateKeyDer::from_pem_slice(self.contents(key)?).ok();
-        let cert = cert.display();
-        let key = key.display();
         let secret =
-            secret.with_context(|| format!("{key} does not contain an unencrypted private key in PEM format"))?;
-        let identity = match CertifiedKey::from_der(chain, secret, &provider()) {
-            Err(Error::InconsistentKeys(_)) => bail!("{key} is not the key of the certificate in {cert}"),
-            identity => identity.with_context(|| format!("cannot use {cert} with {key}"))?,
-        };
-        check_dates(identity.end_entity_cert()?).with_context(|| format!("cannot use {cert}"))?;
+            PrivateKeyDer::from_pem_slice(self.contents(key)?).map_err(|_| TlsError::NoPrivateKey(key.into()))?;
+        let identity = CertifiedKey::from_der(chain, secret, &provider()).map_err(|source| match source {
+            Error::InconsistentKeys(_) => TlsError::KeyMismatch { cert: cert.into(), key: key.into() },
+            source => TlsError::InvalidKeyPair { cert: cert.into(), key: key.into(), source },
+        })?;
+        check_dates(identity.end_entity_cert()?, cert)?;
         Ok(Arc::new(identity))
     }
 
@@ -66,16 +63,16 @@ impl Files {
         self.certificates(path).into_iter().flatten().filter_map(|certificate| validity(&certificate))
     }
 
-    fn certificates(&self, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    fn certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         match CertificateDer::pem_slice_iter(self.contents(path)?).collect::<Result<Vec<_>, _>>() {
             Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-            _ => bail!("{} is incomplete or does not contain certificates in PEM format", path.display()),
+            _ => Err(TlsError::NoCertificates(path.into())),
         }
     }
 
-    fn contents(&self, path: &Path) -> anyhow::Result<&[u8]> {
+    fn contents(&self, path: &Path) -> Result<&[u8], TlsError> {
         let contents = self.0.get(path).expect("the caller lists every path that it uses");
-        contents.as_deref().map_err(|error| anyhow!("cannot read {}: {error}", path.display()))
+        contents.as_deref().map_err(|error| TlsError::Unreadable { path: path.into(), cause: error.clone() })
     }
 }
 
@@ -107,7 +104,7 @@ pub struct ClientIdentity<'a> {
 ///
 /// # Errors
 /// If a file cannot be read or used. The error names the file.
-pub fn read_client_config(ca: &Path, identity: Option<ClientIdentity<'_>>) -> anyhow::Result<ClientConfig> {
+pub fn read_client_config(ca: &Path, identity: Option<ClientIdentity<'_>>) -> Result<ClientConfig, TlsError> {
     let files = Files::read(match identity {
         Some(ClientIdentity { cert, key }) => vec![ca, cert, key],
         None => vec![ca],
@@ -120,11 +117,11 @@ pub fn read_client_config(ca: &Path, identity: Option<ClientIdentity<'_>>) -> an
 ///
 /// # Errors
 /// If the system has none.
-pub fn system_client_config() -> anyhow::Result<ClientConfig> {
+pub fn system_client_config() -> Result<ClientConfig, TlsError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        bail!("the operating system has no CA certificates");
+        return Err(TlsError::NoSystemRoots);
     }
     Ok(client_config(Arc::new(roots), None)?)
 }
@@ -154,12 +151,13 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 
 /// Fails if the certificate has expired or is not valid yet. Its issuer may be unknown here, but verification checks the
 /// dates before it looks for one.
-fn check_dates(certificate: &CertificateDer<'_>) -> anyhow::Result<()> {
-    let parsed = ParsedCertificate::try_from(certificate)?;
+fn check_dates(certificate: &CertificateDer<'_>, path: &Path) -> Result<(), TlsError> {
+    let parsed =
+        ParsedCertificate::try_from(certificate).map_err(|error| TlsError::InvalidCertificate(path.into(), error))?;
     match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], UnixTime::now(), &[]) {
         Err(Error::InvalidCertificate(
             error @ (CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }),
-        )) => bail!("{error}"),
+        )) => Err(TlsError::OutsideValidity(path.into(), error)),
         _ => Ok(()),
     }
 }

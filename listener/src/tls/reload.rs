@@ -11,6 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Files;
+use super::error::TlsError;
 use super::subject::Validity;
 
 /// Describes a configuration that is built from files.
@@ -20,7 +21,7 @@ pub(super) trait Source {
     const PORTS: &str;
 
     fn paths(&self) -> Vec<&Path>;
-    fn build(&self, files: &Files) -> anyhow::Result<Self::Config>;
+    fn build(&self, files: &Files) -> Result<Self::Config, TlsError>;
     /// Returns the dates in the files of the certificate and of the CA, each with a label for the metrics.
     fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2];
 }
@@ -40,7 +41,7 @@ struct State {
 }
 
 impl<S: Source> Reloading<S> {
-    pub(super) fn new(source: S) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn new(source: S) -> Result<Arc<Self>, TlsError> {
         let files = Files::read(source.paths());
         let current = Mutex::new(Arc::new(source.build(&files)?));
         let state = Mutex::new(State { in_use: files.clone(), last_read: files, has_failed: false });
@@ -79,7 +80,7 @@ impl<S: Source> Reloading<S> {
                 Err(_) if state.has_failed => {}
                 Err(error) => {
                     state.has_failed = true;
-                    let error = format!("{error:#}");
+                    let error = format!("{:#}", anyhow::Error::new(error));
                     tracing::warn!(
                         ports = S::PORTS,
                         error,

@@ -75,7 +75,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
-use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
+use triune_listener::{Acceptor, BindError, Client, HostPort, Listeners, Protocol, ServeError};
 use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
@@ -110,7 +110,7 @@ pub async fn serve(
     listeners: &Listeners,
     addr: SocketAddr,
     settings: &Settings,
-) -> anyhow::Result<Handle<MqStore>> {
+) -> Result<Handle<MqStore>, ServeError> {
     listen(host, listeners, (addr, &HostPort::advertising(addr)?), settings).await?;
     Ok(add_store(host, listeners, settings))
 }
@@ -132,7 +132,7 @@ pub async fn listen(
     listeners: &Listeners,
     (addr, advertise): (SocketAddr, &HostPort),
     settings: &Settings,
-) -> anyhow::Result<()> {
+) -> Result<(), BindError> {
     const PROTOCOL: Protocol = Protocol::binary("kafka");
     let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
     accept(host, listeners, acceptor, KafkaApi::new(listeners.logins().clone(), advertise.clone(), settings.clone()));

@@ -55,7 +55,7 @@ impl Credentials {
         ensure!(cert.is_some() == key.is_some(), "--cert and --key must be used together");
         ensure!(cert.is_none() || cacert.is_some(), "--cert requires --cacert");
         let identity = cert.as_deref().zip(key.as_deref()).map(|(cert, key)| ClientIdentity { cert, key });
-        cacert.as_deref().map(|ca| read_client_config(ca, identity)).transpose()
+        Ok(cacert.as_deref().map(|ca| read_client_config(ca, identity)).transpose()?)
     }
 }
 

@@ -56,7 +56,7 @@ fn auth(config @ Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSetting
         anyhow::ensure!(password.lines().count() == 1, "the file must have one line with the password");
         Ok(Password::hash(password.as_bytes()))
     })?;
-    let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| JwtKey::new(&auth.jwt_method, key))?;
+    let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| Ok(JwtKey::new(&auth.jwt_method, key)?))?;
     let issuer = issuer(config).context("cannot use --oidc-issuer")?;
     Ok(AuthSettings { root_password, token_ttl: auth.token_ttl, jwt, issuer })
 }
@@ -77,7 +77,7 @@ fn issuer(config: &Resolved) -> anyhow::Result<Option<Issuer>> {
         allows_root: oidc.allow_root,
         grace: oidc.grace_period,
     };
-    Issuer::new(settings).map(Some)
+    Ok(Some(Issuer::new(settings)?))
 }
 
 /// Reads and parses the file that `flag` names, if it names one.

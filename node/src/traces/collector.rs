@@ -84,7 +84,7 @@ impl<'a> TlsFiles<'a> {
     }
 
     fn for_http(&self) -> anyhow::Result<ClientConfig> {
-        self.ca.map_or_else(system_client_config, |ca| read_client_config(ca, self.identity))
+        Ok(self.ca.map_or_else(system_client_config, |ca| read_client_config(ca, self.identity))?)
     }
 
     fn for_grpc(&self) -> anyhow::Result<ClientTlsConfig> {

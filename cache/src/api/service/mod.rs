@@ -26,15 +26,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{fmt, io, thread};
 
-use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, LocalOptions};
 use triune_listener::login::random;
-use triune_listener::{HostPort, Listeners, Protocol};
+use triune_listener::{BindError, HostPort, Listeners, Protocol, ServeError};
 use triune_member::MemberClient;
 use triune_member::clock::boot_time;
 use triune_member::host::{Departure, Host, HostedService};
+use triune_member::settings::Invalid;
 use triune_storage::Disk;
 use triune_transport::Nanos;
 
@@ -61,7 +61,7 @@ pub async fn serve(
     listeners: &Listeners,
     addr: SocketAddr,
     settings: &Settings,
-) -> anyhow::Result<CacheService> {
+) -> Result<CacheService, ServeError> {
     let advertise = HostPort::advertising(addr)?;
     let cache = add_store(host, listeners, settings, None)?;
     listen(host, listeners, &cache, &[(Mode::Standalone, addr, advertise)]).await?;
@@ -84,8 +84,12 @@ pub fn add_store(
     listeners: &Listeners,
     settings: &Settings,
     source: Option<Arc<dyn Source>>,
-) -> anyhow::Result<CacheService> {
-    ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
+) -> Result<CacheService, ServeError> {
+    if source.is_none() && !settings.bind.is_empty() {
+        return Err(
+            Invalid { path: "cache.bind", expected: "no bindings, because there is no store to read from" }.into()
+        );
+    }
     let maxmemory = settings.maxmemory.bytes(host.settings().memory);
 
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
@@ -102,7 +106,8 @@ pub fn add_store(
         // Waking a task is cheaper than waking the future of `block_on`.
         runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source, recorder).run()))?
     };
-    let thread = thread::Builder::new().name("cache".into()).spawn(run).context("cannot start the cache's thread")?;
+    let thread =
+        thread::Builder::new().name("cache".into()).spawn(run).map_err(|error| ServeError::Thread("cache", error))?;
 
     host.add_service(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
     host.route(SERVICE, Arc::new(cache.clone()));
@@ -137,7 +142,7 @@ pub async fn listen(
     listeners: &Listeners,
     cache: &CacheService,
     ports: &[(Mode, SocketAddr, HostPort)],
-) -> anyhow::Result<()> {
+) -> Result<(), BindError> {
     let limit = listeners.limit(limits::CONNECTIONS, PROTOCOL);
     for (mode, addr, advertise) in ports {
         let (name, number) = match mode {

@@ -14,7 +14,7 @@ mod pages;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use triune_listener::{Acceptor, HostPort, Listeners, Protocol};
+use triune_listener::{Acceptor, BindError, HostPort, Listeners, Protocol};
 use triune_member::host::Host;
 
 use self::metrics::{GrpcMetrics, Measured};
@@ -32,7 +32,7 @@ pub async fn listen(
     advertise: &HostPort,
     etcd: &EtcdApi,
     pages: axum::Router,
-) -> anyhow::Result<()> {
+) -> Result<(), BindError> {
     let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
     host.client_urls = vec![format!("{}://{advertise}", listeners.scheme())];
     serve(host, listeners, acceptor, etcd, pages);

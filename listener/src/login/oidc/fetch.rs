@@ -2,10 +2,13 @@
 //!
 //! It follows no redirect and uses no proxy. Plain HTTP is allowed only to this machine.
 
+use std::io;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
+use axum::http::uri::InvalidUri;
 use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
 use bytes::Bytes;
 use rustls::ClientConfig;
@@ -14,10 +17,37 @@ use serde_json::Value;
 use super::OidcSettings;
 use super::verify::KeySet;
 use crate::outgoing;
-use crate::tls::{read_client_config, system_client_config};
+use crate::tls::{TlsError, read_client_config, system_client_config};
+
+/// Why [`OidcSettings`] cannot be used. Correct them, or the files that they name.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum IssuerError {
+    #[error("an issuer and an audience are required")]
+    Incomplete,
+    #[error("{0:?} is not a URL")]
+    InvalidUrl(String, #[source] InvalidUri),
+    #[error("{0} is not a URL with a host")]
+    NoHost(String),
+    #[error("the issuer's URLs must not contain a user or a password")]
+    CredentialsInUrl,
+    #[error("{0} must use https")]
+    InsecureUrl(String),
+    #[error("oidc.ca is set, but {0} does not use TLS")]
+    CaWithoutTls(String),
+    #[error(transparent)]
+    Ca(#[from] TlsError),
+    #[error("set oidc.ca")]
+    SystemCa(#[source] TlsError),
+    #[error("cannot read {0}")]
+    TokenUnreadable(PathBuf, #[source] io::Error),
+    #[error("{0} must have one line with a token")]
+    InvalidToken(PathBuf),
+}
 
 /// Checks what can be checked without a request.
-pub(super) fn check(settings: &OidcSettings) -> anyhow::Result<()> {
+pub(super) fn check(settings: &OidcSettings) -> Result<(), IssuerError> {
     Requester::read(settings).map(drop)
 }
 
@@ -48,21 +78,22 @@ struct Requester {
 }
 
 impl Requester {
-    fn read(settings: &OidcSettings) -> anyhow::Result<Self> {
+    fn read(settings: &OidcSettings) -> Result<Self, IssuerError> {
         let discovery = || format!("{}/.well-known/openid-configuration", settings.issuer.trim_end_matches('/'));
         let first = Url::parse(&settings.jwks_url.clone().unwrap_or_else(discovery))?;
         let tls = match (&settings.ca, first.is_https) {
             (Some(ca), true) => Some(read_client_config(ca, None)?),
-            (None, true) => Some(system_client_config().context("set oidc.ca")?),
-            (Some(_), false) => bail!("oidc.ca is set, but {} does not use TLS", first.uri),
+            (None, true) => Some(system_client_config().map_err(IssuerError::SystemCa)?),
+            (Some(_), false) => return Err(IssuerError::CaWithoutTls(first.uri.to_string())),
             (None, false) => None,
         };
 
         let mut authorization = None;
         if let Some(file) = &settings.bearer_file {
-            let token = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let token =
+                std::fs::read_to_string(file).map_err(|error| IssuerError::TokenUnreadable(file.clone(), error))?;
             let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
-            authorization = Some(value.with_context(|| format!("{} must have one line with a token", file.display()))?);
+            authorization = Some(value.map_err(|_| IssuerError::InvalidToken(file.clone()))?);
         }
         Ok(Self { first, tls: tls.map(Arc::new), authorization })
     }
@@ -91,15 +122,20 @@ struct Url {
 }
 
 impl Url {
-    fn parse(text: &str) -> anyhow::Result<Self> {
-        let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
-        let authority = uri.authority().with_context(|| format!("{text} is not a URL with a host"))?.clone();
-        ensure!(!authority.as_str().contains('@'), "the issuer's URLs must not contain a user or a password");
+    fn parse(text: &str) -> Result<Self, IssuerError> {
+        let uri: Uri = text.parse().map_err(|error| IssuerError::InvalidUrl(text.to_owned(), error))?;
+        let authority = uri.authority().ok_or_else(|| IssuerError::NoHost(text.to_owned()))?.clone();
+        if authority.as_str().contains('@') {
+            return Err(IssuerError::CredentialsInUrl);
+        }
         let name = authority.host();
         let is_loopback =
             name == "localhost" || name.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let is_https = uri.scheme_str() == Some("https");
-        ensure!(is_https || (uri.scheme_str() == Some("http") && is_loopback), "{text} must use https");
+        let is_safe = is_https || (uri.scheme_str() == Some("http") && is_loopback);
+        if !is_safe {
+            return Err(IssuerError::InsecureUrl(text.to_owned()));
+        }
         Ok(Self { uri, is_https })
     }
 }

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,6 +29,7 @@ use triune_member::api::TokenError;
 use triune_member::clock::wall_ms;
 use triune_member::users::{Accounts, Claims, Principal, ROOT};
 
+pub use self::fetch::IssuerError;
 pub(super) use self::verify::names_issuer;
 use self::verify::{KeySet, Verified};
 use super::passwords::sha256;
@@ -97,8 +98,10 @@ impl Issuer {
     ///
     /// # Errors
     /// If the issuer or the audience is empty, a URL is not safe, or a file cannot be used.
-    pub fn new(settings: OidcSettings) -> anyhow::Result<Self> {
-        ensure!(!settings.issuer.is_empty() && !settings.audience.is_empty(), "an issuer and an audience are required");
+    pub fn new(settings: OidcSettings) -> Result<Self, IssuerError> {
+        if settings.issuer.is_empty() || settings.audience.is_empty() {
+            return Err(IssuerError::Incomplete);
+        }
         fetch::check(&settings)?;
         provider::install();
         Ok(Self { settings, known: Mutex::default(), needs_keys: Notify::new(), last_load: watch::Sender::new(None) })

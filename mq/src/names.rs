@@ -2,6 +2,19 @@
 
 use crate::QueueError;
 
+/// A partition, identified by its topic's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TopicPartition {
+    pub(crate) topic: String,
+    pub(crate) index: i32,
+}
+
+impl TopicPartition {
+    pub(crate) fn new(topic: impl Into<String>, index: i32) -> Self {
+        Self { topic: topic.into(), index }
+    }
+}
+
 /// The name of the read-only topic in which Kafka clients see the commits of consumer groups. It always exists.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 

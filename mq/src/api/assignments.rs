@@ -10,6 +10,7 @@ use triune_member::placement::DATA_VOTERS;
 
 use super::KafkaApi;
 use super::errors::Rejection;
+use super::partitions::AlterMode;
 use super::rights::{Need, Rights};
 use crate::wire::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreatableTopic, CreatePartitionsTopic,
@@ -168,8 +169,7 @@ impl KafkaApi {
             checks.push(checked);
         }
 
-        let validate_only = false;
-        let results = self.alter_topics(changes, validate_only).await;
+        let results = self.alter_topics(changes, AlterMode::Apply).await;
         for (((name, partitions), checked), result) in wanted.into_iter().zip(checks).zip(results) {
             let partitions = partitions.iter().zip(checked).map(|(wanted, check)| {
                 let (error_code, error_message) = self.outcome(check.and(result.as_ref().map_err(Rejection::clone)));

@@ -13,6 +13,7 @@ use triune_storage::layout;
 use super::KafkaApi;
 use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
 use super::errors::{Rejection, Results};
+use super::partitions::AlterMode;
 use super::rights::{Need, Rights};
 use crate::store::{limits, requests};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
@@ -83,12 +84,12 @@ impl KafkaApi {
     }
 
     /// Logs `change`, if the defaults for new topics still fit together with it.
-    pub(super) async fn alter_brokers(&self, change: BrokerChange, validate_only: bool) -> Result<(), Rejection> {
+    pub(super) async fn alter_brokers(&self, change: BrokerChange, mode: AlterMode) -> Result<(), Rejection> {
         // The member's own defaults are left out. `check` uses them only for the retention of a tiered topic, which
         // `check_tiered_topics` covers when one is created.
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
-        if !validate_only {
+        if mode == AlterMode::Apply {
             self.write(requests::alter_brokers(change)).await?;
         }
         Ok(())

@@ -106,7 +106,10 @@ impl KafkaApi {
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
 
         let listed = all.iter().map(|(node, broker)| (*node, broker.node_id)).collect();
-        let data_leaders = topology.placement.data_rows().map(|it| (it.0, self.data_leader(&topology, it, &listed)));
+        let data_leaders = topology
+            .placement
+            .data_rows()
+            .map(|(group, row)| (group, self.data_leader(&topology, group, row, &listed)));
         Some(Brokers {
             data_leaders: data_leaders.collect(),
             cluster_id: cluster_id(&topology),

@@ -8,6 +8,7 @@ use futures_util::stream::{self, StreamExt as _};
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
+use super::partitions::AlterMode;
 use super::rights::{Need, Rights};
 use crate::store::requests;
 use crate::wire::{
@@ -95,17 +96,18 @@ impl KafkaApi {
     ) -> AlterConfigsResponse {
         // The topics are changed together, in one entry. The other resources get a result here too, which is ignored.
         let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, omitted)).collect();
-        let topics = self.alter_topic_settings(changes, request.validate_only).await;
+        let mode = AlterMode::from_validate_only(request.validate_only);
+        let topics = self.alter_topic_settings(changes, mode).await;
 
         let mut responses = Vec::new();
         for (resource, topic) in request.resources.into_iter().zip(topics) {
             let result = match resource.resource_type {
                 RESOURCE_GROUP => match self.check_group_configs(rights, &resource, omitted) {
-                    Ok(configure) if !request.validate_only => self.configure_group(configure).await,
+                    Ok(configure) if mode == AlterMode::Apply => self.configure_group(configure).await,
                     checked => checked.map(drop),
                 },
                 RESOURCE_BROKER => match self.broker_change(rights, &resource, omitted) {
-                    Ok(change) => self.alter_brokers(change, request.validate_only).await,
+                    Ok(change) => self.alter_brokers(change, mode).await,
                     Err(rejection) => Err(rejection),
                 },
                 _ => topic.map(drop),
@@ -178,23 +180,18 @@ impl KafkaApi {
     }
 
     /// Changes topics' settings. It tries the changes first, because only the results show whether the values fit.
-    async fn alter_topic_settings(
-        &self,
-        changes: Results<TopicChange>,
-        validate_only: bool,
-    ) -> Results<TopicDescription> {
+    async fn alter_topic_settings(&self, changes: Results<TopicChange>, mode: AlterMode) -> Results<TopicDescription> {
         let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
-        let dry_run = true;
-        let tried = self.alter_topics(changes.clone(), dry_run).await.into_iter().map(|it| it.and_then(check));
-        if validate_only {
+        let tried =
+            self.alter_topics(changes.clone(), AlterMode::ValidateOnly).await.into_iter().map(|it| it.and_then(check));
+        if mode == AlterMode::ValidateOnly {
             return tried.collect();
         }
         let valid: Results<_> = tried.zip(changes).map(|(tried, change)| tried.and(change)).collect();
         if valid.iter().all(Result::is_err) {
             return valid.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        let dry_run = false;
-        self.alter_topics(valid, dry_run).await
+        self.alter_topics(valid, AlterMode::Apply).await
     }
 }
 

@@ -362,7 +362,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // An error ends the connection only after the responses to the requests before it.
         let mut ending = Ok(());
         let mut pipelines = PipelineQueue::new();
-        let first = self.gather_pipeline((header.clone(), request), bucket.as_ref(), &mut ending)?;
+        let first = self.gather_pipeline(header.clone(), request, bucket.as_ref(), &mut ending)?;
         pipelines.push(first.bytes, first.serve(self.kafka));
         loop {
             let may_overlap = ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
@@ -397,23 +397,24 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Makes a pipeline that begins beside others, if a Produce has arrived. Such a pipeline has no quota.
     fn gather_next_pipeline(&mut self, ending: &mut Result<(), Closed>) -> Result<Option<ProducePipeline>, Closed> {
-        let Some(first) = self.next_produce()? else { return Ok(None) };
-        self.gather_pipeline(first, None, ending).map(Some)
+        let Some((header, request)) = self.next_produce()? else { return Ok(None) };
+        self.gather_pipeline(header, request, None, ending).map(Some)
     }
 
     /// Makes a pipeline of a request and those that have already arrived behind it. If one of those is malformed, the
     /// pipeline ends before it, and `ending` gets the error.
     fn gather_pipeline(
         &mut self,
-        first: (RequestHeader, ProduceRequest),
+        header: RequestHeader,
+        request: ProduceRequest,
         bucket: Option<&Bucket>,
         ending: &mut Result<(), Closed>,
     ) -> Result<ProducePipeline, Closed> {
         let rights = authorize(&mut self.session, ApiKey::Produce);
-        let rights = rights.inspect_err(|_| record_refusal(self.kafka, &self.session, &first.0))?;
-        let mut throttle_time_ms = self.charge_produce(bucket, &first.1);
-        let caller = recording::caller(&self.session, &first.0);
-        let mut requests = vec![first];
+        let rights = rights.inspect_err(|_| record_refusal(self.kafka, &self.session, &header))?;
+        let mut throttle_time_ms = self.charge_produce(bucket, &request);
+        let caller = recording::caller(&self.session, &header);
+        let mut requests = vec![(header, request)];
         // The pipeline ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && requests.len() < PIPELINE_REQUESTS_MAX {
             match self.next_produce() {
@@ -488,7 +489,7 @@ impl ProducePipeline {
         open.join_traces(requests.iter().flat_map(|(_, request)| recording::trace_contexts(request)));
         let outcome = recording::serve(
             &mut open,
-            pin!(client.scope(kafka.produce(&rights, (requests, &order), throttle_time_ms, &mut responses))),
+            pin!(client.scope(kafka.produce(&rights, requests, &order, throttle_time_ms, &mut responses))),
         )
         .await;
         kafka.metrics.served(ApiKey::Produce, count, began);

@@ -36,6 +36,21 @@ use crate::{
     OFFSETS_TOPIC, OffsetQuery, OffsetTarget,
 };
 
+/// Kafka's `isolation.level`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IsolationLevel {
+    /// A partition ends at its high watermark.
+    ReadUncommitted,
+    /// A partition ends at its last stable offset.
+    ReadCommitted,
+}
+
+impl IsolationLevel {
+    const fn from_wire(level: i8) -> Self {
+        if level == READ_COMMITTED { Self::ReadCommitted } else { Self::ReadUncommitted }
+    }
+}
+
 impl KafkaApi {
     /// Serves a Fetch. The caller keeps `room` until the response is written.
     pub(super) async fn fetch<'a>(
@@ -145,7 +160,8 @@ impl KafkaApi {
         // The queue does not know the views, so its results for those are replaced.
         let of_view = queries.iter().enumerate().filter(|(_, query)| crate::names::is_view(&query.topic));
         let of_view: Vec<_> = of_view.map(|(place, query)| (place, query.clone())).collect();
-        let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
+        let find =
+            |group, queries| self.find_offsets(group, queries, IsolationLevel::from_wire(request.isolation_level));
         let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
         for (place, OffsetQuery { topic, partition, target }) in of_view {
             *found.get_mut(place).expect("each query has a result") = if topic == OFFSETS_TOPIC {
@@ -175,15 +191,15 @@ impl KafkaApi {
         ListOffsetsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// Looks up offsets in `group`. With `read_committed`, a partition ends at its last stable offset.
+    /// Looks up offsets in `group`.
     pub(super) async fn find_offsets(
         &self,
         group: GroupId,
         mut queries: Vec<OffsetQuery>,
-        read_committed: bool,
+        isolation: IsolationLevel,
     ) -> Results<FoundOffset> {
         let count = queries.len();
-        if read_committed {
+        if isolation == IsolationLevel::ReadCommitted {
             // The same read also gets each partition's end, as a second query.
             queries.extend_from_within(..);
             for query in queries.iter_mut().skip(count) {

@@ -111,7 +111,7 @@ pub async fn serve(
     addr: SocketAddr,
     settings: &Settings,
 ) -> Result<Handle<MqStore>, ServeError> {
-    listen(host, listeners, (addr, &HostPort::advertising(addr)?), settings).await?;
+    listen(host, listeners, addr, &HostPort::advertising(addr)?, settings).await?;
     Ok(add_store(host, listeners, settings))
 }
 
@@ -130,7 +130,8 @@ pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) ->
 pub async fn listen(
     host: &mut Host,
     listeners: &Listeners,
-    (addr, advertise): (SocketAddr, &HostPort),
+    addr: SocketAddr,
+    advertise: &HostPort,
     settings: &Settings,
 ) -> Result<(), BindError> {
     const PROTOCOL: Protocol = Protocol::binary("kafka");

@@ -22,6 +22,20 @@ use crate::wire::{
 };
 use crate::{DeleteRecords, TopicChange, TopicDescription};
 
+/// Whether a request makes its changes, or only checks them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AlterMode {
+    Apply,
+    ValidateOnly,
+}
+
+impl AlterMode {
+    /// Converts a request's field of that name.
+    pub(super) const fn from_validate_only(validate_only: bool) -> Self {
+        if validate_only { Self::ValidateOnly } else { Self::Apply }
+    }
+}
+
 impl KafkaApi {
     pub(super) async fn create_partitions(
         &self,
@@ -41,7 +55,7 @@ impl KafkaApi {
             let name = lookup_name(&topic.name).into();
             Ok(TopicChange { name, partitions: Some(topic.count), edits: Vec::new(), assignments })
         });
-        let results = self.alter_topics(changes.collect(), request.validate_only).await;
+        let results = self.alter_topics(changes.collect(), AlterMode::from_validate_only(request.validate_only)).await;
         let results = request.topics.into_iter().zip(results).map(|(topic, result)| {
             let (error_code, error_message) = self.outcome(result);
             CreatePartitionsTopicResult { name: topic.name, error_code, error_message }
@@ -118,7 +132,7 @@ impl KafkaApi {
     pub(super) async fn alter_topics(
         &self,
         changes: Results<TopicChange>,
-        validate_only: bool,
+        mode: AlterMode,
     ) -> Results<TopicDescription> {
         let mut seen = BTreeSet::new();
         let mut repeated = BTreeSet::new();
@@ -138,7 +152,7 @@ impl KafkaApi {
 
         let count = valid.len();
         // Without a valid change there is nothing to log.
-        let answer = if validate_only || count == 0 {
+        let answer = if mode == AlterMode::ValidateOnly || count == 0 {
             self.read(requests::validate_changes(valid)).await
         } else {
             self.write(requests::alter_topics(valid)).await

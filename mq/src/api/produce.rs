@@ -43,7 +43,8 @@ impl KafkaApi {
     pub(super) async fn produce(
         &self,
         rights: &Rights,
-        (mut pipeline, order): (Vec<(RequestHeader, ProduceRequest)>, &PipelineOrder),
+        mut pipeline: Vec<(RequestHeader, ProduceRequest)>,
+        order: &PipelineOrder,
         throttle_time_ms: i32,
         out: &mut Writer,
     ) -> Result<(), Closed> {

@@ -68,7 +68,8 @@ impl KafkaApi {
     pub(super) fn data_leader(
         &self,
         topology: &Topology,
-        (group, row): (GroupId, &Row),
+        group: GroupId,
+        row: &Row,
         listed: &BTreeMap<NodeId, i32>,
     ) -> Option<i32> {
         let leader =

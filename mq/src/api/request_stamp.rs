@@ -86,7 +86,7 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
     };
     // The socket is looked at last: the client must still have been there when these sequence numbers were known.
     let has_hung_up = client.has_hung_up();
-    let stamped = CONNECTION.with(|connection| connection.borrow().stamped((stamp, op), group, &now, has_hung_up));
+    let stamped = CONNECTION.with(|connection| connection.borrow().stamped(stamp, op, group, &now, has_hung_up));
     Ok(Call::write(stamped))
 }
 
@@ -133,29 +133,36 @@ mod tests {
 
     use super::*;
 
+    #[derive(PartialEq)]
+    enum Client {
+        Waiting,
+        Disconnected,
+    }
+
     /// Returns the latest sequence number for a stamp, if one is applied during a catch-up that ends with `wait`.
-    async fn request_seq_seen(wait: impl Future, has_hung_up: bool) -> Result<u64, Refusal> {
+    async fn request_seq_seen(wait: impl Future, client: Client) -> Result<u64, Refusal> {
         let request_seq = Cell::new(0);
         let catch_up = async {
             request_seq.set(1);
             wait.await;
         };
-        progress_after(catch_up, || request_seq.get(), || has_hung_up).await
+        progress_after(catch_up, || request_seq.get(), || client == Client::Disconnected).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stamp_sees_only_the_request_seq_of_a_catch_up_that_ends_in_time() {
-        let has_hung_up = false;
-        assert_eq!(request_seq_seen(tokio::time::sleep(CATCH_UP_MAX / 2), has_hung_up).await, Ok(1));
-        assert_eq!(request_seq_seen(std::future::pending::<()>(), has_hung_up).await, Ok(0));
+        assert_eq!(request_seq_seen(tokio::time::sleep(CATCH_UP_MAX / 2), Client::Waiting).await, Ok(1));
+        assert_eq!(request_seq_seen(std::future::pending::<()>(), Client::Waiting).await, Ok(0));
         let pause_of_the_process = tokio::time::advance(2 * CATCH_UP_MAX);
-        assert_eq!(request_seq_seen(pause_of_the_process, has_hung_up).await, Ok(0));
+        assert_eq!(request_seq_seen(pause_of_the_process, Client::Waiting).await, Ok(0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_write_of_a_client_that_has_left_is_dropped_after_a_long_catch_up() {
-        let has_hung_up = true;
-        assert_eq!(request_seq_seen(async {}, has_hung_up).await, Ok(1));
-        assert_eq!(request_seq_seen(std::future::pending::<()>(), has_hung_up).await, Err(Refusal::NeverProposed));
+        assert_eq!(request_seq_seen(async {}, Client::Disconnected).await, Ok(1));
+        assert_eq!(
+            request_seq_seen(std::future::pending::<()>(), Client::Disconnected).await,
+            Err(Refusal::NeverProposed)
+        );
     }
 }

@@ -30,6 +30,14 @@ pub(super) struct Describer {
     capacity: Capacity,
 }
 
+/// What a lookup does about a topic that does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IfMissing {
+    Fail,
+    /// Create it, if this member's settings allow that.
+    Create,
+}
+
 impl KafkaApi {
     pub(super) fn describer(&self, brokers: &Brokers) -> Describer {
         Describer { holders: self.all_holders(brokers), capacity: self.capacity() }
@@ -85,7 +93,8 @@ impl KafkaApi {
             }
             Some(topics) => {
                 let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
-                let found = self.find_or_create_topics(rights, &names, request.allow_auto_topic_creation).await;
+                let if_missing = if request.allow_auto_topic_creation { IfMissing::Create } else { IfMissing::Fail };
+                let found = self.find_or_create_topics(rights, &names, if_missing).await;
                 let topics = names.into_iter().zip(found).map(|(name, found)| match found {
                     Ok(topic) => describe(&topic),
                     Err(rejection) => failed(Some(name), 0, rejection.code),
@@ -195,16 +204,15 @@ impl KafkaApi {
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
     pub(super) async fn find_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        let create = false;
-        self.find_or_create_topics(rights, names, create).await
+        self.find_or_create_topics(rights, names, IfMissing::Fail).await
     }
 
-    /// Like [`Self::find_topics`]. With `create`, it creates the missing topics, if this member's settings allow that.
+    /// Like [`Self::find_topics`], and may create the missing topics.
     async fn find_or_create_topics(
         &self,
         rights: &Rights,
         names: &[String],
-        create: bool,
+        if_missing: IfMissing,
     ) -> Results<TopicDescription> {
         let query = |names: &[String]| requests::describe_topics(names.to_vec());
         let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
@@ -225,7 +233,7 @@ impl KafkaApi {
         if missing.is_empty() {
             return results;
         }
-        let found = if create && self.settings.auto_create_topics {
+        let found = if if_missing == IfMissing::Create && self.settings.auto_create_topics {
             let replication = Replication::of_factor(self.capacity().default_factor() as u32);
             let to_new = |name: &String| -> Result<NewTopic, Rejection> {
                 rights.topic(Need::Create, name)?;

@@ -45,7 +45,7 @@ impl KafkaApi {
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
         let answer = self.change_transaction(rights, op).await;
-        let (error_code, next) = self.code_and_producer(&answer, version >= 4);
+        let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 4));
         InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
@@ -63,7 +63,7 @@ impl KafkaApi {
         } else {
             match self.change_transaction(rights, op).await {
                 TransactionReply::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
-                other => self.code_and_producer(&other, version >= 2).0,
+                other => self.code_and_producer(&other, fenced_code(version >= 2)).0,
             }
         };
         let topics = TopicPartitions::results(&topics, |topic, _| denial(topic).unwrap_or(code));
@@ -83,7 +83,7 @@ impl KafkaApi {
             Action::AddConsumerGroup(request.group_id),
         );
         let answer = self.change_transaction(rights, op).await;
-        let (error_code, _) = self.code_and_producer(&answer, version >= 2);
+        let (error_code, _) = self.code_and_producer(&answer, fenced_code(version >= 2));
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
     }
 
@@ -108,10 +108,7 @@ impl KafkaApi {
         };
         let mut topics = match answer {
             TransactionReply::Partitions(topics) => topics,
-            other => {
-                let knows_fenced = false;
-                commit.results(|_, _| self.code_and_producer(&other, knows_fenced).0)
-            }
+            other => commit.results(|_, _| self.code_and_producer(&other, ErrorCode::INVALID_PRODUCER_EPOCH).0),
         };
 
         // Version 6 added this error (KIP-1319).
@@ -146,7 +143,7 @@ impl KafkaApi {
         let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
         let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
         let answer = self.change_transaction(rights, op).await;
-        let (error_code, next) = self.code_and_producer(&answer, version >= 2);
+        let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 2));
         EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
@@ -269,11 +266,11 @@ impl KafkaApi {
         }
     }
 
-    /// Unpacks a reply, and counts its error. Versions from before KIP-588 do not know PRODUCER_FENCED.
-    fn code_and_producer(&self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
+    /// Unpacks a reply, and counts its error. A fenced producer gets the code `fenced`.
+    fn code_and_producer(&self, answer: &TransactionReply, fenced: ErrorCode) -> (ErrorCode, Producer) {
         let code = match answer {
             TransactionReply::Producer(producer) => return (ErrorCode::NONE, *producer),
-            TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
+            TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) => fenced,
             TransactionReply::Failed(code) => *code,
             other => unexpected(other),
         };
@@ -302,6 +299,11 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
 
 pub(super) fn transaction_answer(answer: Result<TransactionReply, Refusal>) -> TransactionReply {
     answer.unwrap_or_else(|refusal| TransactionReply::Failed(refusal_code(&refusal)))
+}
+
+/// Returns the code for a fenced producer. Versions from before KIP-588 do not know PRODUCER_FENCED.
+const fn fenced_code(has_kip_588: bool) -> ErrorCode {
+    if has_kip_588 { ErrorCode::PRODUCER_FENCED } else { ErrorCode::INVALID_PRODUCER_EPOCH }
 }
 
 const fn refusal_code(refusal: &Refusal) -> ErrorCode {

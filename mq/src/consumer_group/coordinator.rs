@@ -17,6 +17,7 @@ use super::offsets::{Committed, Sent, key_of, skip_positions};
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
+use crate::names::TopicPartition;
 use crate::wire::{
     DecodeError, DescribedGroup, ErrorCode, ListedGroup, OffsetCommitRequest, OffsetCommitResponseTopic,
     TopicPartitions, from_stored,
@@ -206,7 +207,7 @@ impl Coordinator {
                 group.members.insert(id.to_owned(), from_stored(value)?);
             }
             Key::Pending(topic, index) => {
-                group.offsets.pending.insert((topic.into(), index), from_stored(value)?);
+                group.offsets.pending.insert(TopicPartition::new(topic, index), from_stored(value)?);
             }
             Key::Offset(topic, partition) => {
                 let committed: Committed = from_stored(value)?;
@@ -246,10 +247,10 @@ impl Coordinator {
     }
 
     /// Stores an offset that a transaction across stores has decided. Neither members nor limits can refuse it.
-    pub(crate) fn commit_decided(&mut self, stamp_ms: u64, id: &str, (topic, partition): (&str, i32), offset: i64) {
+    pub(crate) fn commit_decided(&mut self, stamp_ms: u64, id: &str, topic: &str, partition: i32, offset: i64) {
         // It fails only for an invalid id, which the transaction's check has ruled out.
         _ = self.change(id, stamp_ms, |group, rows| {
-            group.offsets.set(rows, id, (topic.into(), partition), offset, stamp_ms);
+            group.offsets.set(rows, id, TopicPartition::new(topic, partition), offset, stamp_ms);
             Ok(())
         });
         self.remove_one_unused(stamp_ms);

@@ -270,8 +270,7 @@ impl Consumer {
         let assigned = by_topic(&self.assigned).filter_map(|topic| {
             Some(TopicPartitions { name: names.get(&topic.topic_id)?.to_string(), partitions: topic.partitions })
         });
-        let version = 0;
-        to_versioned(version, &ClassicAssignment { assigned: assigned.collect(), user_data: Bytes::new() })
+        to_versioned(ASSIGNMENT_VERSION, &ClassicAssignment { assigned: assigned.collect(), user_data: Bytes::new() })
     }
 
     fn with_member(self, member: Member, topics: Vec<String>) -> Self {
@@ -295,3 +294,6 @@ const ASSIGNORS: [&str; 5] = ["range", "roundrobin", "sticky", "cooperative-stic
 const READABLE_BYTES_MAX: usize = 4 << 20;
 /// The longest member id that is accepted. It is longer than any that the coordinator issues.
 const MEMBER_ID_BYTES_MAX: usize = 512;
+
+/// The version in which a classic consumer gets its assignment.
+const ASSIGNMENT_VERSION: i16 = 0;

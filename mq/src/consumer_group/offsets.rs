@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 use super::commits::{CommitKey, Slot, TOMBSTONES_MAX};
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
+use crate::names::TopicPartition;
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic, OffsetFetchRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
@@ -23,7 +24,7 @@ use crate::wire::{
 pub(super) struct Offsets {
     committed: BTreeMap<String, BTreeMap<i32, Committed>>,
     /// The offsets of open transactions, oldest first. All are newer than the committed offset.
-    pub(super) pending: BTreeMap<(String, i32), Vec<Pending>>,
+    pub(super) pending: BTreeMap<TopicPartition, Vec<Pending>>,
 }
 
 messages! {
@@ -92,7 +93,7 @@ impl Offsets {
             if metadata.len() > METADATA_BYTES_MAX {
                 return ErrorCode::OFFSET_METADATA_TOO_LARGE;
             }
-            let key = (topic.to_owned(), partition);
+            let key = TopicPartition::new(topic, partition);
             // Each mention rewrites all pending offsets of the partition. Clients send a map, so they never repeat one.
             if producer_id.is_some() && !seen.insert(key.clone()) {
                 return ErrorCode::INVALID_REQUEST;
@@ -126,7 +127,7 @@ impl Offsets {
     }
 
     /// Sets an offset without metadata. Like any commit, it replaces those that are pending.
-    pub(super) fn set(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), offset: i64, time_ms: u64) {
+    pub(super) fn set(&mut self, rows: &mut Rows, group_id: &str, key: TopicPartition, offset: i64, time_ms: u64) {
         self.set_committed(rows, group_id, &key, Committed { offset, time_ms, ..Committed::default() });
         self.set_pending(rows, group_id, key, Vec::new());
     }
@@ -165,7 +166,7 @@ impl Offsets {
         }
         let topics = wanted.into_iter().map(|(name, partitions)| {
             let pending = self.pending.range(all_of(name));
-            let unstable: BTreeSet<_> = pending.take_while(|_| require_stable).map(|((_, index), _)| *index).collect();
+            let unstable: BTreeSet<_> = pending.take_while(|_| require_stable).map(|(key, _)| key.index).collect();
             let partitions = partitions.into_iter().map(|&partition_index| {
                 let is_stable = !unstable.contains(&partition_index);
                 let found = self.get(name, partition_index).filter(|_| is_stable).cloned().unwrap_or_default();
@@ -194,7 +195,7 @@ impl Offsets {
     /// more than are kept would only spend time on removing them again.
     pub(super) fn remove_topic(&mut self, rows: &mut Rows, group_id: &str, topic: &str, tombstones_left: &mut usize) {
         if !self.pending.is_empty() {
-            for ((_, partition), _) in self.pending.extract_if(all_of(topic), |_, _| true) {
+            for (TopicPartition { index: partition, .. }, _) in self.pending.extract_if(all_of(topic), |_, _| true) {
                 rows.delete(group_id, Key::Pending(topic, partition));
             }
         }
@@ -213,7 +214,7 @@ impl Offsets {
     }
 
     pub(super) fn clear(&mut self, rows: &mut Rows, group_id: &str) {
-        for (topic, partition) in std::mem::take(&mut self.pending).into_keys() {
+        for TopicPartition { topic, index: partition } in std::mem::take(&mut self.pending).into_keys() {
             rows.delete(group_id, Key::Pending(&topic, partition));
         }
         let mut tombstones_left = TOMBSTONES_MAX;
@@ -223,7 +224,7 @@ impl Offsets {
     }
 
     pub(super) fn remove(&mut self, rows: &mut Rows, group_id: &str, topic: &str, partition: i32) {
-        self.set_pending(rows, group_id, (topic.to_owned(), partition), Vec::new());
+        self.set_pending(rows, group_id, TopicPartition::new(topic, partition), Vec::new());
         let Some(partitions) = self.committed.get_mut(topic) else { return };
         if let Some(old) = partitions.remove(&partition) {
             rows.delete(group_id, Key::Offset(topic, partition));
@@ -234,7 +235,8 @@ impl Offsets {
         }
     }
 
-    fn set_committed(&mut self, rows: &mut Rows, group_id: &str, (topic, partition): &(String, i32), new: Committed) {
+    fn set_committed(&mut self, rows: &mut Rows, group_id: &str, key: &TopicPartition, new: Committed) {
+        let TopicPartition { topic, index: partition } = key;
         let replaced = self.get(topic, *partition).map(|old| old.position);
         let (position, time_ms) = rows.commits.append(key_of(group_id, topic, *partition), new.time_ms, replaced);
         let new = Committed { position, time_ms, ..new };
@@ -242,12 +244,12 @@ impl Offsets {
         self.insert(topic, *partition, new);
     }
 
-    fn set_pending(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), pending: Vec<Pending>) {
+    fn set_pending(&mut self, rows: &mut Rows, group_id: &str, key: TopicPartition, pending: Vec<Pending>) {
         if !pending.is_empty() {
-            rows.put(group_id, Key::Pending(&key.0, key.1), &pending);
+            rows.put(group_id, Key::Pending(&key.topic, key.index), &pending);
             self.pending.insert(key, pending);
         } else if self.pending.remove(&key).is_some() {
-            rows.delete(group_id, Key::Pending(&key.0, key.1));
+            rows.delete(group_id, Key::Pending(&key.topic, key.index));
         }
     }
 
@@ -285,8 +287,8 @@ fn store_tombstone(rows: &mut Rows, position: i64, tombstone: &Slot) {
     }
 }
 
-fn all_of(topic: &str) -> RangeInclusive<(String, i32)> {
-    (topic.to_owned(), 0)..=(topic.to_owned(), i32::MAX)
+fn all_of(topic: &str) -> RangeInclusive<TopicPartition> {
+    TopicPartition::new(topic, 0)..=TopicPartition::new(topic, i32::MAX)
 }
 
 /// The most open transactions with an offset for the same partition. More than one is unusual.

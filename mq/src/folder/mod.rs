@@ -97,6 +97,14 @@ struct State {
     scheduler: Scheduler,
 }
 
+/// What a checkpoint commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Checkpoint {
+    Changes,
+    /// Also the removal of some rows of deleted records.
+    ChangesAndSweep,
+}
+
 impl Folder {
     /// Opens or creates the folder, and locks it until the result is dropped. It reads the index, but no records.
     ///
@@ -300,24 +308,22 @@ impl Folder {
     /// Runs `change` with the current time, and makes its effect durable. It must have no effect if it fails.
     fn change<T>(&mut self, change: impl FnOnce(&mut State, u64) -> Result<T, FolderError>) -> Result<T, FolderError> {
         let result = change(self.state.as_mut().ok_or(StoreError::Poisoned)?, (self.clock)())?;
-        let sweeps = false;
-        self.checkpoint(sweeps)?;
+        self.checkpoint(Checkpoint::Changes)?;
         Ok(result)
     }
 
     /// Removes the rows and files of all records that are gone.
     fn sweep(&mut self) -> Result<(), FolderError> {
         while self.state()?.queue.needs_sweep() {
-            let sweeps = true;
-            self.checkpoint(sweeps)?;
+            self.checkpoint(Checkpoint::ChangesAndSweep)?;
         }
         Ok(())
     }
 
-    /// Commits the changed rows. If `sweeps`, it also removes some rows of records that are gone.
-    fn checkpoint(&mut self, sweeps: bool) -> Result<(), StoreError> {
+    /// Commits the changed rows.
+    fn checkpoint(&mut self, kind: Checkpoint) -> Result<(), StoreError> {
         let mut state = self.state.take().ok_or(StoreError::Poisoned)?;
-        let result = state.save(&*self.store, sweeps);
+        let result = state.save(&*self.store, kind);
         self.state = match result {
             Ok(()) => Some(state),
             // The commit has not happened, so the disk has the state from before the change.
@@ -334,10 +340,10 @@ impl State {
         Ok(Self { queue: Queue::load(store.clone())?, consumer_groups, scheduler: Scheduler::default() })
     }
 
-    fn save(&mut self, store: &dyn OrderedStore, sweeps: bool) -> Result<(), StoreError> {
+    fn save(&mut self, store: &dyn OrderedStore, kind: Checkpoint) -> Result<(), StoreError> {
         let mut rows = StoreBatch::default();
         self.queue.take_rows(&mut rows);
-        if sweeps {
+        if kind == Checkpoint::ChangesAndSweep {
             self.queue.sweep(&mut rows)?;
         }
         rows.ops.extend(self.consumer_groups.take_rows().map(|(key, row)| (tables::CONSUMER_GROUPS, key, row)));
@@ -345,8 +351,7 @@ impl State {
             store.commit(rows)?;
         }
         // A folder keeps no committed records in memory.
-        let recent_bytes_max = 0;
-        self.queue.rows_done(recent_bytes_max);
+        self.queue.rows_done(0);
         Ok(())
     }
 }

@@ -354,14 +354,12 @@ impl Queue {
     /// # Errors
     /// As [`Queue::create_topic`].
     pub(crate) fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
-        let reserved_partitions = 0;
-        self.topics.check_new(&topic.name, topic.partitions, reserved_partitions)?;
+        self.topics.check_new(&topic.name, topic.partitions)?;
         self.topics.check_new_delay_topic(topic)?;
         self.check_copies(&topic.name, 1)?;
         let NewTopic { name, partitions, settings, replication } = topic.clone();
         let settings = self.broker_settings.for_new_topic(settings);
-        let old_settings = None;
-        topics::check_tiering(old_settings, &settings)?;
+        topics::check_tiering(&settings)?;
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, replication, placement: self.place(topic)? })
     }
 

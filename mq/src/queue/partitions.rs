@@ -129,8 +129,7 @@ impl Partitions {
     /// Appends a batch, and returns the offsets of its records. `position` is the place of the first in the total
     /// order.
     pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
-        let offset_min = 0;
-        self.append_from(id, batch, offset_min, position)
+        self.append_from(id, batch, 0, position)
     }
 
     /// Like [`Self::append`], and skips the offsets below `offset_min`. The result includes them.

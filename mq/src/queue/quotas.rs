@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use crate::queue::tests::{restart, setup};
 
-    fn change((user, client_id): (Option<&str>, Option<&str>), bytes_per_second: u64) -> QuotaChange {
+    fn change(user: Option<&str>, client_id: Option<&str>, bytes_per_second: u64) -> QuotaChange {
         let entity = Entity { user: user.map(String::from), client_id: client_id.map(String::from) };
         QuotaChange { key: QuotaKey { entity, consumes: false }, bytes_per_second }
     }
@@ -98,12 +98,14 @@ mod tests {
             (None, id),
             (None, default),
         ];
-        queue.alter_quotas(order.into_iter().zip(1..).map(|(entity, rate)| change(entity, rate)).collect());
+        queue.alter_quotas(
+            order.into_iter().zip(1..).map(|((user, client_id), rate)| change(user, client_id, rate)).collect(),
+        );
         assert_eq!(queue.quotas().find("ann", "app", true), None);
-        for (entity, rate) in order.into_iter().zip(1..) {
+        for ((user, client_id), rate) in order.into_iter().zip(1..) {
             restart(&mut queue);
             assert_eq!(queue.quotas().find("ann", "app", false).unwrap().1, &rate);
-            queue.alter_quotas(vec![change(entity, 0)]);
+            queue.alter_quotas(vec![change(user, client_id, 0)]);
         }
     }
 
@@ -111,7 +113,7 @@ mod tests {
     fn the_number_of_quotas_is_bounded() {
         let (mut queue, _) = setup();
         let mut set = |users: std::ops::Range<usize>| {
-            queue.alter_quotas(users.map(|n| change((Some(&n.to_string()), None), 1)).collect())
+            queue.alter_quotas(users.map(|n| change(Some(&n.to_string()), None, 1)).collect())
         };
         assert_eq!([set(1..10_001), set(0..2), set(1..2)], [true, false, true]);
     }

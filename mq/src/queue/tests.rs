@@ -56,13 +56,13 @@ pub(super) fn record(bytes: usize) -> Record {
     Record { value: Some(vec![bytes as u8; bytes].into()), ..Record::default() }
 }
 
+pub(super) const fn sequence(producer_id: i64, epoch: i16, first: i32) -> Sequence {
+    Sequence { producer_id, epoch, first }
+}
+
 /// Sends two records to partition 0 as an idempotent producer.
-pub(super) fn send(
-    queue: &mut Queue,
-    (producer_id, epoch, first): (i64, i16, i32),
-    now_ms: u64,
-) -> Result<i64, QueueError> {
-    let batch = Batch::build(&[record(1), record(1)], Some(Sequence { producer_id, epoch, first }));
+pub(super) fn send(queue: &mut Queue, sequence: Sequence, now_ms: u64) -> Result<i64, QueueError> {
+    let batch = Batch::build(&[record(1), record(1)], Some(sequence));
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, now_ms).map(|appended| appended.base_offset)
 }
 
@@ -91,9 +91,9 @@ pub(super) fn search(queue: &mut Queue, partition: i32, target: OffsetTarget) ->
 fn a_producer_id_from_another_cluster_is_not_issued() {
     let (mut queue, _) = setup();
     let foreign = queue.init_producer() + 1;
-    send(&mut queue, (foreign, 0, 0), 0).unwrap();
+    send(&mut queue, sequence(foreign, 0, 0), 0).unwrap();
     let issued = queue.init_producer();
-    assert_eq!(send(&mut queue, (issued, 0, 0), 0), Ok(2));
+    assert_eq!(send(&mut queue, sequence(issued, 0, 0), 0), Ok(2));
 }
 
 #[test]
@@ -134,16 +134,16 @@ fn topics_respect_names_and_limits() {
 fn the_last_five_batches_are_deduplicated_across_a_restart() {
     let (mut queue, _) = setup();
     let id = queue.init_producer();
-    assert_eq!(send(&mut queue, (id, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
-    (0..6).for_each(|n| assert_eq!(send(&mut queue, (id, 0, 2 * n), 0), Ok((2 * n).into())));
+    assert_eq!(send(&mut queue, sequence(id, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
+    (0..6).for_each(|n| assert_eq!(send(&mut queue, sequence(id, 0, 2 * n), 0), Ok((2 * n).into())));
     restart(&mut queue);
-    (1..6).for_each(|n| assert_eq!(send(&mut queue, (id, 0, 2 * n), 0), Ok((2 * n).into())));
+    (1..6).for_each(|n| assert_eq!(send(&mut queue, sequence(id, 0, 2 * n), 0), Ok((2 * n).into())));
     for (epoch, first) in [(0, 0), (0, 11), (0, 13), (1, 12)] {
-        assert_eq!(send(&mut queue, (id, epoch, first), 0), Err(QueueError::OutOfOrderSequence));
+        assert_eq!(send(&mut queue, sequence(id, epoch, first), 0), Err(QueueError::OutOfOrderSequence));
     }
-    assert_eq!(send(&mut queue, (id, 1, 0), 0), Ok(12));
-    assert_eq!(send(&mut queue, (id, 1, 2), 0), Ok(14));
-    assert_eq!(send(&mut queue, (id, 0, 12), 0), Err(QueueError::StaleProducerEpoch));
+    assert_eq!(send(&mut queue, sequence(id, 1, 0), 0), Ok(12));
+    assert_eq!(send(&mut queue, sequence(id, 1, 2), 0), Ok(14));
+    assert_eq!(send(&mut queue, sequence(id, 0, 12), 0), Err(QueueError::StaleProducerEpoch));
     assert_ne!(queue.init_producer(), id);
 }
 
@@ -151,17 +151,17 @@ fn the_last_five_batches_are_deduplicated_across_a_restart() {
 fn a_producer_continues_after_its_state_was_dropped() {
     let (mut queue, _) = setup();
     let (idle, busy, day_ms) = (queue.init_producer(), queue.init_producer(), 86_400_000);
-    send(&mut queue, (idle, 0, 0), 0).unwrap();
-    send(&mut queue, (busy, 0, 0), day_ms).unwrap();
+    send(&mut queue, sequence(idle, 0, 0), 0).unwrap();
+    send(&mut queue, sequence(busy, 0, 0), day_ms).unwrap();
     assert_eq!(queue.stats().producers, 2);
-    send(&mut queue, (busy, 0, 2), day_ms + 1000).unwrap();
+    send(&mut queue, sequence(busy, 0, 2), day_ms + 1000).unwrap();
     restart(&mut queue);
     assert_eq!(queue.stats().producers, 1);
-    assert_eq!(send(&mut queue, (idle, 0, i32::MAX), day_ms + 1000), Ok(6));
-    assert_eq!(send(&mut queue, (idle, 0, 1), day_ms + 1000), Ok(8), "sequence numbers wrap");
+    assert_eq!(send(&mut queue, sequence(idle, 0, i32::MAX), day_ms + 1000), Ok(6));
+    assert_eq!(send(&mut queue, sequence(idle, 0, 1), day_ms + 1000), Ok(8), "sequence numbers wrap");
     queue.delete_topic("t").unwrap();
     create(&mut queue, "t", 1).unwrap();
-    assert_eq!(send(&mut queue, (busy, 0, 4), day_ms + 1000), Ok(0));
+    assert_eq!(send(&mut queue, sequence(busy, 0, 4), day_ms + 1000), Ok(0));
 }
 
 /// Lets a new producer write to each partition of `wide`. Returns how many accepted it.
@@ -177,9 +177,9 @@ fn a_retry_is_stored_once_however_many_producers_have_written_since() {
     let (mut queue, _) = setup();
     create(&mut queue, "wide", 1_000).unwrap();
     let id = queue.init_producer();
-    assert_eq!(send(&mut queue, (id, 0, 0), 0), Ok(0));
+    assert_eq!(send(&mut queue, sequence(id, 0, 0), 0), Ok(0));
     (0..251).for_each(|_| assert_eq!(write_widely(&mut queue, 1_000, 8_000), 1_000));
-    assert_eq!(send(&mut queue, (id, 0, 0), 16_000), Ok(0));
+    assert_eq!(send(&mut queue, sequence(id, 0, 0), 16_000), Ok(0));
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
     let batch = Batch::build(&[record(1)], Some(Sequence { producer_id: 0, epoch: 0, first: 1 }));
     assert!(queue.append(&Append { topic: "wide".into(), partition: 0, batch }, 1_000).is_ok(), "it has state");
     let new = queue.init_producer();
-    assert_eq!([(); 2].map(|()| send(&mut queue, (new, 0, 0), 1_000)), [Ok(0); 2]);
+    assert_eq!([(); 2].map(|()| send(&mut queue, sequence(new, 0, 0), 1_000)), [Ok(0); 2]);
     assert_eq!(write_widely(&mut queue, 10, day_ms), 9);
     queue.delete_topic("wide").unwrap();
     create(&mut queue, "wide", 80).unwrap();
@@ -205,7 +205,7 @@ fn crowd(queue: &mut Queue, now_ms: u64) {
     queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
     for _ in 0..91 {
         let id = queue.init_producer();
-        send(queue, (id, 0, 0), now_ms).unwrap();
+        send(queue, sequence(id, 0, 0), now_ms).unwrap();
     }
 }
 
@@ -216,12 +216,13 @@ fn a_first_batch_that_is_refused_at_the_limit_is_not_overtaken() {
         let ((mut queue, _), day_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
         let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
         crowd(&mut queue, 0);
-        (0..refusals_before).for_each(|n| assert_eq!(send(&mut queue, (1_000 + n, 0, 0), day_ms - 1_000), no_room));
+        (0..refusals_before)
+            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), day_ms - 1_000), no_room));
         // The refusal itself lets old state expire.
-        assert_eq!(send(&mut queue, (id, 0, first), day_ms), no_room);
+        assert_eq!(send(&mut queue, sequence(id, 0, first), day_ms), no_room);
         restart(&mut queue);
-        assert_eq!(send(&mut queue, (id, 0, second), day_ms), no_room);
-        assert_eq!([first, second].map(|first| send(&mut queue, (id, 0, first), day_ms)), [Ok(182), Ok(184)]);
+        assert_eq!(send(&mut queue, sequence(id, 0, second), day_ms), no_room);
+        assert_eq!([first, second].map(|first| send(&mut queue, sequence(id, 0, first), day_ms)), [Ok(182), Ok(184)]);
     }
 }
 
@@ -231,11 +232,14 @@ fn at_the_limit_a_crowded_topic_takes_new_producers_slowly() {
     crowd(&mut queue, now_ms);
     let (one, other) = (queue.init_producer(), queue.init_producer());
     assert_eq!(
-        [one, one, other, other].map(|id| send(&mut queue, (id, 0, 0), now_ms)),
+        [one, one, other, other].map(|id| send(&mut queue, sequence(id, 0, 0), now_ms)),
         [no_room, Ok(182), no_room, no_room]
     );
     let turn_ms = now_ms + 86_400_000 / 8;
-    assert_eq!([turn_ms - 1, turn_ms].map(|now_ms| send(&mut queue, (other, 0, 0), now_ms)), [no_room, Ok(184)]);
+    assert_eq!(
+        [turn_ms - 1, turn_ms].map(|now_ms| send(&mut queue, sequence(other, 0, 0), now_ms)),
+        [no_room, Ok(184)]
+    );
 }
 
 #[test]
@@ -247,7 +251,7 @@ fn deleting_a_topic_keeps_the_first_batch_check_in_older_topics() {
     queue.append(&Append { topic: "scratch".into(), partition: 0, batch }, 0).unwrap();
     queue.delete_topic("scratch").unwrap();
     restart(&mut queue);
-    assert_eq!(send(&mut queue, (bystander, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(send(&mut queue, sequence(bystander, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
 }
 
 #[test]

@@ -282,8 +282,13 @@ impl Topics {
         self.get(name).ok_or(QueueError::UnknownTopicOrPartition)?.partition(index)
     }
 
+    /// Checks that a single topic could be created.
+    pub(super) fn check_new(&self, name: &str, partitions: i32) -> Result<(), QueueError> {
+        self.check_new_with_reserved(name, partitions, 0)
+    }
+
     /// Checks that a topic can be created. `reserved` counts the partitions of other topics that will be created first.
-    pub(super) fn check_new(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
+    pub(super) fn check_new_with_reserved(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
         self.check_name(name)?;
         check_count(partitions)?;
         self.check_room(name, partitions.saturating_add(reserved))
@@ -332,7 +337,11 @@ impl Topics {
             _ => return Err(QueueError::DelayTargetFixed),
         };
         self.check_delay_topic(&old.name, &settings, partitions - old.partitions)?;
-        check_tiering(Some(&old.settings), &settings)?;
+        check_tiering(&settings)?;
+        let stops_tiering = old.settings.is_tiered() && !settings.is_tiered();
+        if stops_tiering && settings.get(Setting::RemoteDeleteOnDisable) == 0 {
+            return Err(QueueError::StillTiered);
+        }
         let replication = old.replication.clone().with(&change.assignments, partitions)?;
         Ok(Topic { partitions, settings, replication, version: old.version + 1, ..old })
     }
@@ -405,12 +414,9 @@ impl Topics {
 }
 
 /// Checks the settings that a topic is to get. The rules are Kafka's, except that it has no delay topics.
-pub(super) fn check_tiering(old: Option<&Settings>, new: &Settings) -> Result<(), QueueError> {
-    let stops_tiering = old.is_some_and(Settings::is_tiered) && !new.is_tiered();
+pub(super) fn check_tiering(new: &Settings) -> Result<(), QueueError> {
     if new.is_tiered() && (new.compacts() || new.delay_target().is_some()) {
         Err(QueueError::CannotBeTiered)
-    } else if stops_tiering && new.get(Setting::RemoteDeleteOnDisable) == 0 {
-        Err(QueueError::StillTiered)
     } else {
         Ok(())
     }

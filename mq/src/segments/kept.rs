@@ -91,7 +91,7 @@ impl KeptChunks {
             if !rows.ops.is_empty() {
                 successor.inner.commit(std::mem::take(&mut rows))?;
             }
-            after = self.list_slice((&old.locations()?, &*successor.inner.view()?), &key, &mut used, &mut rows)?;
+            after = self.list_slice(&old.locations()?, &*successor.inner.view()?, &key, &mut used, &mut rows)?;
         }
         // `list_slice` has removed each compacted chunk that it found. The sender has not sent those that remain.
         if !self.compacted.is_empty() {
@@ -110,7 +110,8 @@ impl KeptChunks {
     /// Adds the rows of the kept chunks above `after`. Returns the last key if more may follow.
     fn list_slice(
         &mut self,
-        (old, snapshot): (&PinnedView, &dyn StoreView),
+        old: &PinnedView,
+        snapshot: &dyn StoreView,
         after: &[u8],
         used: &mut BTreeMap<SegmentId, Used>,
         rows: &mut StoreBatch,

@@ -27,12 +27,7 @@ use crate::{Delivery, GLOBAL_GROUPS_MAX, GroupLayout, Positions, consumer_group}
 /// The place of one store among the groups, and its answers that wait for other groups.
 #[derive(Debug)]
 pub(super) struct CrossGroup {
-    /// Whether this is group 0, which alone changes topics.
-    pub(super) is_first: bool,
-    /// Whether this is a data group, which has partitions but no coordinators.
-    pub(super) is_data: bool,
-    /// Whether the queue uses this group. See [`has_queue`].
-    pub(super) has_queue: bool,
+    pub(super) kind: GroupKind,
     /// How many data groups share this member's memory with this one, including itself.
     pub(super) hosted: usize,
     /// The number of global groups that the queue should use. The queue learns it through the log.
@@ -43,6 +38,19 @@ pub(super) struct CrossGroup {
     topic_changes: BTreeMap<Ticket, TopicWait>,
     /// The position that each [`Query::Arrival`](super::Query::Arrival) waits for.
     arrivals: BTreeMap<Ticket, u64>,
+}
+
+/// What the queue keeps in a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GroupKind {
+    /// Group 0: a global group that alone changes topics.
+    First,
+    /// Partitions and coordinators.
+    Global,
+    /// Only partitions.
+    Data,
+    /// Nothing. See [`has_queue`].
+    Unused,
 }
 
 /// Lets a change of topics be answered before all groups have it. A data group without a quorum must delay only the
@@ -56,12 +64,24 @@ struct TopicWait {
     concerned: BTreeSet<u32>,
 }
 
+impl GroupKind {
+    fn of(group: GroupId) -> Self {
+        if group == FIRST_GROUP {
+            Self::First
+        } else if is_data_group(group) {
+            Self::Data
+        } else if has_queue(group) {
+            Self::Global
+        } else {
+            Self::Unused
+        }
+    }
+}
+
 impl CrossGroup {
     pub(super) fn new(setup: &Setup) -> Self {
         Self {
-            is_first: setup.group == FIRST_GROUP,
-            is_data: is_data_group(setup.group),
-            has_queue: has_queue(setup.group),
+            kind: GroupKind::of(setup.group),
             hosted: 0,
             count: setup.groups.min(GLOBAL_GROUPS_MAX),
             undelivered: BTreeMap::new(),
@@ -154,7 +174,7 @@ impl MqStore {
     /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
     pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
         let queue = &self.queue;
-        let is_first = self.cross_group.is_first;
+        let is_first = self.cross_group.kind == GroupKind::First;
         // The order of the arms matters: each exempts its operations from the waits below it.
         let must_wait = match op {
             Op::CreateTopics(_)
@@ -233,7 +253,7 @@ impl MqStore {
 
     /// Tells the members without a replica what this data group has received.
     pub(super) fn publish_receipts(&self, cx: &mut Context<Self>) {
-        if self.cross_group.is_data {
+        if self.cross_group.kind == GroupKind::Data {
             cx.publish(self.queue.all_received().encode_to_vec().into());
         }
     }

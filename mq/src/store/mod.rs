@@ -55,8 +55,8 @@ use triune_transport::{GroupId, Nanos};
 
 use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
-use self::cross_group::CrossGroup;
 pub(crate) use self::cross_group::has_queue;
+use self::cross_group::{CrossGroup, GroupKind};
 pub use self::delivered::{check_room, default_replication_factor, delivered, end_offset};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
@@ -161,7 +161,8 @@ impl Engine for MqStore {
     fn new(Stored(mut queue, coordinator, transactions): Stored, limits: &Limits, setup: &Setup) -> Self {
         queue.set_bucket(limits.bucket.clone());
         let cross_group = CrossGroup::new(setup);
-        let sharing_groups = if cross_group.is_data { DATA_GROUPS_EXPECTED } else { cross_group.count as usize };
+        let sharing_groups =
+            if cross_group.kind == GroupKind::Data { DATA_GROUPS_EXPECTED } else { cross_group.count as usize };
         Self {
             queue,
             consumer_groups: ConsumerGroups::new(coordinator),
@@ -525,7 +526,7 @@ impl Engine for MqStore {
         let all = status.reports.entry::<QueueStats>();
         let own = self.queue.stats();
         // Every group has a copy of the topic table, so only one of them counts it.
-        if self.cross_group.is_first {
+        if self.cross_group.kind == GroupKind::First {
             all.topics = own.topics;
             all.partitions = own.partitions;
         }
@@ -557,7 +558,7 @@ impl Engine for MqStore {
     /// Whether the records of all the queue's groups on this member have reached the quota.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         // The queue does not use the global groups beyond its limit.
-        let mut stores = groups.take_while(|store| store.cross_group.has_queue).peekable();
+        let mut stores = groups.take_while(|store| store.cross_group.kind != GroupKind::Unused).peekable();
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }

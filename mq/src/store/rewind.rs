@@ -6,7 +6,8 @@
 use triune_member::store::{Context, Jump, Rewound};
 
 use super::MqStore;
-use crate::transaction::LocalState;
+use super::cross_group::GroupKind;
+use crate::transaction::{LocalState, RewindCause};
 
 impl MqStore {
     pub(super) fn on_rewound(&mut self, cx: &mut Context<Self>, rewound: Rewound) {
@@ -14,7 +15,7 @@ impl MqStore {
         self.queue.on_rewound(is_promotion);
         let Some(jump) = jump else { return };
         let ahead_of = |number| jump.ahead_of(number);
-        if self.cross_group.is_data {
+        if self.cross_group.kind == GroupKind::Data {
             self.queue.skip_offsets(&ahead_of, stamp_ms);
             self.queue.forget_all_producers();
             return;
@@ -22,7 +23,8 @@ impl MqStore {
 
         let mut local =
             LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-        local.rewind(&mut self.transactions.coordinator, &ahead_of, is_forced);
+        let cause = if is_forced { RewindCause::ForcedRecovery } else { RewindCause::Restore };
+        local.rewind(&mut self.transactions.coordinator, &ahead_of, cause);
         // The leader's term has begun with the consumers and the transactions that are gone now.
         if self.transactions.timers.is_some() {
             self.start_timers(cx.now);

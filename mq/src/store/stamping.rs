@@ -108,13 +108,7 @@ impl Connection {
     }
 
     /// Completes the [stamp of an operation](Op::stamp) for `group`. Find out `has_hung_up` after taking `now`.
-    pub fn stamped(
-        &self,
-        (mut stamp, op): (RequestStamp, Op),
-        group: GroupId,
-        now: &Progress,
-        has_hung_up: bool,
-    ) -> Op {
+    pub fn stamped(&self, mut stamp: RequestStamp, op: Op, group: GroupId, now: &Progress, has_hung_up: bool) -> Op {
         let now = now.of(group);
         stamp.connection = self.id;
         stamp.seen = match has_hung_up {

@@ -64,8 +64,7 @@ impl Coordinator {
         let id = &sender.transactional_id;
         let partition = Participant::Partition(append.topic.clone(), append.partition);
         let admitted = if local.coordinates(id) {
-            // In version 2 of the protocol, a batch adds its own partition. Older clients must have added it before.
-            self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, local.stamp_ms))
+            self.check(id, producer).and_then(|()| self.admit_write(id, partition, sender.v2, local.stamp_ms))
         } else {
             self.branches.check(id, producer, &[partition])
         };
@@ -265,12 +264,12 @@ impl Coordinator {
     ) -> Result<TransactionReply, ErrorCode> {
         consumer_group::check_id(&request.group_id)?;
         let id = &op.transactional_id;
-        let consumer_group = vec![Participant::ConsumerGroup(request.group_id.clone())];
+        let consumer_group = Participant::ConsumerGroup(request.group_id.clone());
         if local.coordinates(id) {
             self.check(id, op.producer)?;
-            self.include(id, consumer_group, op.v2, local.stamp_ms)?;
+            self.admit_write(id, consumer_group, op.v2, local.stamp_ms)?;
         } else {
-            self.branches.check(id, op.producer, &consumer_group)?;
+            self.branches.check(id, op.producer, &[consumer_group])?;
         }
         let exists = |topic: &str, index| local.queue.has_partition(topic, index);
         let results = local.consumer_groups.commit_pending(local.stamp_ms, request, op.producer.id, &exists);
@@ -293,28 +292,29 @@ impl Coordinator {
         }
 
         wanted.extend(joins.keys().copied().map(Participant::Group));
-        let may_add = true;
-        self.include(id, wanted, may_add, local.stamp_ms)?;
+        self.include(id, wanted, local.stamp_ms)?;
         for (group, participants) in joins {
             local.queue.send(group, &Message::Join(id.clone(), Branch { producer, participants }));
         }
         Ok(())
     }
 
-    /// Succeeds if all of `wanted` are participants afterwards. Missing ones are added only with `may_add`.
-    fn include(
-        &mut self,
-        id: &str,
-        mut wanted: Vec<Participant>,
-        may_add: bool,
-        stamp_ms: u64,
-    ) -> Result<(), ErrorCode> {
+    /// Checks that a write's target takes part in the transaction. In version 2 of the protocol, the write adds it.
+    /// Older clients must have added it before.
+    fn admit_write(&mut self, id: &str, target: Participant, v2: bool, stamp_ms: u64) -> Result<(), ErrorCode> {
+        if v2 {
+            return self.include(id, vec![target], stamp_ms);
+        }
+        let present = &self.by_id.get(id).ok_or(UNKNOWN_ID)?.participants;
+        if present.contains(&target) { Ok(()) } else { Err(ErrorCode::INVALID_TXN_STATE) }
+    }
+
+    /// Adds those of `wanted` that are not participants yet.
+    fn include(&mut self, id: &str, mut wanted: Vec<Participant>, stamp_ms: u64) -> Result<(), ErrorCode> {
         let present = &self.by_id.get(id).ok_or(UNKNOWN_ID)?.participants;
         wanted.retain(|participant| !present.contains(participant));
         if wanted.is_empty() {
             return Ok(());
-        } else if !may_add {
-            return Err(ErrorCode::INVALID_TXN_STATE);
         } else if present.len() + wanted.len() > PARTICIPANTS_MAX {
             return Err(ErrorCode::POLICY_VIOLATION);
         } else if !self.participants.has_room(family(id), wanted.len(), self.limits.participants) {

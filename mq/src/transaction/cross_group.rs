@@ -15,12 +15,21 @@ use super::participants::LocalState;
 use crate::queue::groups::message::{ALL_GROUPS, Message};
 use crate::{Delivery, FIRST_DATA_GROUP, TopicDescription};
 
+/// Why the queue has gone back to an earlier state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RewindCause {
+    /// The groups may have lost different entries, and must be made to agree again.
+    ForcedRecovery,
+    /// The groups agree already, and their streams must continue: they may carry the commit of a transaction.
+    Restore,
+}
+
 impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
     pub(crate) fn apply(&self, local: &mut LocalState<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
         let mut deleted = Vec::new();
-        for message @ (position, _) in self.messages() {
-            match self.receive(local.queue, message, &mut deleted) {
+        for (position, bytes) in self.messages() {
+            match self.receive(local.queue, position, bytes, &mut deleted) {
                 Some(Message::ResetShare(reset)) => local.queue.reset_windows(&reset),
                 Some(Message::DeleteShare(id)) => local.queue.shares.forget(&id, |_| true),
                 Some(Message::Subtransaction(subtransaction)) => {
@@ -56,21 +65,18 @@ impl LocalState<'_> {
     /// Continues after a rewind, so that no client takes something new for what it has seen. Call it in every group but
     /// the data groups, at the first entry after the loss. `ahead_of` returns where a number continues.
     ///
-    /// Open transactions are aborted, because they may lack records. With `is_forced`, the groups are also made to agree
-    /// again. Restored groups agree already, and their streams must go on: they may carry the commit of a transaction.
-    pub(crate) fn rewind(&mut self, transactions: &mut Coordinator, ahead_of: &dyn Fn(i64) -> i64, is_forced: bool) {
+    /// Open transactions are aborted, because they may lack records.
+    pub(crate) fn rewind(&mut self, transactions: &mut Coordinator, ahead_of: &dyn Fn(i64) -> i64, cause: RewindCause) {
         // The jumps come first, so that no marker and no producer gets a number that was issued before.
         self.queue.skip_offsets(ahead_of, self.stamp_ms);
         self.queue.skip_producer_ids(ahead_of);
         self.consumer_groups.rewind(ahead_of, self.stamp_ms);
         if self.queue.layout().index == 0 {
-            let only_in = None;
-            self.queue.raise_offsets_min(ahead_of, only_in);
+            self.queue.raise_offsets_min(ahead_of);
         }
-        if is_forced {
-            self.queue.resynchronize();
-        } else {
-            self.queue.announce_all();
+        match cause {
+            RewindCause::ForcedRecovery => self.queue.resynchronize(),
+            RewindCause::Restore => self.queue.announce_all(),
         }
         self.queue.announce_producer_ids();
         transactions.abort_all(self);
@@ -86,7 +92,7 @@ impl LocalState<'_> {
         group: u32,
     ) {
         if self.queue.layout().data_count > 0 {
-            self.queue.raise_offsets_min(ahead_of, Some(group));
+            self.queue.raise_offsets_min_in(group, ahead_of);
             self.queue.announce_again(group);
             self.on_recovered(transactions);
         }

@@ -30,6 +30,7 @@ mod timers;
 
 pub use crate::branch::Producer;
 pub(crate) use coordinator::Coordinator;
+pub(crate) use cross_group::RewindCause;
 pub use op::{Action, Op, Query, Sender, TransactionReply};
 pub(crate) use participants::LocalState;
 pub(crate) use timers::Timers;

@@ -129,7 +129,7 @@ impl Transaction {
             // In version 2, an abort needs no ongoing transaction: the client cannot know whether a Produce that failed
             // has begun one.
             if self.is_ongoing() || (v2 && !commit) {
-                self.decide(scope, commit, if v2 { Epoch::Raised } else { Epoch::Kept });
+                self.decide(scope, State::complete(commit), if v2 { Epoch::Raised } else { Epoch::Kept });
             } else if v2 {
                 return Err(ErrorCode::INVALID_TXN_STATE);
             }
@@ -201,17 +201,17 @@ impl Transaction {
     }
 
     fn abort(&mut self, scope: &mut Scope<'_, '_>, epoch: Epoch) {
-        let commit = false;
-        self.decide(scope, commit, epoch);
+        self.decide(scope, State::CompleteAbort, epoch);
     }
 
-    /// Ends the transaction, and writes the marker to all its participants.
-    fn decide(&mut self, scope: &mut Scope<'_, '_>, commit: bool, epoch: Epoch) {
-        self.state = State::complete(commit);
+    /// Ends the transaction in the state `outcome`, and writes the marker to all its participants.
+    fn decide(&mut self, scope: &mut Scope<'_, '_>, outcome: State, epoch: Epoch) {
+        self.state = outcome;
         if epoch == Epoch::Raised {
             self.previous = self.producer;
             self.producer.epoch += 1;
         }
+        let commit = self.state == State::CompleteCommit;
         let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
         scope.local.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
 

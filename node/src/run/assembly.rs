@@ -138,7 +138,7 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<()> {
     triune_mq::api::add_store(host, listeners, &config.mq);
     let Some(port) = config.port(Listener::Kafka) else { return Ok(()) };
-    triune_mq::api::listen(host, listeners, (port.addr, &port.advertise), &config.mq).await?;
+    triune_mq::api::listen(host, listeners, port.addr, &port.advertise, &config.mq).await?;
     Ok(())
 }
 

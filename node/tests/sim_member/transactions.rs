@@ -144,8 +144,8 @@ impl TransactionalClient {
 
     fn stamped(&self, member: usize, connection: &Connection, call: Call, has_hung_up: bool) -> Call {
         let needed = op_of(&call).filter(|_| !self.is_unstamped).and_then(|op| Some((op.stamp()?, op.clone())));
-        let (Some(op), &Call::Write { group, .. }) = (needed, &call) else { return call };
-        Call::write(connection.stamped(op, group, &self.progress_of(member), has_hung_up)).in_group(group)
+        let (Some((stamp, op)), &Call::Write { group, .. }) = (needed, &call) else { return call };
+        Call::write(connection.stamped(stamp, op, group, &self.progress_of(member), has_hung_up)).in_group(group)
     }
 
     fn request(&self, layout: GroupLayout) -> Call {

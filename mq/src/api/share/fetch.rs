@@ -18,6 +18,7 @@ use triune_member::api::{Consistency, Refusal};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, code_of};
+use super::super::fetch::IsolationLevel;
 use super::super::rights::Rights;
 use super::super::session::Session;
 use super::super::{KafkaApi, LEADER_WAIT_MAX};
@@ -271,8 +272,8 @@ impl KafkaApi {
         let mut starts = BTreeMap::new();
         let target = settings.first_record(self.member_client.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
-        let read_committed = false;
-        let found = self.find_offsets(group, partitions.iter().map(query).collect(), read_committed).await;
+        let found =
+            self.find_offsets(group, partitions.iter().map(query).collect(), IsolationLevel::ReadUncommitted).await;
         for (partition, found) in partitions.iter().zip(found) {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);

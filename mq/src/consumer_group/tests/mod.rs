@@ -384,16 +384,16 @@ fn a_deleted_topic_loses_its_rows_but_not_those_of_a_longer_name_or_a_later_comm
     let mut broker = Broker::new();
     for topic in ["t", "t2"] {
         for partition in 0..3 {
-            broker.coordinator.commit_decided(0, "g", (topic, partition), 1);
+            broker.coordinator.commit_decided(0, "g", topic, partition, 1);
         }
     }
     broker.fail_over(0);
     // These two rows are not stored yet.
-    broker.coordinator.commit_decided(0, "g", ("t", 1), 2);
-    broker.coordinator.commit_decided(0, "g", ("t2", 1), 2);
+    broker.coordinator.commit_decided(0, "g", "t", 1, 2);
+    broker.coordinator.commit_decided(0, "g", "t2", 1, 2);
     broker.coordinator.topic_deleted("t");
     assert_eq!(broker.coordinator.rows.deleted.len(), 3);
-    broker.coordinator.commit_decided(0, "g", ("t", 2), 3);
+    broker.coordinator.commit_decided(0, "g", "t", 2, 3);
     broker.fail_over(0);
 
     let offsets = &broker.coordinator.groups["g"].offsets;

@@ -94,7 +94,8 @@ impl Delivery {
     pub(crate) fn receive(
         &self,
         queue: &mut Queue,
-        (position, bytes): (u64, &Bytes),
+        position: u64,
+        bytes: &Bytes,
         deleted: &mut Vec<TopicDescription>,
     ) -> Option<Message> {
         if !queue.outbox.receive(self.stream, position) {
@@ -133,8 +134,7 @@ impl Delivery {
             Message::Sequence(subjects) => {
                 // The request came through no connection to this group, so its sequence numbers refuse those of every
                 // connection.
-                let no_connection = 0;
-                queue.sequence_request(&subjects, no_connection);
+                queue.sequence_request(&subjects, NO_CONNECTION);
             }
             other @ (Message::ResetShare(_)
             | Message::DeleteShare(_)
@@ -310,3 +310,6 @@ const DELETE_SHARE: i8 = 21;
 
 /// The size of the version that [`to_stored`](crate::wire::to_stored) puts before a message.
 const VERSION_BYTES: usize = 2;
+
+/// Stands for the connection of a request that came from another group.
+const NO_CONNECTION: u64 = 0;

@@ -56,7 +56,7 @@ impl Subtransaction {
         }
         for Commit { consumer_group, topic, partition, offset } in self.commits {
             if let Some(topic) = queue.topics.by_number(topic) {
-                consumer_groups.commit_decided(now_ms, &consumer_group, (&topic.name, partition), offset);
+                consumer_groups.commit_decided(now_ms, &consumer_group, &topic.name, partition, offset);
             }
         }
         offsets
@@ -85,10 +85,11 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    pub(crate) fn add_record(&mut self, target: (u64, i32), record: Record, batch_bytes_max: usize) {
+    pub(crate) fn add_record(&mut self, topic: u64, partition: i32, record: Record, batch_bytes_max: usize) {
         let has_other_time = self.records.first().is_some_and(|first| first.timestamp_ms != record.timestamp_ms);
         let timestamp_bytes = if has_other_time { TIMESTAMP_DELTA_BYTES_MAX } else { 0 };
         let bytes = record.encoded_len() + OFFSET_DELTA_BYTES_MAX + timestamp_bytes;
+        let target = (topic, partition);
         if target != self.target || HEADER_BYTES + self.bytes + bytes > batch_bytes_max {
             self.end_batch();
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_storage::{MemStore, StoreBatch};
 
 use super::*;
-use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, Sender, TransactionReply};
+use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, RewindCause, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Delivery, Record, Sequence, Settings, TopicChange, consumer_group};
 
@@ -133,13 +133,11 @@ impl Cluster {
 const JUMP: i64 = 1 << 40;
 
 fn recover(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
-    let is_forced = true;
-    all.rewind(transactions, &|number| number + JUMP, is_forced);
+    all.rewind(transactions, &|number| number + JUMP, RewindCause::ForcedRecovery);
 }
 
 fn restore(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
-    let is_forced = false;
-    all.rewind(transactions, &|number| number + JUMP, is_forced);
+    all.rewind(transactions, &|number| number + JUMP, RewindCause::Restore);
 }
 
 fn pinned(name: &str, group: i64) -> NewTopic {

@@ -84,11 +84,20 @@ impl Queue {
         (0..self.totals.fenced_below).contains(&producer_id)
     }
 
-    /// Raises `Topic::offset_min` in all topics, or in those with a partition in the group `only_in`. Call it in group 0,
-    /// and then send the topics to the other groups.
-    pub(crate) fn raise_offsets_min(&mut self, ahead_of: &dyn Fn(i64) -> i64, only_in: Option<u32>) {
-        let is_selected = |topic: &&Topic| only_in.is_none_or(|group| topic.describe().groups().any(|it| it == group));
-        let topics: Vec<_> = self.topics.iter().filter(is_selected).cloned().collect();
+    /// Raises `Topic::offset_min` in all topics. Call it in group 0, and then send the topics to the other groups.
+    pub(crate) fn raise_offsets_min(&mut self, ahead_of: &dyn Fn(i64) -> i64) {
+        let topics = self.topics.iter().cloned().collect();
+        self.raise_offsets_min_of(topics, ahead_of);
+    }
+
+    /// Like [`Self::raise_offsets_min`], for the topics with a partition in `group`.
+    pub(crate) fn raise_offsets_min_in(&mut self, group: u32, ahead_of: &dyn Fn(i64) -> i64) {
+        let is_in_group = |topic: &&Topic| topic.describe().groups().any(|it| it == group);
+        let topics = self.topics.iter().filter(is_in_group).cloned().collect();
+        self.raise_offsets_min_of(topics, ahead_of);
+    }
+
+    fn raise_offsets_min_of(&mut self, topics: Vec<Topic>, ahead_of: &dyn Fn(i64) -> i64) {
         for mut topic in topics {
             topic.offset_min = ahead_of(topic.offset_min);
             self.topics.put(topic);

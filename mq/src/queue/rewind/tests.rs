@@ -1,6 +1,6 @@
 //! What readers and producers of a partition with a gap see.
 
-use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, setup};
+use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, sequence, setup};
 use crate::{Append, Batch, Countback, DeleteRecords, NewTopic, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
 
 /// Returns the base offsets of the batches from `offset` to the end.
@@ -72,18 +72,18 @@ fn the_total_order_goes_on_after_the_gaps() {
 fn a_producer_may_skip_sequence_numbers_once() {
     let (mut queue, _) = setup();
     let kept = queue.init_producer();
-    send(&mut queue, (kept, 0, 0), 0).unwrap();
+    send(&mut queue, sequence(kept, 0, 0), 0).unwrap();
     rewind(&mut queue, 0);
     restart(&mut queue);
-    assert_eq!(send(&mut queue, (kept, 0, 0), 0), Ok(0), "a retry is still recognised");
+    assert_eq!(send(&mut queue, sequence(kept, 0, 0), 0), Ok(0), "a retry is still recognised");
     let lost = kept + 1;
     for id in [kept, lost] {
-        assert!(send(&mut queue, (id, 0, 100), 0).unwrap() > JUMP);
-        assert_eq!(send(&mut queue, (id, 0, 200), 0), Err(QueueError::OutOfOrderSequence));
+        assert!(send(&mut queue, sequence(id, 0, 100), 0).unwrap() > JUMP);
+        assert_eq!(send(&mut queue, sequence(id, 0, 200), 0), Err(QueueError::OutOfOrderSequence));
     }
     let new = queue.init_producer();
     assert!(new > JUMP);
-    assert_eq!(send(&mut queue, (new, 0, 100), 0), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(send(&mut queue, sequence(new, 0, 100), 0), Err(QueueError::OutOfOrderSequence));
 }
 
 #[test]

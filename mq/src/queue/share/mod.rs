@@ -52,6 +52,7 @@ use super::groups::message::Message;
 pub use super::groups::message::Reset;
 use crate::consumer_group::check_id;
 use crate::consumer_group::rows::Key;
+use crate::names::TopicPartition;
 use crate::wire::{ErrorCode, ListedGroup, ShareOffsetsPartition, ShareOffsetsTopic};
 
 impl Queue {
@@ -125,7 +126,7 @@ impl Queue {
     /// Looks up a partition. Returns `None` unless it exists and is in this group.
     fn place_of(&self, (topic_id, index): Partition) -> Option<Place> {
         let name = self.topic_by_id(topic_id)?.name;
-        Some(Place { offsets: self.offsets(&name, index)?, name: (name, index) })
+        Some(Place { offsets: self.offsets(&name, index)?, name: TopicPartition::new(name, index) })
     }
 
     /// Gives the share group a window in each of the partitions in which it has none.
@@ -173,7 +174,7 @@ impl Queue {
     /// Lists the share group's start offset and lag in each of this group's partitions.
     fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {
         let mut topics = Vec::<ShareOffsetsTopic>::new();
-        for ((name, index), window) in self.shares.windows.get(group_id).into_iter().flatten() {
+        for (TopicPartition { topic: name, index }, window) in self.shares.windows.get(group_id).into_iter().flatten() {
             let Some((topic, offsets)) = self.topic(name).zip(self.offsets(name, *index)) else { continue };
             let start_offset = window.start().max(offsets.start);
             let open = window.spans(offsets).filter(|(_, span)| !span.is_done);

@@ -23,6 +23,7 @@ use super::settings::Rules;
 use super::settle::LETTERS_MAX;
 use super::state::Place;
 use super::window::{State, Window};
+use crate::names::TopicPartition;
 use crate::wire::AcquiredRecords;
 use crate::{
     BATCH_BYTES_DEFAULT, Batch, CommittedFilter, Compression, Fetch, FetchPartition, FetchPlan, Fetched, Plan, Queue,
@@ -121,7 +122,7 @@ impl Queue {
                 exhausted.push(partition);
             }
 
-            let Place { name: (topic, index), offsets } = &place;
+            let Place { name: TopicPartition { topic, index }, offsets } = &place;
             let (stable_offset, record_bytes) = self.stable_offset_and_record_bytes(topic, *index);
             let end = if rules.read_committed { stable_offset } else { offsets.end };
             // Nothing is delivered from this offset on, because too many earlier records are unfinished.
@@ -157,7 +158,7 @@ impl Queue {
     pub(crate) fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
         let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
         // For an unknown partition the name is empty, so the fetch has the error.
-        let Place { name: (topic, index), offsets } = self.place_of(partition).unwrap_or_default();
+        let Place { name: TopicPartition { topic, index }, offsets } = self.place_of(partition).unwrap_or_default();
         let offset = wanted.first().map_or(offsets.start, |first| offsets.start.max(*first));
         let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
         CopyPlan { fetch: self.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }

@@ -206,7 +206,7 @@ impl Settling<'_> {
             if is_ready {
                 *self.letters_left -= 1;
                 let letter = self.letter(offset, span, cause, queue.day_ms(self.now_ms));
-                let (_, own_index) = self.place.name;
+                let own_index = self.place.name.index;
                 let posted = queue.post_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if posted.is_ok() {
                     self.window.set(offset..offset + 1, Span::DONE);
@@ -224,8 +224,8 @@ impl Settling<'_> {
     /// Makes a dead letter without the record's content. The headers and their texts are Kafka's.
     fn letter(&self, offset: i64, span: Span, cause: &str, day_ms: u64) -> Record {
         let headers = [
-            ("__dlq.errors.topic", self.place.name.0.clone()),
-            ("__dlq.errors.partition", self.place.name.1.to_string()),
+            ("__dlq.errors.topic", self.place.name.topic.clone()),
+            ("__dlq.errors.partition", self.place.name.index.to_string()),
             ("__dlq.errors.offset", offset.to_string()),
             ("__dlq.errors.group", self.op.group_id.clone()),
             ("__dlq.errors.delivery.count", span.deliveries.to_string()),

@@ -16,6 +16,7 @@ use super::op::Configure;
 use super::settings::{GroupSetting, GroupSettings};
 use super::window::Window;
 use crate::consumer_group::rows::{Budget, Key, Rows};
+use crate::names::TopicPartition;
 use crate::tables;
 use crate::wire::{DecodeError, ErrorCode, from_stored, messages};
 
@@ -27,7 +28,7 @@ pub(crate) struct Shares {
     pub(super) expiries: BTreeSet<(u64, String, String)>,
     pub(super) settings: BTreeMap<String, GroupSettings>,
     /// The windows in this group's partitions, by share group, topic and index.
-    pub(super) windows: BTreeMap<String, BTreeMap<(String, i32), Window>>,
+    pub(super) windows: BTreeMap<String, BTreeMap<TopicPartition, Window>>,
     pub(crate) rows: Rows,
 }
 
@@ -41,8 +42,7 @@ pub(super) struct ShareGroup {
 /// A partition of this group.
 #[derive(Default)]
 pub(super) struct Place {
-    /// The topic's name and the index.
-    pub(super) name: (String, i32),
+    pub(super) name: TopicPartition,
     /// From the start offset to the high watermark.
     pub(super) offsets: Range<i64>,
 }
@@ -70,9 +70,9 @@ impl Shares {
 
     /// Removes all windows in a topic. A later topic of the same name is consumed as a new one.
     pub(crate) fn delete_topic(&mut self, name: &str) {
-        let all = (name.to_owned(), 0)..(name.to_owned(), i32::MAX);
+        let all = TopicPartition::new(name, 0)..TopicPartition::new(name, i32::MAX);
         self.windows.retain(|group_id, windows| {
-            for ((topic, index), _) in windows.extract_if(all.clone(), |_, _| true) {
+            for (TopicPartition { topic, index }, _) in windows.extract_if(all.clone(), |_, _| true) {
                 self.rows.delete(group_id, Key::Offset(&topic, index));
             }
             !windows.is_empty()
@@ -82,7 +82,7 @@ impl Shares {
     /// Removes the share group's windows in the selected topics.
     pub(crate) fn forget(&mut self, group_id: &str, selects: impl Fn(&str) -> bool) {
         let Some(windows) = self.windows.get_mut(group_id) else { return };
-        for ((topic, index), _) in windows.extract_if(.., |(topic, _), _| selects(topic)) {
+        for (TopicPartition { topic, index }, _) in windows.extract_if(.., |key, _| selects(&key.topic)) {
             self.rows.delete(group_id, Key::Offset(&topic, index));
         }
         if windows.is_empty() {
@@ -96,9 +96,9 @@ impl Shares {
 
     /// Stores a window. It reserves the most memory that acknowledgements can need, so that none of them must be
     /// refused.
-    pub(super) fn put_window(&mut self, group_id: &str, name: (String, i32), mut window: Window) {
+    pub(super) fn put_window(&mut self, group_id: &str, name: TopicPartition, mut window: Window) {
         window.merge();
-        self.rows.put_reserving(group_id, Key::Offset(&name.0, name.1), &window, window.bytes_max());
+        self.rows.put_reserving(group_id, Key::Offset(&name.topic, name.index), &window, window.bytes_max());
         self.windows.entry(group_id.into()).or_default().insert(name, window);
     }
 
@@ -164,7 +164,7 @@ impl Shares {
                 self.expiries.insert((member.expires_ms, id.into(), member_id.into()));
                 self.share_groups.entry(id.into()).or_default().members.insert(member_id.into(), member);
             }
-            Key::Offset(topic, index) => self.put_window(id, (topic.into(), index), from_stored(value)?),
+            Key::Offset(topic, index) => self.put_window(id, TopicPartition::new(topic, index), from_stored(value)?),
             _ => return Err(DecodeError::Malformed("not the key of a share group's row")),
         }
         Ok(())

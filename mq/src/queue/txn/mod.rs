@@ -230,7 +230,7 @@ impl Queue {
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
                         let Share { packer, records } = shares.of(topic.placement.group_of(partition));
                         let record = step.record(self.day_ms(now_ms));
-                        packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
+                        packer.add_record(topic.number, partition, record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
                         decided.records.push(Published { partition, offset: None });
                     }
@@ -260,8 +260,7 @@ impl Queue {
     ///
     /// Only memory holds them. The list is empty if they arrived before this replica was loaded, or long ago.
     pub(crate) fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
-        let first_group = 0;
-        let has_arrived = position < self.outbox.received(first_group);
+        let has_arrived = position < self.outbox.received(0);
         has_arrived.then(|| self.arrivals.get(position))
     }
 
@@ -281,11 +280,10 @@ impl Queue {
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         // The size of a batch with only this record, which does not depend on the timestamp.
-        let commit_ms = 0;
-        let bytes = (HEADER_BYTES + step.record(commit_ms).encoded_len()) as i64;
+        let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
         let reserved = created.len() as i32 * txn.partitions_default;
         if topic.is_none() && created.insert(&step.topic) {
-            self.topics.check_new(&step.topic, txn.partitions_default, reserved)?;
+            self.topics.check_new_with_reserved(&step.topic, txn.partitions_default, reserved)?;
             self.check_copies(&step.topic, created.len())?;
         }
         let partitions = topic.map_or(txn.partitions_default, |topic| topic.partitions);

@@ -22,7 +22,8 @@ pub(crate) trait Replica: Send {
     fn receive(
         &mut self,
         now: Nanos,
-        from: (NodeId, LinkSession),
+        from: NodeId,
+        link: LinkSession,
         frame: Bytes,
         out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError>;
@@ -61,7 +62,8 @@ where
     fn receive(
         &mut self,
         now: Nanos,
-        (from, link): (NodeId, LinkSession),
+        from: NodeId,
+        link: LinkSession,
         frame: Bytes,
         out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError> {

@@ -61,6 +61,11 @@ impl Jump {
         Self { floor: numbers_in(since_epoch_ms), distance_min: numbers_in(passed_ms.max(1)) }
     }
 
+    /// Returns the jump at the time `now` for a group whose last entry is unknown.
+    pub(crate) fn to_floor(now: Time) -> Self {
+        Self::new(None, now)
+    }
+
     /// Returns where `number` continues. That is above `number`, unless it has reached 2^61.
     pub fn ahead_of(self, number: i64) -> i64 {
         let target = number.saturating_add(self.distance_min).max(self.floor);

@@ -126,8 +126,7 @@ pub fn envelope() -> Vec<u8> {
 /// Returns the context of the configuration entry that makes the member `name` a cluster of its own, as a forced
 /// recovery does after the loss of a quorum. The member's former disk ID is given as 1.
 pub fn forced_context(name: &str) -> Bytes {
-    let is_exact = false;
-    crate::machine::forced_context(name, NodeId(1), is_exact)
+    ConfigContext::forced(name, 1).encode_to_vec().into()
 }
 
 /// Returns the frame in which the leader of group 0 forwards a *probe* to `group`: a command that changes no store.
@@ -152,6 +151,8 @@ pub fn rejection_frame(group: GroupId) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use triune_transport::NodeId;
+
     use super::*;
     use crate::system::{ClientAddrs, is_spare};
 

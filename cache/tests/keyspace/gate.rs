@@ -71,7 +71,7 @@ impl Leader {
             let ticket = Some(Ticket::Command(command.seq));
             let origin = Origin { index: Index(1), stamp_ms: STAMP.now_ms, seed: 1, command, ticket };
             let Ok(Step::Done(reply)) = self.turn(|store, cx| store.apply(cx, &origin, op)) else { panic!() };
-            self.turn(|store, cx| store.conclude(cx, command, true));
+            self.turn(|store, cx| store.conclude(cx, command));
             results.push(describe(&reply));
         }
         results

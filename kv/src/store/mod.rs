@@ -31,8 +31,8 @@ use triune_member::api::{Call, Consistency, FIRST_GROUP, Refusal, Status};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    self as member, Branch, Context, Deferrable, Engine, Failure, Jump, Notice, Origin, Outcome, Rewound, Rng, Setup,
-    StateError, Step, Ticket,
+    self as member, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Jump, Notice, Origin,
+    Outcome, Rewound, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -304,9 +304,9 @@ impl Engine for KvStore {
         }
     }
 
-    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
+    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
         match self.flush_in_flight.take() {
-            Some(mark) if durable => self.store.flushed(mark),
+            Some(mark) if outcome == FlushOutcome::Durable => self.store.flushed(mark),
             Some(mark) => self.store.flush_refused(mark),
             None => {}
         }
@@ -317,8 +317,8 @@ impl Engine for KvStore {
             }
         } else {
             // Each flush removes a slice of the compacted rows, so ask for another. It is urgent if a client waits.
-            let urgent = !self.physical_compactions.is_empty();
-            cx.request_flush(urgent);
+            let is_awaited = !self.physical_compactions.is_empty();
+            cx.request_flush(if is_awaited { FlushPriority::Urgent } else { FlushPriority::Background });
         }
     }
 
@@ -400,8 +400,7 @@ impl KvStore {
         if let Some(ticket) = origin.ticket {
             self.physical_compactions.push(ticket);
         }
-        let urgent = true;
-        cx.request_flush(urgent);
+        cx.request_flush(FlushPriority::Urgent);
         // The removal takes as long as there are rows. As in etcd, only the client can give up waiting for it.
         Ok(Step::Reading)
     }

@@ -35,6 +35,15 @@ pub enum End {
     Refused(BoxError),
 }
 
+/// How the parts of a member stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shutdown {
+    /// They finish their queued work, and make accepted writes durable.
+    Graceful,
+    /// They write nothing more.
+    Abort,
+}
+
 impl End {
     /// Makes [`Self::Refused`] from an error, or from a message for the operator.
     pub fn refused(error: impl Into<BoxError>) -> Self {

@@ -26,7 +26,7 @@ use triune_transport::{Binding, ClusterId, GroupId, Network, NodeId, Services, T
 
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
-use super::end::{End, member_failed, unrepairable};
+use super::end::{End, Shutdown, member_failed, unrepairable};
 use super::member_config::member_config;
 use super::metrics::Metrics;
 use super::outputs::{Outputs, Signals};
@@ -112,8 +112,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
     let end = match lifecycle.start(driver, ready).await {
         Ok(()) => lifecycle.run().await,
         Err(end) => {
-            let graceful = false;
-            lifecycle.end(graceful).await;
+            lifecycle.end(Shutdown::Abort).await;
             end
         }
     };
@@ -343,8 +342,7 @@ impl Lifecycle {
         };
         drop(failures);
         if let Some(reason) = failure {
-            let graceful = false;
-            self.end(graceful).await;
+            self.end(Shutdown::Abort).await;
             return End::Panicked(reason);
         }
 
@@ -352,8 +350,7 @@ impl Lifecycle {
         let removed = first_fatal == Some(Fatal::Removed) && driver.exit().is_none();
         if removed {
             if let Err(error) = self.leave().await {
-                let graceful = false;
-                self.end(graceful).await;
+                self.end(Shutdown::Abort).await;
                 return End::refused(error.context("cannot record the removal in the data directory"));
             }
         } else if first_fatal.is_none() && driver.exit().is_none() {
@@ -363,7 +360,7 @@ impl Lifecycle {
         }
         // The driver may have failed during the drain.
         let graceful = removed || (first_fatal.is_none() && driver.exit().is_none());
-        let exit = self.end(graceful).await;
+        let exit = self.end(if graceful { Shutdown::Graceful } else { Shutdown::Abort }).await;
         let fatal = fatal.borrow().clone().or(corrupt.map(Fatal::Corrupt));
         match (fatal, exit) {
             (Some(Fatal::Removed), _) => End::Removed,
@@ -422,8 +419,9 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Stops all parts. A graceful shutdown makes accepted writes durable; any other writes nothing.
-    async fn end(&mut self, graceful: bool) -> Option<DriverExit> {
+    /// Stops all parts.
+    async fn end(&mut self, shutdown: Shutdown) -> Option<DriverExit> {
+        let graceful = shutdown == Shutdown::Graceful;
         self.host.member_client.begin_closing();
         self.host.closing.send_replace(true);
         if graceful {
@@ -444,7 +442,7 @@ impl Lifecycle {
             exit = Some(driver.exited().await);
         }
         if let Some(mut store) = self.store.take() {
-            let stopping = tokio::task::spawn_blocking(move || store.stop(graceful));
+            let stopping = tokio::task::spawn_blocking(move || store.stop(shutdown));
             let _panicked = stopping.await;
         }
         self.host.member_client.close();

@@ -46,14 +46,15 @@ impl SnapshotReceiver {
         files: &StateFiles,
         group: GroupId,
         meta: SnapshotMeta,
-        (offset, piece): (u64, &[u8]),
+        offset: u64,
+        piece: &[u8],
     ) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
         // This snapshot did not fit, and the rest of its pieces is still arriving. Offset 0 begins a new attempt.
         if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
             return None;
         }
-        let error = match self.push(files, group, meta, (offset, piece)) {
+        let error = match self.push(files, group, meta, offset, piece) {
             Ok(upto) => return Some(SnapshotEvent::Written { position, upto }),
             Err(error) => error,
         };
@@ -136,7 +137,8 @@ impl SnapshotReceiver {
         files: &StateFiles,
         group: GroupId,
         meta: SnapshotMeta,
-        (offset, piece): (u64, &[u8]),
+        offset: u64,
+        piece: &[u8],
     ) -> Result<u64, ReceiveError> {
         if offset == 0 {
             self.abandon(files, group);

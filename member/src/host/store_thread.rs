@@ -33,7 +33,7 @@ use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
-use super::end::{End, state_failed};
+use super::end::{End, Shutdown, state_failed};
 use super::memory;
 use super::metrics::Metrics;
 use super::purge::Purger;
@@ -179,11 +179,10 @@ impl StoreThread {
         })
     }
 
-    /// Waits for both threads to end. If `graceful`, the store thread first does all jobs that wait, and otherwise only the
-    /// current one. Drop every [`Jobs`] before.
-    pub(super) fn stop(&mut self, graceful: bool) {
+    /// Waits for both threads to end. Even an abort finishes the current job. Drop every [`Jobs`] before.
+    pub(super) fn stop(&mut self, shutdown: Shutdown) {
         self.jobs = None;
-        self.abandon.store(!graceful, Ordering::Release);
+        self.abandon.store(shutdown == Shutdown::Abort, Ordering::Release);
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("the store thread panicked");
@@ -427,7 +426,7 @@ impl Worker {
             SnapshotOp::Write { meta, offset, data } => {
                 self.metrics.incoming_snapshot_bytes.store(meta.bytes, Ordering::Relaxed);
                 self.metrics.incoming_snapshot_offset.store(offset, Ordering::Relaxed);
-                let event = self.receiver.write(&self.files, group, meta, (offset, &data))?;
+                let event = self.receiver.write(&self.files, group, meta, offset, &data)?;
                 return Some(Request::Snapshot { group, event, state: None });
             }
             SnapshotOp::Install { meta } => {

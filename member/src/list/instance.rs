@@ -19,8 +19,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderRequest, LeaderState,
-    Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
+    Branch, Context, Deferrable, Effect, Engine, Event, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest,
+    LeaderState, Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
 };
 use crate::users::Account;
 
@@ -49,7 +49,7 @@ impl Outbox {
             Effect::Emit(event) => Effect::Emit(Event::new::<E>(event)),
             Effect::Propose(op) => Effect::Propose(op.into()),
             Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),
-            Effect::Flush { urgent } => Effect::Flush { urgent },
+            Effect::Flush(priority) => Effect::Flush(priority),
             Effect::Chain(result) => Effect::Chain(result),
             Effect::Publish(gossip) => Effect::Publish(gossip),
             Effect::Offload(job) => Effect::Offload(job.map(Input::new::<E>)),
@@ -104,7 +104,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     /// The earlier of `next_turn` and, if the member `leads`, `next_tick`.
     fn next_deadline(&self, leads: bool) -> Option<Nanos>;
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
-    fn rows_done(&mut self, outbox: &mut Outbox, durable: bool);
+    fn rows_done(&mut self, outbox: &mut Outbox, outcome: FlushOutcome);
     fn digest(&self) -> u64;
     fn check_invariants(&self);
     fn report(&self, status: &mut Status);
@@ -122,7 +122,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     /// Calls `LeaderState::tick` if it is due.
     fn tick(&mut self, outbox: &mut Outbox);
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op>;
-    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool);
+    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId);
 }
 
 impl<E: LeaderState> Instance for E {
@@ -205,8 +205,8 @@ impl<E: LeaderState> Instance for E {
         Engine::take_rows(self, upto, batch);
     }
 
-    fn rows_done(&mut self, outbox: &mut Outbox, durable: bool) {
-        outbox.run(|cx| Engine::rows_done(self, cx, durable));
+    fn rows_done(&mut self, outbox: &mut Outbox, outcome: FlushOutcome) {
+        outbox.run(|cx| Engine::rows_done(self, cx, outcome));
     }
 
     fn digest(&self) -> u64 {
@@ -278,8 +278,8 @@ impl<E: LeaderState> Instance for E {
         outbox.run(|cx| LeaderState::prepare(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
     }
 
-    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool) {
-        outbox.run(|cx| LeaderState::conclude(self, cx, id, executed));
+    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId) {
+        outbox.run(|cx| LeaderState::conclude(self, cx, id));
     }
 }
 

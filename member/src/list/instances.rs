@@ -21,8 +21,8 @@ use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, Input, LeaderReply, LeaderRequest, Notice, Op, Origin, Outcome,
-    Query, Reply, Setup, id_of,
+    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest, Notice, Op, Origin,
+    Outcome, Query, Reply, Setup, id_of,
 };
 use crate::system::UserStore;
 use crate::users::{Account, Principal};
@@ -204,9 +204,9 @@ impl Stores {
         }
     }
 
-    pub(crate) fn rows_done(&mut self, outbox: &mut Outbox, durable: bool) {
+    pub(crate) fn rows_done(&mut self, outbox: &mut Outbox, outcome: FlushOutcome) {
         for store in self.all_mut() {
-            store.rows_done(outbox, durable);
+            store.rows_done(outbox, outcome);
         }
     }
 
@@ -290,9 +290,9 @@ impl Stores {
         }
     }
 
-    pub(crate) fn conclude(&mut self, outbox: &mut Outbox, store: u32, id: CommandId, executed: bool) {
+    pub(crate) fn conclude(&mut self, outbox: &mut Outbox, store: u32, id: CommandId) {
         if let Ok(store) = self.find_mut(store) {
-            store.conclude(outbox, id, executed);
+            store.conclude(outbox, id);
         }
     }
 

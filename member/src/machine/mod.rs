@@ -35,7 +35,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
 use triune_consensus::{
     Config, Configuration, Machine, MachineEffect, MachineInput, Position, RecoverError, SnapshotEvent, View,
 };
@@ -47,7 +46,7 @@ use crate::ids::is_data_group;
 use crate::list::StoredState;
 use crate::placement::Placement;
 use crate::store::{Engine, Setup};
-use crate::system::op::{ConfigContext, FormCluster, MemberUpdate};
+use crate::system::op::{FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, UserStore, first_records};
 use crate::users::Accounts;
 pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
@@ -448,14 +447,6 @@ impl Machine for Member {
     }
 }
 
-/// Returns the context of the configuration entry that makes the member `name`, which had the disk `from`, a cluster of
-/// its own.
-pub(crate) fn forced_context(name: &str, from: NodeId, is_exact: bool) -> Bytes {
-    ConfigContext { forced_from: from.0, forced_name: name.to_owned(), is_exact, ..ConfigContext::default() }
-        .encode_to_vec()
-        .into()
-}
-
 /// Reads the state of every global group, in the order of their numbers.
 fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberError> {
     let files = [&config.first.store].into_iter().chain(&config.others.stores);
@@ -499,7 +490,7 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
     match input {
         MachineInput::Request(request) => route_request(turn, state, request),
         MachineInput::Frame { from, session, channel, frame } => {
-            route_frame(turn, state, (from, session), channel, frame)
+            route_frame(turn, state, from, session, channel, frame)
         }
         MachineInput::Persisted { group, seq } => turn.push_replica(group, ToReplica::Persisted(seq)),
         MachineInput::Fetched { group, req, entries } => turn.push_replica(group, ToReplica::Fetched { req, entries }),
@@ -533,8 +524,14 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
 }
 
 /// Passes a peer's frame to its replica, or decodes it as a [`Forward`] message and routes that.
-fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSession), channel: Channel, frame: Bytes) {
-    let (from, session) = link;
+fn route_frame(
+    turn: &mut Turn<'_>,
+    state: &mut State,
+    from: NodeId,
+    session: LinkSession,
+    channel: Channel,
+    frame: Bytes,
+) {
     // A disk that was removed or replaced gets a *farewell*, which tells it to stop. Each of its frames is answered,
     // because an answer may be lost.
     if let Some((message, addr)) = state.farewell(from) {

@@ -233,7 +233,7 @@ pub(super) enum ToReplica {
     /// The state is durable up to here. On a full disk, entries are not kept for lagging followers either.
     Compact {
         upto: Index,
-        disk_full: bool,
+        keep: KeepLog,
     },
     /// These entries are too old to be kept for lagging followers.
     Expire {
@@ -360,6 +360,15 @@ pub(super) struct Shortage {
     pub(super) disk: DiskLevel,
     /// Whether any of its replicas is on a member that is `MemoryLevel::Blocking`.
     pub(super) lacks_memory: bool,
+}
+
+/// Which entries a log keeps after they are in the state file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeepLog {
+    /// Those that lagging followers may need.
+    ForFollowers,
+    /// None, because the disk is full.
+    Nothing,
 }
 
 /// A message for the frontend machine.

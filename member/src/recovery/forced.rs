@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use prost::Message as _;
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
     Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, IdentityError, LockError, OpenError, RecoveredStream,
@@ -33,12 +34,12 @@ use crate::error::{OlderFormat, StateError, StoresMismatch};
 use crate::format::applied_state::applied_mark;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
-use crate::machine::forced_context;
 use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
 use crate::random::random_id;
 use crate::state_files::{OnLostState, StateFiles, read_state};
 use crate::system::founding::set_parent;
+use crate::system::op::ConfigContext;
 use crate::system::{MemberRecord, System};
 
 /// The options of `triune recover`.
@@ -265,7 +266,8 @@ fn force_log(
     }
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
     let force = |group, from| {
-        let context = forced_context(&identity.name, NodeId(identity.disk), is_exact);
+        let context = ConfigContext { is_exact, ..ConfigContext::forced(&identity.name, identity.disk) };
+        let context = context.encode_to_vec().into();
         protocols.of(group).force_sole_voter(group, from, node, context).map_err(|error| match error {
             RecoverError::Faulty { .. } => ContentsError::CorruptEntries(group, error),
             error => ContentsError::Replica(group, error),

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use triune_storage::{Index, MemStore, OrderedStore, Position, StoreBatch};
 use triune_transport::Nanos;
 
+use super::FlushOutcome;
 use super::engine::{Branch, Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
 use crate::format::applied_state::{AppliedState, META_TABLE};
 use crate::format::command::{Body, Command, Envelope, take_field};
@@ -75,8 +76,8 @@ where
 
             match rng.draw() % 12 {
                 choice @ 0..=2 => {
-                    let has_room = choice < 2;
-                    subject.flush(index, has_room);
+                    let outcome = if choice < 2 { FlushOutcome::Durable } else { FlushOutcome::DiskFull };
+                    subject.flush(index, outcome);
                 }
                 3 => subject = subject.restart(index),
                 4 => subject.install(reference.snapshot(index)),
@@ -141,25 +142,25 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         answer.transpose().map_err(Failure::Refused)
     }
 
-    fn flush(&mut self, upto: Index, has_room: bool) {
+    fn flush(&mut self, upto: Index, outcome: FlushOutcome) {
         let mut batch = StoreBatch::default();
         self.store.take_rows(upto, &mut batch);
         assert!(batch.ops.iter().all(|(table, ..)| E::TABLES.contains(table)), "a row is outside the store's tables");
         batch.ops.push(AppliedState { position: Position::new(1, upto.0), ..AppliedState::default() }.row());
         self.refused = std::mem::take(&mut self.refused).followed_by(batch);
-        if has_room {
+        if outcome == FlushOutcome::Durable {
             self.rows.commit(std::mem::take(&mut self.refused)).unwrap();
         }
-        self.store.rows_done(&mut Context::new(self.now), has_room);
+        self.store.rows_done(&mut Context::new(self.now), outcome);
     }
 
     fn restart(mut self, upto: Index) -> Self {
-        self.flush(upto, true);
+        self.flush(upto, FlushOutcome::Durable);
         Self::open(self.rows, self.now)
     }
 
     fn snapshot(&mut self, upto: Index) -> StoreBatch {
-        self.flush(upto, true);
+        self.flush(upto, FlushOutcome::Durable);
         let mut ops = Vec::new();
         for table in E::TABLES.iter().copied().chain([META_TABLE]) {
             let mut copy = |key: &[u8], row: &[u8]| {

@@ -192,8 +192,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn can_defer_flush(&self) -> bool {
         false
     }
-    /// Ends the flush that `take_rows` began. If not `durable`, the disk was full, and the group retries these rows.
-    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
+    /// Ends the flush that `take_rows` began.
+    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {}
     /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
     /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
@@ -293,7 +293,7 @@ pub trait LeaderState: Engine {
         Some(op)
     }
     /// Follows each `prepare`, once the whole entry is applied or the command is known to have no effect.
-    fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId, executed: bool) {}
+    fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId) {}
 }
 
 /// An operation as it is stored in the log: one protobuf field of the head, and any number of payload sections.
@@ -467,7 +467,25 @@ pub enum Failure {
     Store(#[from] StoreError),
 }
 
-/// What the leader does with a question.
+/// How soon a store needs the flush that it [requests](Context::request_flush).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushPriority {
+    /// Within a tenth of the usual interval.
+    Background,
+    /// Within a hundredth of the usual interval, for example because a client waits.
+    Urgent,
+}
+
+/// How a flush ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushOutcome {
+    /// The rows are on disk.
+    Durable,
+    /// The disk had no room. The group retries these rows.
+    DiskFull,
+}
+
+/// What the leader does with a request.
 #[derive(Debug, PartialEq)]
 pub enum LeaderReply<R> {
     /// The leader sends this response.
@@ -495,7 +513,7 @@ pub enum Effect<A, O, V, I> {
     Emit(V),
     Propose(O),
     Prepared(CommandId, O),
-    Flush { urgent: bool },
+    Flush(FlushPriority),
     Chain(u64),
     Offload(Job<I>),
     Publish(Bytes),
@@ -543,9 +561,9 @@ impl<E: Engine> Context<E> {
         self.effects.push(Effect::Offload(Job(Box::new(work))));
     }
 
-    /// Asks for a flush within a tenth of the usual time, even if no entry is applied. An `urgent` one waits a hundredth.
-    pub fn request_flush(&mut self, urgent: bool) {
-        self.effects.push(Effect::Flush { urgent });
+    /// Asks for an early flush, even if no entry is applied.
+    pub fn request_flush(&mut self, priority: FlushPriority) {
+        self.effects.push(Effect::Flush(priority));
     }
 
     /// Adds a result of the current entry to the group's digest. For stores that keep no digest of their own.

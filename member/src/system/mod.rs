@@ -186,9 +186,7 @@ impl Engine for SystemStore {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
         status.cluster_version = self.cluster_version;
         status.cluster_name.clone_from(&self.tables.name);
-        let any_member = 0;
-        let any_kind = None;
-        status.alarms = self.tables.alarms_of(any_member, any_kind);
+        status.alarms = self.tables.alarms.iter().copied().collect();
     }
 }
 

@@ -218,6 +218,13 @@ pub(crate) struct ConfigContext {
     pub(crate) is_exact: bool,
 }
 
+impl ConfigContext {
+    /// Describes the forced recovery that makes the member `name`, which had `old_disk`, a cluster of its own.
+    pub(crate) fn forced(name: &str, old_disk: u64) -> Self {
+        Self { forced_from: old_disk, forced_name: name.to_owned(), ..Self::default() }
+    }
+}
+
 /// Raises or clears an alarm.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct AlarmOp {

@@ -20,7 +20,8 @@ use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
 use crate::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
+    Branch, Context, Deferrable, Engine, Failure, FlushPriority, LeaderState, Operation, Origin, Outcome, Setup, Step,
+    Weight,
 };
 use crate::users::{Accounts, Op, RowKey, TABLE, Token};
 
@@ -108,8 +109,7 @@ impl Engine for UserStore {
             self.publish(cx, accounts.with_seed(origin.seed));
             // A member that restarts without a quorum enforces the table on its disk, so a revocation must get there
             // soon.
-            let urgent = true;
-            cx.request_flush(urgent);
+            cx.request_flush(FlushPriority::Urgent);
         }
         Ok(Step::Done(UserReply::Done))
     }

@@ -47,7 +47,8 @@ use bytes::Bytes;
 use triune_member::api::{AuthError, Refusal, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
-    Branch, Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
+    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin, Outcome, Rng,
+    Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
@@ -493,21 +494,20 @@ impl Engine for MqStore {
         self.sweep_error = self.queue.sweep(batch).err();
     }
 
-    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
-        if durable {
+    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
+        if outcome == FlushOutcome::Durable {
             // The limit was divided for the expected number of data groups. More of them get less each.
             let crowding = self.cross_group.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1);
             self.queue.rows_done(self.limits.recent_bytes_max / crowding);
         }
-        // A flush that is not durable has found the disk full. Throttling is needless then, because the NOSPACE alarm
-        // stops the producers, and they must still learn what was stored.
-        if !durable || !self.is_backlogged() {
+        // A full disk needs no throttling, because the NOSPACE alarm stops the producers, and they must
+        // still learn what was stored.
+        if outcome == FlushOutcome::DiskFull || !self.is_backlogged() {
             self.release_producers(cx);
         }
         if self.queue.needs_sweep() {
             // Each flush sweeps only some rows, so another one must follow even if no entry is applied.
-            let urgent = false;
-            cx.request_flush(urgent);
+            cx.request_flush(FlushPriority::Background);
         }
     }
 
@@ -588,8 +588,7 @@ impl MqStore {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
         self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
-        let urgent = true;
-        cx.request_flush(urgent);
+        cx.request_flush(FlushPriority::Urgent);
         Step::Deferred
     }
 

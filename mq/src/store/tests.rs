@@ -252,10 +252,10 @@ fn producers_wait_until_the_backlog_is_flushed() {
     assert!(!produce(&mut store, &mut cx, 1));
     store.take_rows(Index(1), &mut StoreBatch::default());
     assert!(produce(&mut store, &mut cx, 2) && produce(&mut store, &mut cx, 3));
-    store.rows_done(&mut cx, true);
+    store.rows_done(&mut cx, FlushOutcome::Durable);
     assert_eq!(answered(&mut cx), []);
     store.take_rows(Index(3), &mut StoreBatch::default());
-    store.rows_done(&mut cx, true);
+    store.rows_done(&mut cx, FlushOutcome::Durable);
     assert_eq!(answered(&mut cx), [2, 3].map(Ticket::Command));
 }
 

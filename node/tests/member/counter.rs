@@ -172,7 +172,7 @@ impl LeaderState for Counter {
         self.leader.surcharge.map(|surcharge| Op { amount: op.amount + surcharge, ..op })
     }
 
-    fn conclude(&mut self, _: &mut Context<Self>, _: CommandId, _executed: bool) {
+    fn conclude(&mut self, _: &mut Context<Self>, _: CommandId) {
         self.leader.unconcluded -= 1;
     }
 }

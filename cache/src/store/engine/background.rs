@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use triune_member::api::Refusal;
-use triune_member::store::{Context, Ticket};
+use triune_member::store::{Context, FlushOutcome, FlushPriority, Ticket};
 use triune_storage::{OrderedStore, StoreBatch};
 
 use super::long_read::{LongRead, Reading};
@@ -54,7 +54,7 @@ impl Background {
 
     pub(super) fn add_read(&mut self, cx: &mut Context<CacheStore>, read: LongRead) {
         self.waiting.push(read);
-        cx.request_flush(URGENT);
+        cx.request_flush(FlushPriority::Urgent);
     }
 
     pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
@@ -63,7 +63,7 @@ impl Background {
 
     pub(super) fn turn(&mut self, cx: &mut Context<CacheStore>, durable: &mut Durable) {
         if durable.has_many_rows() {
-            cx.request_flush(URGENT);
+            cx.request_flush(FlushPriority::Urgent);
         }
         if !self.is_freeing
             && let Some(garbage) = durable.take_garbage()
@@ -76,7 +76,7 @@ impl Background {
     pub(super) fn on_freed(&mut self, cx: &mut Context<CacheStore>, rows: DeadRows) {
         self.is_freeing = false;
         self.dead_rows.append(rows);
-        cx.request_flush(NOT_URGENT);
+        cx.request_flush(FlushPriority::Background);
     }
 
     /// Answers a long read. Without replies it has failed, and its client may repeat it.
@@ -97,11 +97,11 @@ impl Background {
     }
 
     /// Starts the reads that have waited for this flush, or refuses them if it has failed.
-    pub(super) fn rows_done(&mut self, cx: &mut Context<CacheStore>, are_durable: bool) {
-        self.is_deleting &= !are_durable;
+    pub(super) fn rows_done(&mut self, cx: &mut Context<CacheStore>, outcome: FlushOutcome) {
+        self.is_deleting &= outcome == FlushOutcome::DiskFull;
         if let Some((checkpoint, reads)) = self.covered.take() {
             for read in reads {
-                if !are_durable {
+                if outcome == FlushOutcome::DiskFull {
                     cx.answer(read.ticket, Err(Refusal::NoSpace));
                 } else if let Ok(view) = self.rows.view() {
                     self.running += 1;
@@ -131,15 +131,13 @@ impl Background {
 
     /// Asks for another flush if work waits for one. It is urgent only for reads.
     fn request_flush(&self, cx: &mut Context<CacheStore>) {
-        if self.startable() > 0 || !self.dead_rows.is_empty() {
-            cx.request_flush(self.startable() > 0);
+        if self.startable() > 0 {
+            cx.request_flush(FlushPriority::Urgent);
+        } else if !self.dead_rows.is_empty() {
+            cx.request_flush(FlushPriority::Background);
         }
     }
 }
-
-// The argument of `Context::request_flush`. An urgent flush follows ten times as soon as another requested one.
-const URGENT: bool = true;
-const NOT_URGENT: bool = false;
 
 /// The most long reads that run at once. Each takes a thread and a copy of its keys. With only one, a very long read
 /// would stop all others.

@@ -108,7 +108,7 @@ impl LeaderState for CacheStore {
         self.evaluate(cx, command, op)
     }
 
-    fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
+    fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId) {
         self.lock_queue.concluded(cx.now, command);
         self.gate.concluded(command);
         if let Some((id, succeeded)) = self.preparations.open.remove(&command) {

@@ -52,7 +52,8 @@ use std::{cmp, mem};
 use triune_member::api::{AuthError, FIRST_GROUP, Refusal, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Branch, Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
+    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Groups, Notice, Origin, Outcome, Setup, StateError,
+    Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -423,8 +424,8 @@ impl Engine for CacheStore {
         }
     }
 
-    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
-        self.background.rows_done(cx, durable);
+    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
+        self.background.rows_done(cx, outcome);
     }
 
     fn can_defer_flush(&self) -> bool {

@@ -159,8 +159,7 @@ fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
 
     replica.0.take_rows(Index(1), &mut StoreBatch::default());
     assert!(replica.0.is_removing_rows());
-    let durable = true;
-    replica.0.rows_done(&mut cx, durable);
+    replica.0.rows_done(&mut cx, FlushOutcome::Durable);
     assert!(!replica.0.is_removing_rows());
 }
 

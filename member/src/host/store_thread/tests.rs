@@ -131,7 +131,7 @@ fn install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> bool {
 fn try_install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> Result<SnapshotEvent, StoreError> {
     let mut receiver = SnapshotReceiver::default();
     for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
-        receiver.write(stores, FIRST_GROUP, meta.clone(), (offset, piece));
+        receiver.write(stores, FIRST_GROUP, meta.clone(), offset, piece);
     }
     receiver.install(stores, FIRST_GROUP, meta)
 }
@@ -207,11 +207,11 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
     let (mut receiver, position) = (SnapshotReceiver::default(), meta.mark.position);
     let begin = |receiver: &mut SnapshotReceiver| {
-        let event = receiver.write(&follower, FIRST_GROUP, meta.clone(), (0, &bytes[..bytes.len() - 1]));
+        let event = receiver.write(&follower, FIRST_GROUP, meta.clone(), 0, &bytes[..bytes.len() - 1]);
         matches!(event, Some(SnapshotEvent::Written { .. })) && disk.used() >= used + COMMIT_BYTES
     };
     assert!(begin(&mut receiver));
-    receiver.write(&follower, FIRST_GROUP, SnapshotMeta { crc: !meta.crc, ..meta.clone() }, (0, &bytes[..1]));
+    receiver.write(&follower, FIRST_GROUP, SnapshotMeta { crc: !meta.crc, ..meta.clone() }, 0, &bytes[..1]);
     assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
     assert!(begin(&mut receiver));
     receiver.discard(&follower, FIRST_GROUP, position);
@@ -237,7 +237,7 @@ fn a_snapshot_that_does_not_fit_stops_at_its_list_and_fails_after_a_pause() {
     let (mut receiver, began) = (SnapshotReceiver::default(), Instant::now());
     disk.set_capacity(Some(used + 2 * COMMIT_BYTES));
     for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
-        assert!(receiver.write(&follower, FIRST_GROUP, meta.clone(), (offset, piece)).is_none());
+        assert!(receiver.write(&follower, FIRST_GROUP, meta.clone(), offset, piece).is_none());
     }
     assert!(receiver.end_pauses(began).is_empty());
     assert!(matches!(receiver.end_pauses(Instant::now() + PAUSE)[..], [(FIRST_GROUP, SnapshotEvent::Failed { .. })]));

@@ -47,7 +47,7 @@ use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
 use crate::rng::{Rng, mix};
-use crate::store::{LeaderRequest, Ops};
+use crate::store::LeaderRequest;
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
@@ -325,7 +325,7 @@ impl Frontend {
                 lane.reads.on_response(turn, &stores, lane.header, req, response);
             }
             ToLane::Retry(read) => lane.reads.push_remote(read),
-            ToLane::LeaderRequest { from, req, request } => self.on_leader_request(turn, group, (from, req), request),
+            ToLane::LeaderRequest { from, req, request } => self.on_leader_request(turn, group, from, req, request),
             ToLane::Hosted(is_hosted) => {
                 lane.set_hosted(turn, is_hosted);
                 if !is_hosted {
@@ -336,9 +336,7 @@ impl Frontend {
             ToLane::Propose { op, .. } | ToLane::Offer(op) if is_read_only && !op.passes_read_only() => {}
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
-                let ops = Ops::One(op);
-                let principal = None;
-                let pending = Pending::of(Waiter::Nobody, ops, principal, deadline);
+                let pending = Pending::internal(op, deadline);
                 self.lane(group).push(Pending { decided_in: Some(epoch), ..pending });
             }
             // The term in which the store decided this is over.
@@ -346,7 +344,7 @@ impl Frontend {
             ToLane::Offer(op) => {
                 // A store wants the group's leader to propose this. Only the encoding is needed here, so the deadline
                 // is unused. Without a known leader, `on_offer` drops the command.
-                let Pending { command, .. } = Pending::of(Waiter::Nobody, Ops::One(op), None, Nanos::MAX);
+                let Pending { command, .. } = Pending::internal(op, Nanos::MAX);
                 match lane.leader() {
                     Some(leader) if !lane.role.leads() => turn.send(leader, group, &Forward::Offer(command)),
                     _ => self.on_offer(turn.now, group, command),
@@ -372,7 +370,8 @@ impl Frontend {
         &mut self,
         turn: &mut Turn<'_>,
         group: GroupId,
-        (node, req): (NodeId, u64),
+        node: NodeId,
+        req: u64,
         request: LeaderRequest,
     ) {
         if !self.lane(group).role.leads() || self.check_can_wait().is_err() {

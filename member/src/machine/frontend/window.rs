@@ -72,6 +72,11 @@ impl Pending {
         }
     }
 
+    /// Makes a command of the member's own, which no client waits for and which needs no permissions.
+    pub(super) fn internal(op: Op, deadline: Nanos) -> Self {
+        Self::of(Waiter::Nobody, Ops::One(op), None, deadline)
+    }
+
     /// Makes a command from the operations of stores. `principal` is the user whose rights they need, if any.
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);

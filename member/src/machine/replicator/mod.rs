@@ -53,7 +53,9 @@ use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use super::forward::Rejection;
-use super::queues::{GossipUpdate, RoleState, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn};
+use super::queues::{
+    GossipUpdate, KeepLog, RoleState, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn,
+};
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status, Timeline};
 use crate::ids::{CommandId, is_data_group};
 use crate::placement::Transferred;
@@ -389,12 +391,12 @@ impl Replicator {
             ToReplica::Lease(need) => self.input(turn, group, Input::Lease(need)),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
-            ToReplica::Compact { upto, disk_full: false } => {
+            ToReplica::Compact { upto, keep: KeepLog::ForFollowers } => {
                 self.retention.on_durable(group, upto);
                 self.input(turn, group, Input::Compact { upto: self.retention.archived_of(group, upto) });
             }
             // Unlike `Compact`, `Squeeze` also drops the entries that are kept for lagging followers.
-            ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
+            ToReplica::Compact { upto, keep: KeepLog::Nothing } | ToReplica::Expire { upto } => {
                 self.input(turn, group, Input::Squeeze { upto })
             }
             ToReplica::Snapshot(event) => {
@@ -451,7 +453,7 @@ impl Replicator {
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let Some(sender) = slot.aliases.accept(from, &mut frame) else { return };
-        if let Err(error) = slot.replica.receive(turn.now, (sender, session), frame, &mut self.effects) {
+        if let Err(error) = slot.replica.receive(turn.now, sender, session, frame, &mut self.effects) {
             tracing::warn!(peer = %from, %error, "dropped a frame that cannot be decoded");
         }
         self.execute_effects(turn, group);

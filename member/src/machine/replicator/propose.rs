@@ -74,6 +74,11 @@ impl Proposals {
 }
 
 impl Replicator {
+    /// Takes a command that this member's replicator has made itself.
+    pub(super) fn propose_local(&mut self, turn: &mut Turn<'_>, command: Command) {
+        self.propose(turn, None, command, None);
+    }
+
     /// Takes a command from a frontend, or from the state machine if it was prepared in the term `prepared_in`.
     pub(super) fn propose(
         &mut self,

@@ -80,9 +80,7 @@ impl Replicator {
     fn log_time(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let probe = ControlOp::Probe(Probe::default()).encode();
         let command = Command::new(Envelope { group, ..Envelope::default() }, probe);
-        let from_peer = None;
-        let prepared_in = None;
-        self.propose(turn, from_peer, command, prepared_in);
+        self.propose_local(turn, command);
     }
 
     fn log_skew(&mut self) {

@@ -20,6 +20,7 @@ use triune_transport::{GroupId, Nanos};
 use super::group::{Group, Urgency};
 use crate::api::{Flush, StoreFile};
 use crate::machine::config::MemberLimits;
+use crate::store::FlushOutcome;
 
 /// The schedule of one state file.
 #[derive(Debug)]
@@ -122,8 +123,8 @@ impl Flusher {
     }
 
     /// Ends the flush in flight and returns its groups.
-    pub(super) fn finish(&mut self, now: Nanos, durable: bool) -> Vec<GroupId> {
-        self.retry_at = (!durable).then(|| now.after(FULL_DISK_PAUSE));
+    pub(super) fn finish(&mut self, now: Nanos, outcome: FlushOutcome) -> Vec<GroupId> {
+        self.retry_at = (outcome == FlushOutcome::DiskFull).then(|| now.after(FULL_DISK_PAUSE));
         std::mem::take(&mut self.in_flight)
     }
 

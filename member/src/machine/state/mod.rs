@@ -31,10 +31,10 @@ use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
 use super::data_log::Owner;
-use super::queues::{STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
+use super::queues::{KeepLog, STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
-use crate::store::{Notice, Setup};
+use crate::store::{FlushOutcome, Notice, Setup};
 use crate::system::SystemStore;
 use crate::version::ClusterVersion;
 use coordination::TURNS_AFTER_WORK;
@@ -146,7 +146,10 @@ impl State {
             ToState::FlushRefused(flush) => self.on_flush_refused(turn, flush),
             ToState::LogSpace { full } => {
                 self.log_full = full;
-                self.follow_space(turn, full);
+                self.report_space(turn);
+                if full {
+                    self.shrink_logs(turn);
+                }
             }
             ToState::Stalled { since } => self.report_stall(turn, since),
             ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
@@ -212,8 +215,7 @@ impl State {
                 turn.output(Output::Flush(flush));
             }
         }
-        let write_refused = false;
-        self.follow_space(turn, write_refused);
+        self.report_space(turn);
         self.maintain(turn);
         self.publish_members(turn);
     }
@@ -456,9 +458,9 @@ impl State {
     }
 
     /// Ends the file's flush, and returns those of its groups that are still open.
-    fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, durable: bool) -> Vec<GroupId> {
+    fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, outcome: FlushOutcome) -> Vec<GroupId> {
         let was_overloaded = self.flusher(file).is_overloaded();
-        let mut groups = self.flusher(file).finish(turn.now, durable);
+        let mut groups = self.flusher(file).finish(turn.now, outcome);
         groups.retain(|id| self.groups.contains_key(id));
         // `report_applied` sent nothing while too many changes waited for this flush. The replicas need those reports
         // to go on.
@@ -471,38 +473,36 @@ impl State {
     }
 
     fn on_flushed(&mut self, turn: &mut Turn<'_>, file: StoreFile) {
-        let durable = true;
-        let groups = self.finish_flush(turn, file, durable);
-        let write_refused = false;
-        self.follow_space(turn, write_refused);
-        let disk_full = self.disk_full;
+        let groups = self.finish_flush(turn, file, FlushOutcome::Durable);
+        self.report_space(turn);
+        let keep = if self.disk_full { KeepLog::Nothing } else { KeepLog::ForFollowers };
         for id in groups {
-            self.run(turn, id, |group, turn| group.on_flushed(turn, disk_full));
+            self.run(turn, id, |group, turn| group.on_flushed(turn, keep));
         }
     }
 
     fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
-        let durable = false;
-        let groups = self.finish_flush(turn, flush.file, durable);
+        let groups = self.finish_flush(turn, flush.file, FlushOutcome::DiskFull);
         for (id, batch) in flush.batches.into_iter().filter(|(id, _)| groups.contains(id)) {
             self.run(turn, id, |group, _| group.on_flush_refused(batch));
         }
-        let write_refused = true;
-        self.follow_space(turn, write_refused);
+        self.report_space(turn);
+        self.shrink_logs(turn);
     }
 
-    /// Reports whether the disk is full. After a refused write, the log also gives up what it keeps for followers.
-    fn follow_space(&mut self, turn: &mut Turn<'_>, write_refused: bool) {
+    /// Tells the replicator when the disk fills up, or has room again.
+    fn report_space(&mut self, turn: &mut Turn<'_>) {
         let full = self.log_full || self.first_file.is_disk_full() || self.shared_file.is_disk_full();
         if self.disk_full != full {
             self.disk_full = full;
             turn.queues.replicator.push_back(ToReplicator::DiskFull(full));
         }
-        if write_refused {
-            let disk_full = true;
-            for group in self.groups.values() {
-                group.release_log(turn, disk_full);
-            }
+    }
+
+    /// Drops the entries that the logs keep for followers, after a write has found the disk full.
+    fn shrink_logs(&self, turn: &mut Turn<'_>) {
+        for group in self.groups.values() {
+            group.release_log(turn, KeepLog::Nothing);
         }
     }
 }

@@ -14,7 +14,7 @@ use super::group::{Group, Local};
 use crate::api::{FIRST_GROUP, Fatal, Output};
 use crate::error::StateError;
 use crate::list::{StoreList, StoredState};
-use crate::machine::queues::{Queues, ToGroup, ToState, Turn};
+use crate::machine::queues::{KeepLog, Queues, ToGroup, ToState, Turn};
 use crate::store::Setup;
 use crate::system::SystemStore;
 use crate::version::ClusterVersion;
@@ -104,8 +104,7 @@ impl Replay {
                     Fatal::of_store(&error, *id)
                 })?;
                 run(group, |group, turn| {
-                    let disk_full = false;
-                    group.on_flushed(turn, disk_full);
+                    group.on_flushed(turn, KeepLog::ForFollowers);
                     group.end_turn()
                 })?;
             }

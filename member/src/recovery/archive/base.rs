@@ -8,7 +8,7 @@ use triune_storage::{OrderedStore, StoreBatch, StoreView, Table};
 
 use super::error::ArchiveError;
 use super::manifest::Base;
-use super::objects::{Archive, OBJECT_BYTES};
+use super::objects::{Archive, OBJECT_BYTES, Upload};
 use super::parallel::in_order;
 use crate::error::StateError;
 use crate::format::applied_state::applied_mark;
@@ -29,8 +29,7 @@ pub struct BaseOrder {
     pub(super) version: u32,
 }
 
-/// Puts these `tables` of a group's `view` as a base. `job` is a number that no other call has. The work stops when
-/// `is_cancelled` holds.
+/// Puts these `tables` of a group's `view` as a base.
 ///
 /// # Errors
 /// If the view or the bucket fails, or the work is cancelled.
@@ -41,13 +40,14 @@ pub fn put_base(
     archive: &Archive,
     view: &dyn StoreView,
     tables: BTreeSet<Table>,
-    (order, job): (BaseOrder, u64),
-    is_cancelled: &dyn Fn() -> bool,
+    order: BaseOrder,
+    upload: Upload<'_>,
 ) -> Result<Base, ArchiveError> {
+    let Upload { id, is_cancelled } = upload;
     let BaseOrder { group, index_min, after_ms, version } = order;
     let index = applied_mark(view)?.map_or(0, |mark| mark.position.index.0);
     assert!(index >= index_min, "the entries between the base and the cut may be in no later cut");
-    let folder = format!("{BASES}{after_ms:014}-{group}-{job:016x}");
+    let folder = format!("{BASES}{after_ms:014}-{group}-{id:016x}");
 
     let mut stream = Stream::new(tables);
     let mut offset = 0;

@@ -9,13 +9,12 @@ use triune_storage::{Entry, Index, Position, StreamId, WalReader};
 
 use super::error::ArchiveError;
 use super::manifest::{EntriesObject, EntryRange};
-use super::objects::{Archive, OBJECT_BYTES, timed_key};
+use super::objects::{Archive, OBJECT_BYTES, Upload, timed_key};
 use super::parallel::in_order;
 
 /// Puts the `wanted` entries of a log into new objects, and returns those. The member must have applied them all.
 ///
-/// A range ends early where the log no longer has its entries. `log_ms` is the time of the cut, and `job` a number that
-/// no other call has. The work stops when `is_cancelled` holds.
+/// A range ends early where the log no longer has its entries. `log_ms` is the time of the cut.
 ///
 /// # Errors
 /// If the bucket fails, or the work is cancelled.
@@ -23,13 +22,14 @@ pub fn put_entries(
     archive: &Archive,
     log: &WalReader,
     wanted: &[EntryRange],
-    (log_ms, job): (u64, u64),
-    is_cancelled: &dyn Fn() -> bool,
+    log_ms: u64,
+    upload: Upload<'_>,
 ) -> Result<Vec<EntriesObject>, ArchiveError> {
+    let Upload { id, is_cancelled } = upload;
     let mut unread = Vec::from_iter(wanted.iter().rev().copied());
     let bodies = std::iter::from_fn(|| next_body(log, &mut unread));
     let put = |(number, (ranges, body)): (usize, (Vec<EntryRange>, Vec<u8>))| {
-        let key = format!("{}-{job:016x}-{number}", timed_key(ENTRIES, log_ms));
+        let key = format!("{}-{id:016x}-{number}", timed_key(ENTRIES, log_ms));
         archive.put_private(&key, &body).map(|()| EntriesObject { key, ranges })
     };
     let mut objects = Vec::new();

@@ -43,7 +43,7 @@ pub use chain::{Chain, ChainSettings, remaining};
 pub use entries::put_entries;
 pub use error::{ArchiveError, DayTime};
 pub use manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
-pub use objects::{Archive, Codec};
+pub use objects::{Archive, Codec, Upload};
 pub use promotion::{End, StandbyRecord};
 pub use prune::prune;
 pub use restorer::{OpenRows, Progress, Restorer};

@@ -36,6 +36,22 @@ pub struct Archive {
     cluster: ClusterId,
 }
 
+/// One upload of a base or of entries.
+#[derive(Clone, Copy)]
+pub struct Upload<'a> {
+    /// Makes the objects' keys unique. No other upload may have it.
+    pub id: u64,
+    /// Is checked after each object. The upload stops when it returns true.
+    pub is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Upload<'_> {
+    /// Returns an upload that is never cancelled.
+    pub fn new(id: u64) -> Self {
+        Self { id, is_cancelled: &|| false }
+    }
+}
+
 impl Archive {
     /// The [`concurrency`](Self::concurrency) of a restore.
     pub const DOWNLOADS_MAX: usize = 8;

@@ -79,7 +79,7 @@ impl Primary {
         let time = Time { log_ms: self.now_ms, day_offset_ms: 0 };
         let cut = Cut { time, parent: self.parent, points: [(GROUP, point)].into(), ..Cut::default() };
         let objects =
-            put_entries(&self.archive, &self.wal.reader(), &self.chain.wanted(&cut), (self.now_ms, 1), &|| false);
+            put_entries(&self.archive, &self.wal.reader(), &self.chain.wanted(&cut), self.now_ms, Upload::new(1));
         let manifest = self.chain.manifest(&cut, objects.unwrap());
         self.archive.put_manifest(&manifest).unwrap();
         self.chain.on_put(manifest);
@@ -95,7 +95,7 @@ impl Primary {
         let order = self.chain.due_base().unwrap();
         self.state.flush().unwrap();
         let tables = StoreList::default().state_tables();
-        let base = put_base(&self.archive, &*self.rows.view().unwrap(), tables, (order, 1), &|| false);
+        let base = put_base(&self.archive, &*self.rows.view().unwrap(), tables, order, Upload::new(1));
         self.chain.on_base(GROUP, base.unwrap());
     }
 

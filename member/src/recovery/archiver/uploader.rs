@@ -19,7 +19,7 @@ use crate::api::{Call, Reply};
 use crate::format::applied_state::applied_mark;
 use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
-use crate::recovery::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, put_base, put_entries};
+use crate::recovery::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, Upload, put_base, put_entries};
 
 /// What one member asks of another. Without a job, it asks the coordinator for its status.
 #[derive(Clone, PartialEq, Message)]
@@ -129,7 +129,15 @@ impl Uploader {
         let ranges = self.applied_of(job.entries).await?;
         let archive = self.archive.clone();
         let log = self.log.clone();
-        let put = move || put_entries(&archive, &log, &ranges, (job.log_ms, job.id), &|| demand.has_ceased());
+        let put = move || {
+            put_entries(
+                &archive,
+                &log,
+                &ranges,
+                job.log_ms,
+                Upload { id: job.id, is_cancelled: &|| demand.has_ceased() },
+            )
+        };
         let objects = on_thread(put).await.map_err(|error| error.to_string())?;
         Ok(JobState { objects, ..JobState::default() })
     }
@@ -162,7 +170,7 @@ impl Uploader {
             let free_bytes_min = free_bytes(&*view.disk) / 2;
             let is_cancelled = || demand.has_ceased() || free_bytes(&*view.disk) < free_bytes_min;
             let rows = view.groups.first().expect("one group was asked for");
-            put_base(&archive, &**rows, tables, (order, id), &is_cancelled)
+            put_base(&archive, &**rows, tables, order, Upload { id, is_cancelled: &is_cancelled })
         };
         let base = on_thread(put).await.map_err(|error| error.to_string())?;
         Ok(JobState { base: Some(base), ..JobState::default() })

@@ -15,8 +15,8 @@ use triune_member::cut::{Cut, CutOutcome};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::placement::is_data_group;
 use triune_member::recovery::archive::{
-    Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer, prune,
-    put_base, put_entries, remaining,
+    Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer,
+    Upload, prune, put_base, put_entries, remaining,
 };
 use triune_sim::Rng;
 use triune_storage::StreamBatch;
@@ -182,7 +182,7 @@ impl Archiver {
                 });
                 let log = node.wal.as_ref().expect("it lives").reader();
                 let job = self.rng.below(u64::MAX);
-                objects.extend(put_entries(&self.archive, &log, &ranges, (log_ms, job), &|| false).ok()?);
+                objects.extend(put_entries(&self.archive, &log, &ranges, log_ms, Upload::new(job)).ok()?);
             }
         }
         Some(objects)
@@ -203,7 +203,7 @@ impl Archiver {
         }
         let job = self.rng.below(u64::MAX);
         // Other faults damage the chunks that a base reads.
-        let base = put_base(&self.archive, &*view, node.files.list.state_tables(), (order, job), &|| false);
+        let base = put_base(&self.archive, &*view, node.files.list.state_tables(), order, Upload::new(job));
         base.map(|base| chain.on_base(group, base)).is_ok()
     }
 

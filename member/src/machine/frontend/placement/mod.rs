@@ -23,14 +23,13 @@ use self::gossip::{GOSSIP_LIFE, LedGroup, REPEAT_EVERY};
 use self::overview::Overview;
 use super::Frontend;
 use super::timing::WAIT_MAX;
-use super::window::{Duty, Pending, Waiter};
+use super::window::{Duty, Pending};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
 use crate::machine::forward::LeaderGossip;
 use crate::machine::queues::{Follower, Turn};
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
 use crate::placement::{FIRST_DATA_GROUP, GroupPlacement, PlacementStatus, Row, is_data_group};
-use crate::store::Ops;
 use crate::system::{MemberRecord, Op};
 
 impl Frontend {
@@ -104,7 +103,7 @@ impl Frontend {
     /// repeats the report until the row changes.
     pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
-        self.lane(FIRST_GROUP).push(Pending::of(Waiter::Nobody, Ops::One(op.into()), None, now.after(WAIT_MAX)));
+        self.lane(FIRST_GROUP).push(Pending::internal(op.into(), now.after(WAIT_MAX)));
     }
 
     /// Describes the members and the groups for the planner.

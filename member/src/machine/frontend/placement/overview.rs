@@ -42,8 +42,11 @@ impl Overview<'_> {
     /// Returns the moves that may begin now, if there are any.
     pub(crate) fn next_moves(&self) -> Option<Change> {
         let plans = self.plans();
-        let targets: Vec<_> =
-            plans.iter().flat_map(|plan| plan.next_changes(INCOMING_MAX)).map(|it| self.target(it)).collect();
+        let targets: Vec<_> = plans
+            .iter()
+            .flat_map(|plan| plan.next_changes(INCOMING_MAX))
+            .map(|(group, disks)| self.target(group, disks))
+            .collect();
         (!targets.is_empty()).then_some(Change::Move(Targets(targets)))
     }
 
@@ -97,7 +100,7 @@ impl Overview<'_> {
         let groups: Vec<_> = old.chain(new).collect();
         let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced(None);
         let new = plan.changes().filter(|(group, _)| !self.table.rows.contains_key(group));
-        let mut targets: Vec<_> = new.map(|it| self.target(it)).collect();
+        let mut targets: Vec<_> = new.map(|(group, disks)| self.target(group, disks)).collect();
         targets.sort_by_key(|target| target.group);
         Ok(Change::Add(Targets(targets)))
     }
@@ -111,7 +114,7 @@ impl Overview<'_> {
                 "groups move only in a cluster with data groups; see `triune group add`".into()
             }
             Some(count) if disks.len() == count && distinct_running == count => {
-                return Ok(Change::Move(Targets(vec![self.target((group, disks))])));
+                return Ok(Change::Move(Targets(vec![self.target(group, disks)])));
             }
             Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
             None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),
@@ -171,7 +174,7 @@ impl Overview<'_> {
     }
 
     /// Ties a new target to the row's version, so that it has no effect if the row changes before it is logged.
-    fn target(&self, (group, disks): (GroupId, &[NodeId])) -> Target {
+    fn target(&self, group: GroupId, disks: &[NodeId]) -> Target {
         let version = self.table.rows.get(&group).map_or(0, |row| row.version);
         Target { group: group.0, version, disks: disks.iter().map(|disk| disk.0).collect() }
     }

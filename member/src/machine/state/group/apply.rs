@@ -168,8 +168,7 @@ impl Group {
         };
         if !is_fresh {
             self.applied.extend_chain(CHAIN_SKIPPED);
-            let executed = false;
-            self.conclude(id, executed);
+            self.conclude(id);
             return Ok(());
         }
 
@@ -189,8 +188,7 @@ impl Group {
         // If this entry has recovered a data group by force, the other stores must learn that at the same index.
         let recovered = self.stores.get::<SystemStore>().and_then(|system| system.tables.recovered);
         if let Some((_, group)) = recovered.filter(|(at, _)| *at == index) {
-            let last_entry = None;
-            let jump = Jump::new(last_entry, self.applied.time());
+            let jump = Jump::to_floor(self.applied.time());
             self.notice(Notice::GroupRecovered { group, stamp_ms: self.applied.stamp_ms, jump });
         }
         self.proceed(turn, entry, outcome)
@@ -272,8 +270,7 @@ impl Group {
 
         // `conclude` lets the leader's stores release what they hold for this command, such as locks.
         let Origin { command, ticket, .. } = entry.origin;
-        let is_refused = matches!(result, Some(Err(_)));
-        self.conclude(command, !is_refused);
+        self.conclude(command);
         match (ticket, result) {
             (Some(ticket), Some(result)) => self.answer_timed(turn, ticket, result, self.timeline),
             (Some(ticket), None) => {

@@ -141,11 +141,11 @@ impl Group {
         }
     }
 
-    /// Tells the stores that prepared the command whether it was executed. Does nothing for any other command.
-    pub(super) fn conclude(&mut self, id: CommandId, executed: bool) {
+    /// Tells the stores that prepared the command that it is applied or dropped. Does nothing for any other command.
+    pub(super) fn conclude(&mut self, id: CommandId) {
         let Some(preparation) = self.preparations.remove(&id) else { return };
         for store in preparation.preparers {
-            self.stores.conclude(&mut self.outbox, store, id, executed);
+            self.stores.conclude(&mut self.outbox, store, id);
         }
     }
 

@@ -46,7 +46,7 @@ use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
 use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToLane, Turn};
 use crate::rng::mix;
-use crate::store::{Effect, Notice, Setup};
+use crate::store::{Effect, FlushPriority, Notice, Setup};
 use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
@@ -183,10 +183,7 @@ impl Group {
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Following(is_following) => self.notice(Notice::Following(is_following)),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
-            ToGroup::Dropped(id) => {
-                let executed = false;
-                self.conclude(id, executed);
-            }
+            ToGroup::Dropped(id) => self.conclude(id),
             ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
             ToGroup::Unload => self.unload(turn),
             ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
@@ -298,7 +295,8 @@ impl Group {
                 // The store's term is over, or the cluster's version is too low.
                 Effect::Propose(_) => {}
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
-                Effect::Flush { urgent } => self.flush.request(if urgent { Urgency::Soon } else { Urgency::Early }),
+                Effect::Flush(FlushPriority::Urgent) => self.flush.request(Urgency::Soon),
+                Effect::Flush(FlushPriority::Background) => self.flush.request(Urgency::Early),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
                 // Only a data group has a replica ID in `moving`.
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {

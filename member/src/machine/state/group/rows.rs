@@ -18,8 +18,8 @@ use super::Group;
 use crate::api::{Fatal, Output};
 use crate::format::applied_state::SESSION_TABLE;
 use crate::list::StoredState;
-use crate::machine::queues::{ToLane, ToReplica, Turn};
-use crate::store::{Input, Notice};
+use crate::machine::queues::{KeepLog, ToLane, ToReplica, Turn};
+use crate::store::{FlushOutcome, Input, Notice};
 
 /// How far a group's rows are on their way to disk.
 #[derive(Debug, Default)]
@@ -102,12 +102,11 @@ impl Group {
         })
     }
 
-    pub(in super::super) fn on_flushed(&mut self, turn: &mut Turn<'_>, disk_full: bool) {
+    pub(in super::super) fn on_flushed(&mut self, turn: &mut Turn<'_>, keep: KeepLog) {
         let Some(index) = self.flush.in_flight.take() else { return };
         self.flush.durable = index;
-        let durable = true;
-        self.stores.rows_done(&mut self.outbox, durable);
-        self.release_log(turn, disk_full);
+        self.stores.rows_done(&mut self.outbox, FlushOutcome::Durable);
+        self.release_log(turn, keep);
         self.report_size(turn);
         self.take_snapshot_if_durable(turn);
     }
@@ -116,15 +115,13 @@ impl Group {
         if self.flush.in_flight.take().is_some() {
             self.flush.refused = Some(batch);
             self.flush.request(Urgency::Now);
-            let durable = false;
-            self.stores.rows_done(&mut self.outbox, durable);
+            self.stores.rows_done(&mut self.outbox, FlushOutcome::DiskFull);
         }
     }
 
-    /// Lets the replica drop the entries that are in durable rows. If the disk is full, it keeps none for lagging
-    /// followers.
-    pub(in super::super) fn release_log(&self, turn: &mut Turn<'_>, disk_full: bool) {
-        turn.push_replica(self.id, ToReplica::Compact { upto: self.flush.durable, disk_full });
+    /// Lets the replica drop the entries that are in durable rows.
+    pub(in super::super) fn release_log(&self, turn: &mut Turn<'_>, keep: KeepLog) {
+        turn.push_replica(self.id, ToReplica::Compact { upto: self.flush.durable, keep });
     }
 
     /// Passes the replica's request to the host. A snapshot is taken from the state file, so that may need a flush first.

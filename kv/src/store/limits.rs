@@ -9,5 +9,5 @@ triune_member::limits! {
     BUFFER_BYTES [] "etcd.buffer_bytes_max" 512 MiB,
         "Maximum size of unfinished requests and unread responses";
     WORK [15] "etcd.work_max" flag "etcd-work-max" 500_000,
-        "Maximum estimated cost of the reads in a read-write transaction, in units of about one microsecond of CPU time";
+        "Maximum estimated cost of the reads in a read-write transaction, roughly in microseconds of CPU time";
 }

@@ -18,7 +18,8 @@ triune_member::limits! {
         "Maximum number of transactional ids";
     TRANSACTION_PARTITIONS [42] "mq.transaction_partitions_max" 250_000,
         "Maximum number of partitions in all open Kafka transactions";
-    PARTITIONS [43] "mq.partitions_max" flag "mq-partitions-max" 100_000, "Maximum number of partitions across all topics";
+    PARTITIONS [43] "mq.partitions_max" flag "mq-partitions-max" 100_000,
+        "Maximum number of partitions across all topics";
     DELAY_PARTITIONS [44] "mq.delay_partitions_max" 1_000,
         "Maximum number of partitions of all delay topics";
     TOPIC_COPIES [45] "mq.topic_copies_max" 500_000, "Maximum number of topics times --groups";

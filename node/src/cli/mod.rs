@@ -58,6 +58,9 @@ use settings::StartSettings;
 pub fn main() -> ExitCode {
     let matches = help::group_commands(Cli::command()).try_get_matches();
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
+    if let Some(error) = cli.as_ref().err().and_then(settings::obsolete_flag) {
+        return usage_error(error);
+    }
     let action = cli.unwrap_or_else(|error| without_url(error).exit()).command;
     if !matches!(action, Action::Dev(_) | Action::Start(_)) {
         warn(&variables::misspelt_options());
@@ -319,11 +322,10 @@ mod tests {
 
     #[test]
     fn an_obsolete_flag_names_its_replacement() {
-        let Ok(Action::Start(settings)) = parse("triune start --mq-scrub-interval-ms 0") else {
-            panic!("start parses")
-        };
-        let error = settings.layers().expect_err("refused").to_string();
-        assert_eq!(error, "--mq-scrub-interval-ms (flag) no longer exists; use --storage-scrub-interval");
+        for line in ["triune start --mq-rack a", "triune start --mq-rack=a", "triune member add m4 --mq-rack a"] {
+            let error = settings::obsolete_flag(&parse(line).unwrap_err()).expect(line);
+            assert_eq!(error.to_string(), "--mq-rack (flag) no longer exists; use --zone");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use triune_member::settings::Key;
 
@@ -15,25 +16,29 @@ pub(super) type DevSettings = Settings<false>;
 
 /// The settings given as flags, and the file given by `--config`.
 ///
-/// Flags that are obsolete or do not apply to the command are parsed but hidden, so that the error can explain that.
+/// Flags that do not apply to the command are parsed but hidden, so that the error can explain that.
 #[derive(Debug)]
 pub(super) struct Settings<const IS_START: bool> {
     file: Option<PathBuf>,
     pub(super) flags: Vec<(&'static Key, String)>,
-    obsolete_flag: Option<&'static Obsolete>,
 }
 
 impl<const IS_START: bool> Settings<IS_START> {
     /// Merges the flags with the environment and the file.
     pub(super) fn layers(self) -> Result<Layers, ConfigError> {
-        if let Some(old) = self.obsolete_flag {
-            return Err(old.error(Origin::Flag));
-        }
         let environment = std::env::vars_os()
             .filter_map(|(name, text)| Some((name.into_string().ok()?, text.to_string_lossy().into_owned())));
         let file = self.file.or_else(|| std::env::var_os("TRIUNE_CONFIG").map(PathBuf::from));
         Layers::read(file, environment, self.flags)
     }
+}
+
+/// Explains a usage error that an obsolete flag has caused. As hidden arguments, such flags would appear in shell
+/// completions.
+pub(super) fn obsolete_flag(error: &clap::Error) -> Option<ConfigError> {
+    let ContextValue::String(argument) = error.get(ContextKind::InvalidArg)? else { return None };
+    let flag = argument.strip_prefix("--")?;
+    Obsolete::flags().find(|old| old.flag == flag).map(|old| old.error(Origin::Flag))
 }
 
 /// Resolves the settings of `start`, and waits until the names to listen on are in DNS.
@@ -72,7 +77,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
                 arg.action(ArgAction::Set).value_name(value_name(key))
             });
         }
-        command.args(Obsolete::flags().map(|old| Arg::new(old.flag).long(old.flag).num_args(0..=1).hide(true)))
+        command
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -84,8 +89,7 @@ impl<const IS_START: bool> FromArgMatches for Settings<IS_START> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let text = |key: &Key| Some(Vec::from_iter(matches.get_many::<String>(key.path)?.cloned()).join(","));
         let flags = KEYS.iter().filter_map(|key| Some((key, text(key)?))).collect();
-        let obsolete_flag = Obsolete::flags().find(|old| matches.contains_id(old.flag));
-        Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags, obsolete_flag })
+        Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -2,7 +2,7 @@
 
 triune_member::limits! {
     WORK [30] "cache.work_max" flag "cache-work-max" 500_000,
-        "Maximum estimated cost of a write to a durable database, in units of about one microsecond of CPU time";
+        "Maximum estimated cost of a write to a durable database, roughly in microseconds of CPU time";
     CONNECTIONS [] "redis.connections_max" flag "redis-connections-max" 10_000,
         "Maximum number of client connections across both Redis ports";
     SCRIPT_BYTES [] "cache.script_bytes_max" 32 MiB,

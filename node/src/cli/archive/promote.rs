@@ -79,8 +79,8 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
     if options.drain {
         ensure!(
             await_final_cut(archive, options.timeout)?,
-            "the old cluster has not archived its last write within {:?}. It is fenced, and takes no more writes once it \
-             sees that. Run this command again; without --drain, it gives up the writes that are not archived",
+            "the old cluster has not archived its last write within {:?}. It is fenced, and takes no more writes once \
+             it sees that. Run this command again; without --drain, it gives up the writes that are not archived",
             options.timeout
         );
     } else if last.lag_ms_max > 0 {

@@ -17,11 +17,10 @@ use parking_lot::Mutex;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
-use triune_member::api::{self, Call, Consistency, GroupStatus, Refusal, Reply, Status};
+use triune_member::api::{self, Consistency, GroupStatus, Refusal, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
-use triune_member::system::MembershipReply;
-use triune_member::{MemberClient, Topology};
+use triune_member::{MemberClient, Topology, calls};
 use triune_mq::store::requests;
 use triune_txn::source::{self, Sources};
 
@@ -113,9 +112,9 @@ impl Recorder {
     pub(crate) async fn report(&self) -> Report {
         // The member's own loop times out its calls, so a stalled member never answers them. The report then goes out
         // without their results, before the poll gives up after a second.
-        let calls = join3(self.member_client.status(), self.member_client.ask(Call::Groups), self.placed_groups());
+        let calls = join3(self.member_client.status(), self.member_client.ask(calls::groups()), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
-            Ok((Some((_, status)), Ok(Reply::Groups(hosted)), groups)) => (Some(status), hosted, groups),
+            Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
         };
         let (global, data) = hosted.split_at(hosted.partition_point(|it| it.group < FIRST_DATA_GROUP.0));
@@ -154,15 +153,13 @@ impl Recorder {
         // Read the members from this member's applied state, which needs no leader. `MemberClient::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
         let calls = join3(
-            self.member_client.ask(Call::Placement),
-            self.member_client.ask(Call::MemberList(Consistency::Local)),
+            self.member_client.ask(calls::placement()),
+            self.member_client.ask(calls::list_members(Consistency::Local)),
             requests::layout().local().send(&self.member_client),
         );
         let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
-        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members))) = (status?, members?.answer())
-        else {
-            unreachable!("each call has one kind of reply")
-        };
+        let status = status?;
+        let mut members = members?;
         members.sort_by_key(|member| member.ordinal);
         // `data_count` is the number of data groups that the queue uses for new topics. A queue in a single group has
         // no layout.

@@ -13,7 +13,7 @@
 //! |---|---|
 //! | write a store | [`store::PlainStore`] and `examples/map.rs`; for more, [`store`] |
 //! | run a member | [`host`] |
-//! | call it | [`Handle`] for one store, [`MemberClient`] and [`api`] for everything |
+//! | call it | [`Handle`] for one store, [`MemberClient`] with [`calls`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
 //! | archive its logs, restore it, or run a standby | [`recovery`] |
 //! | simulate it | the module `testing`, behind the feature of that name |
@@ -21,6 +21,7 @@
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
 pub mod api;
+pub mod calls;
 pub mod cut;
 mod error;
 pub mod format;

@@ -3,11 +3,12 @@
 //! Unlike in etcd, every new member is a learner until it has caught up, and a member has exactly one peer address.
 
 use tonic::{Request, Response, Status};
-use triune_member::api::{Call, Consistency, Header, Refusal};
-use triune_member::system::{self, MemberRecord};
+use triune_member::api::{Consistency, Header, Refusal};
+use triune_member::calls::{self, TypedCall};
+use triune_member::system::MemberRecord;
 
 use super::errors::status_of;
-use super::{CallOptions, EtcdApi, NAME_HEADER, PORT_HEADER, SETTING_HEADER, header, mismatch};
+use super::{CallOptions, EtcdApi, NAME_HEADER, PORT_HEADER, SETTING_HEADER, header};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -21,14 +22,11 @@ impl pb::cluster_server::Cluster for EtcdApi {
             request.metadata().get(NAME_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
-        let call = Call::MemberAdd { peer_addr, name, learner: is_learner };
-        let (h, system::MembershipReply::MemberAdd { member: added, members }) = self.ask_store(&options, call).await?
-        else {
-            return Err(mismatch());
-        };
+        let call = calls::add_member(calls::NewMember { peer_addr, name, learner: is_learner });
+        let (h, (added, members)) = self.ask_typed(&options, call).await?;
         let mut response = Response::new(pb::MemberAddResponse {
             header: header_without_revision(h),
-            member: Some(member(*added, self.config.peer_scheme)),
+            member: Some(member(added, self.config.peer_scheme)),
             members: list(members, self.config.peer_scheme),
         });
         for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
@@ -42,7 +40,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let options = CallOptions::of(&request);
-        let call = Call::MemberRemove { member: request.into_inner().id };
+        let call = calls::remove_member(request.into_inner().id);
         let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
@@ -53,7 +51,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let options = CallOptions::of(&request);
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let call = Call::MemberUpdate { member: id, peer_addr: peer_addr(&peer_ur_ls)? };
+        let call = calls::update_member(id, peer_addr(&peer_ur_ls)?);
         let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
@@ -64,11 +62,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let options = CallOptions::of(&request);
         let consistency = Consistency::linearizable_if(request.into_inner().linearizable);
-        let (h, system::MembershipReply::MemberList(members)) =
-            self.ask_store(&options, Call::MemberList(consistency)).await?
-        else {
-            return Err(mismatch());
-        };
+        let (h, members) = self.ask_typed(&options, calls::list_members(consistency)).await?;
         // etcd's message has no place for the names of these members, so they travel as metadata.
         let unstarted = members.iter().filter(|member| !member.is_started() && !member.name.is_empty());
         let names =
@@ -89,7 +83,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let options = CallOptions::of(&request);
-        let call = Call::MemberPromote { member: request.into_inner().id };
+        let call = calls::promote_member(request.into_inner().id);
         let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
@@ -100,14 +94,10 @@ impl EtcdApi {
     async fn ask_members(
         &self,
         options: &CallOptions,
-        call: Call,
+        call: TypedCall<Vec<MemberRecord>>,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        match self.ask_store(options, call).await? {
-            (h, system::MembershipReply::MemberList(members)) => {
-                Ok((header_without_revision(h), list(members, self.config.peer_scheme)))
-            }
-            _ => Err(mismatch()),
-        }
+        let (h, members) = self.ask_typed(options, call).await?;
+        Ok((header_without_revision(h), list(members, self.config.peer_scheme)))
     }
 }
 

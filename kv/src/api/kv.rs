@@ -167,9 +167,10 @@ impl EtcdApi {
             // polls its sockets.
             tokio::task::yield_now().await;
         }
-        match self.ask_store(options, call).await? {
-            (h, kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
-            (_, kv::KvReply::RangeChunk { kvs, rest }) => {
+        let (h, reply) = self.ask(options, call).await?;
+        match reply.answer() {
+            Some(kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
+            Some(kv::KvReply::RangeChunk { kvs, rest }) => {
                 Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))
             }
             _ => Err(mismatch()),

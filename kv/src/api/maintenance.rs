@@ -4,11 +4,11 @@ use std::pin::Pin;
 
 use futures_util::Stream;
 use tonic::{Request, Response, Status};
-use triune_member::api::{AlarmAction, AlarmKind, Call, Reply};
-use triune_member::system;
+use triune_member::api::{AlarmAction, AlarmKind, Call};
+use triune_member::calls;
 use triune_transport::Nanos;
 
-use super::{CallOptions, ETCD_VERSION, EtcdApi, header, mismatch};
+use super::{CallOptions, ETCD_VERSION, EtcdApi, header};
 use crate::pb::etcdserverpb as pb;
 
 /// How long a defragmentation waits for this member to catch up with the leader.
@@ -31,19 +31,13 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
             Ok(pb::AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
             Err(_) => return Err(Status::invalid_argument("etcdserver: unknown alarm")),
         };
-        match self.ask_store(&options, Call::Alarm { action, member: member_id, alarm }).await? {
-            (h, system::MembershipReply::Alarms(alarms)) => Ok(Response::new(pb::AlarmResponse {
-                header: header(h),
-                alarms: alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect(),
-            })),
-            _ => Err(mismatch()),
-        }
+        let (h, alarms) = self.ask_typed(&options, calls::alarm(action, member_id, alarm)).await?;
+        let alarms = alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect();
+        Ok(Response::new(pb::AlarmResponse { header: header(h), alarms }))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        let (h, Reply::Status(status)) = self.ask(&CallOptions::of(&request), Call::Status).await? else {
-            return Err(mismatch());
-        };
+        let (h, status) = self.ask_typed(&CallOptions::of(&request), calls::status()).await?;
         let mut errors = Vec::new();
         if status.leader == 0 {
             errors.push("etcdserver: no leader".to_owned());
@@ -76,19 +70,13 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         // A follower first applies any compaction that another member has just acknowledged: `Call::Health` is a
         // linearizable read. Defragmentation is local, so it goes ahead without a quorum.
         let _no_quorum = self.member_client.call(Call::Health).timeout(CATCH_UP_TIMEOUT).require_leader().await;
-        match self.ask(&CallOptions::of(&request), Call::Defragment).await? {
-            (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
-            _ => Err(mismatch()),
-        }
+        let (h, _) = self.ask(&CallOptions::of(&request), Call::Defragment).await?;
+        Ok(Response::new(pb::DefragmentResponse { header: header(h) }))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        match self.ask(&CallOptions::of(&request), Call::Digest).await? {
-            (h, Reply::Digest(digest)) => {
-                Ok(Response::new(pb::HashResponse { header: header(h), hash: digest as u32 }))
-            }
-            _ => Err(mismatch()),
-        }
+        let (h, digest) = self.ask_typed(&CallOptions::of(&request), calls::digest()).await?;
+        Ok(Response::new(pb::HashResponse { header: header(h), hash: digest as u32 }))
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
@@ -107,10 +95,8 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let options = CallOptions::of(&request);
-        match self.ask(&options, Call::MoveLeader(request.into_inner().target_id)).await? {
-            (h, Reply::MoveLeader) => Ok(Response::new(pb::MoveLeaderResponse { header: header(h) })),
-            _ => Err(mismatch()),
-        }
+        let (h, _) = self.ask(&options, Call::MoveLeader(request.into_inner().target_id)).await?;
+        Ok(Response::new(pb::MoveLeaderResponse { header: header(h) }))
     }
 
     /// The data has no format of an older etcd to return to, so no target is valid and there is nothing to cancel.

@@ -50,9 +50,9 @@ use triune_listener::login::Logins;
 use triune_listener::requests::{Recorder, TraceContext};
 use triune_listener::{HostPort, Listeners, ServeError};
 use triune_member::api::{Call, Consistency, Header, Refusal, Reply, WaitPolicy};
+use triune_member::calls::TypedCall;
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
-use triune_member::store::Message;
 use triune_member::users::Principal;
 use triune_member::{Handle, MemberClient};
 use triune_transport::Nanos;
@@ -218,20 +218,17 @@ impl EtcdApi {
     }
 
     /// Calls the member with the options of a request, on behalf of its caller.
+    ///
+    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let start = Instant::now();
         self.call_member(options, call).await.map_err(|refusal| options.status(start, &refusal))
     }
 
-    /// Calls a store that answers with an `A`, with the options of a request and on behalf of its caller.
-    ///
-    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
-    ///
-    /// # Errors
-    /// The member's refusal as etcd would report it, or an internal error if the reply has another type.
-    async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
-        let (header, reply) = self.ask(options, call).await?;
-        Ok((header, reply.answer().ok_or_else(mismatch)?))
+    /// Like [`Self::ask`], for a call that knows its response type.
+    async fn ask_typed<T>(&self, options: &CallOptions, typed: TypedCall<T>) -> Result<(Header, T), tonic::Status> {
+        let (header, reply) = self.ask(options, typed.call).await?;
+        Ok((header, (typed.response)(reply)))
     }
 
     fn open_watch(&self, require_leader: bool) -> Result<WatchStream, Refusal> {

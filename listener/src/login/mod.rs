@@ -31,9 +31,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, watch};
-use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply, TokenError};
+use triune_member::api::{AuthError, Call, Consistency, Header, Output, Refusal, TokenError};
+use triune_member::calls::{self, TypedCall};
 use triune_member::clock::boot_time;
-use triune_member::system::{UserEvent, UserQuery, UserReply, UserStore};
+use triune_member::system::{UserEvent, UserStore};
 use triune_member::users::{Accounts, Op, Password, Principal, ROOT, Token, User};
 use triune_member::{MemberClient, Observer};
 use triune_transport::Nanos;
@@ -425,9 +426,7 @@ impl Logins {
     /// # Errors
     /// The refusals of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
-        let (header, reply) = self.call(Call::read::<UserStore>(UserQuery::Accounts)).await?;
-        let Some(UserReply::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
-        Ok((header, accounts))
+        self.call(calls::accounts(Consistency::Linearizable)).await
     }
 
     /// Makes a token that stands for a login on every member.
@@ -440,7 +439,7 @@ impl Logins {
         }
         let tokens = &self.state.tokens;
         // This read only supplies the response's header. It is local, so that it works without a quorum.
-        let header = self.call(Call::read_local::<UserStore>(UserQuery::Accounts)).await?.0;
+        let header = self.call(calls::accounts(Consistency::Local)).await?.0;
         if let Some(jwt) = &tokens.jwt {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
@@ -516,7 +515,7 @@ impl Logins {
         Ok(())
     }
 
-    async fn call(&self, call: Call) -> Result<(Header, Reply), Refusal> {
+    async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<(Header, T), Refusal> {
         self.member_client.call(call).await.map_err(|error| error.refusal)
     }
 }

@@ -33,7 +33,8 @@ use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
-use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline, WaitPolicy};
+use crate::api::{Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline, WaitPolicy};
+use crate::calls::{self, TypedCall};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
@@ -293,11 +294,8 @@ impl MemberClient {
 
     /// Asks the member for its status. Returns `None` if it does not answer within two seconds.
     pub async fn status(&self) -> Option<(Header, Box<Status>)> {
-        let call = self.call(Call::Status).timeout(STATUS_TIMEOUT);
-        match tokio::time::timeout(STATUS_TIMEOUT, call).await {
-            Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
-            _ => None,
-        }
+        let call = self.call(calls::status()).timeout(STATUS_TIMEOUT);
+        tokio::time::timeout(STATUS_TIMEOUT, call).await.ok()?.ok()
     }
 
     /// Returns why this member should get no clients yet, or no more. `None` means that it is ready: its disk works, it
@@ -387,15 +385,15 @@ impl MemberClient {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
-    pub fn call(&self, call: Call) -> CallBuilder<'_> {
-        CallBuilder { client: self, call, wait: WaitPolicy::default() }
+    pub fn call<T>(&self, call: impl Into<TypedCall<T>>) -> CallBuilder<'_, T> {
+        CallBuilder { client: self, call: call.into(), wait: WaitPolicy::default() }
     }
 
     /// A [`MemberClient::call`] with the default deadline, for callers that need only the reply or the reason.
     ///
     /// # Errors
     /// As [`MemberClient::call`].
-    pub async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
+    pub async fn ask<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, Refusal> {
         self.call(call).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
     }
 
@@ -448,13 +446,13 @@ impl MemberClient {
 /// A call that has not been sent yet. Awaiting it sends it.
 #[derive(Debug)]
 #[must_use = "a call is sent only when it is awaited or started"]
-pub struct CallBuilder<'a> {
+pub struct CallBuilder<'a, T> {
     client: &'a MemberClient,
-    call: Call,
+    call: TypedCall<T>,
     wait: WaitPolicy,
 }
 
-impl<'a> CallBuilder<'a> {
+impl<'a, T> CallBuilder<'a, T> {
     /// Shortens the member's own timeout.
     pub fn timeout(mut self, timeout: impl Into<Nanos>) -> Self {
         self.wait.timeout = Some(timeout.into());
@@ -474,8 +472,8 @@ impl<'a> CallBuilder<'a> {
     }
 
     /// Sends the call immediately. Calls reach the member in the order in which they are started.
-    pub fn start(self) -> PendingCall<'a> {
-        let Self { client, call, wait } = self;
+    pub fn start(self) -> PendingCall<'a, T> {
+        let Self { client, call: TypedCall { call, response }, wait } = self;
         let id = RequestId(client.next.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
         client.calls.lock().insert(id.0, (sender, DisconnectSignal::current()));
@@ -483,15 +481,15 @@ impl<'a> CallBuilder<'a> {
             Ok(()) => CallState::Queued(receiver),
             Err(refusal) => CallState::Rejected(refusal),
         };
-        PendingCall { client, id, state }
+        PendingCall { client, id, state, response }
     }
 }
 
-impl<'a> IntoFuture for CallBuilder<'a> {
-    type Output = Result<(Header, Reply), CallError>;
-    type IntoFuture = PendingCall<'a>;
+impl<'a, T> IntoFuture for CallBuilder<'a, T> {
+    type Output = Result<(Header, T), CallError>;
+    type IntoFuture = PendingCall<'a, T>;
 
-    fn into_future(self) -> PendingCall<'a> {
+    fn into_future(self) -> PendingCall<'a, T> {
         self.start()
     }
 }
@@ -499,10 +497,11 @@ impl<'a> IntoFuture for CallBuilder<'a> {
 /// The future of a call that has been sent.
 #[derive(Debug)]
 #[must_use = "dropping a call cancels it"]
-pub struct PendingCall<'a> {
+pub struct PendingCall<'a, T> {
     client: &'a MemberClient,
     id: RequestId,
     state: CallState,
+    response: fn(Reply) -> T,
 }
 
 #[derive(Debug)]
@@ -514,15 +513,15 @@ enum CallState {
     Completed,
 }
 
-impl PendingCall<'_> {
-    /// Returns the ID by which a [`Call::WriteAfter`] refers to this call.
+impl<T> PendingCall<'_, T> {
+    /// Returns the ID by which a [`Call::WriteAfter`](crate::api::Call::WriteAfter) refers to this call.
     pub const fn id(&self) -> RequestId {
         self.id
     }
 }
 
-impl Future for PendingCall<'_> {
-    type Output = Result<(Header, Reply), CallError>;
+impl<T> Future for PendingCall<'_, T> {
+    type Output = Result<(Header, T), CallError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let received = match &mut self.state {
@@ -533,11 +532,12 @@ impl Future for PendingCall<'_> {
         self.state = CallState::Completed;
         let CallResult { header, result, timeline, replied_at } = received.map_err(|_| Refusal::Unknown)?;
         Stopwatch::add_to_current(timeline, replied_at);
-        Poll::Ready(result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal }))
+        let reply = result.map_err(|refusal| CallError { header, refusal })?;
+        Poll::Ready(Ok((header, (self.response)(reply))))
     }
 }
 
-impl Drop for PendingCall<'_> {
+impl<T> Drop for PendingCall<'_, T> {
     fn drop(&mut self) {
         if matches!(self.state, CallState::Completed) {
             return;

@@ -30,14 +30,15 @@ use triune_transport::{ClusterId, NodeId, Transport};
 use super::data_dir;
 use super::end::End;
 use super::settings::Settings;
-use crate::api::{Call, Refusal};
+use crate::api::Refusal;
+use crate::calls;
 use crate::formation::{
     Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
 use crate::handle::MemberClient;
 use crate::recovery::restore;
-use crate::system::{self, MemberRecord};
+use crate::system::MemberRecord;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -161,11 +162,9 @@ impl Responder {
             return Response::Retry(format!("this member does not belong to cluster {:x}", request.cluster));
         }
         let Replace { name, disk, peer_addr, .. } = request;
-        let call = Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr };
-        let result = self.member_client.call(call).timeout(REQUEST_TIMEOUT).await;
-        match result.map(|(_, reply)| reply.answer()) {
-            Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
-            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
+        let call = calls::replace_disk(name.clone(), NodeId(disk), peer_addr);
+        match self.member_client.call(call).timeout(REQUEST_TIMEOUT).await {
+            Ok((_, members)) => Response::Members(Members { members, cluster }),
             Err(error) => match error.refusal {
                 permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
                 refusal @ Refusal::StillHere { .. } => Response::Retry(refusal.to_string()),
@@ -214,11 +213,9 @@ impl Responder {
         let Some(cluster) = self.cluster() else {
             return Response::Retry("this member has not joined a cluster yet".to_owned());
         };
-        let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
-        let result = self.member_client.call(call).timeout(REQUEST_TIMEOUT).await;
-        match result.map(|(_, reply)| reply.answer()) {
-            Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
-            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
+        let call = calls::join(request.name, NodeId(request.disk), request.peer_addr);
+        match self.member_client.call(call).timeout(REQUEST_TIMEOUT).await {
+            Ok((_, members)) => Response::Members(Members { members, cluster }),
             Err(error) => match error.refusal {
                 permanent @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {
                     Response::Denied(permanent.to_string())

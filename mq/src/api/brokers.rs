@@ -15,10 +15,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
-use triune_member::Topology;
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::Refusal;
 use triune_member::placement::DATA_VOTERS;
-use triune_member::system::{self, MemberRecord};
+use triune_member::system::MemberRecord;
+use triune_member::{Topology, calls};
 use triune_transport::{GroupId, NodeId};
 
 use super::errors::Rejection;
@@ -136,10 +136,7 @@ impl KafkaApi {
 
     /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
     pub(super) async fn removed_lately(&self) -> Vec<i32> {
-        let call = Call::read_local::<system::SystemStore>(system::Query::RemovedOrdinals);
-        let Ok(Some(system::MembershipReply::Ordinals(ordinals))) =
-            self.member_client.ask(call).await.map(Reply::answer)
-        else {
+        let Ok(ordinals) = self.member_client.ask(calls::removed_ordinals()).await else {
             return Vec::new();
         };
 

@@ -18,8 +18,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
-use triune_member::CallError;
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::Refusal;
+use triune_member::{CallError, calls};
 
 /// How long a page waits for the member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,8 +53,8 @@ fn verdict(failure: Option<String>) -> Response {
 
 /// Lists this member's view of every group as a JSON array, one group per line.
 async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
-    match logins.member_client().call(Call::Groups).timeout(STATUS_TIMEOUT).await {
-        Ok((_, Reply::Groups(groups))) => {
+    match logins.member_client().call(calls::groups()).timeout(STATUS_TIMEOUT).await {
+        Ok((_, groups)) => {
             let lines: Vec<String> = groups.iter().flat_map(serde_json::to_string).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
@@ -65,12 +65,11 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
-    match logins.member_client().call(Call::Probe { group }).timeout(PROBE_TIMEOUT).await {
-        Ok((_, Reply::Probe { index, .. })) => {
+    match logins.member_client().call(calls::probe(group)).timeout(PROBE_TIMEOUT).await {
+        Ok((_, index)) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
         }
-        Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "the member does not answer\n").into_response(),
         Err(CallError { refusal, .. }) => {
             let unknown = matches!(refusal, Refusal::NoSuchGroup { .. });
             let code = if unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };

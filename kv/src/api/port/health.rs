@@ -14,7 +14,8 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
-use triune_member::api::{AlarmKind, Call, Consistency, DiskLevel, Refusal, Reply, Status};
+use triune_member::api::{AlarmKind, Call, Consistency, DiskLevel, Refusal, Status};
+use triune_member::calls::{self, TypedCall};
 use triune_member::{MemberClient, Topology};
 
 use crate::api::status_of;
@@ -163,10 +164,7 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
 }
 
 async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
-    match ask(member_client, Call::Status).await? {
-        Reply::Status(status) => Ok(status),
-        _ => Err("unexpected reply to a status request".to_owned()),
-    }
+    ask(member_client, calls::status()).await
 }
 
 async fn read(member_client: &MemberClient, consistency: Consistency) -> Result<(), String> {
@@ -178,7 +176,7 @@ fn check_ports(member_client: &MemberClient) -> Result<(), String> {
     member_client.watchdog().not_serving().map_or(Ok(()), Err)
 }
 
-async fn ask(member_client: &MemberClient, call: Call) -> Result<Reply, String> {
+async fn ask<T>(member_client: &MemberClient, call: impl Into<TypedCall<T>>) -> Result<T, String> {
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
     let refusal = match tokio::time::timeout(WITHIN, member_client.call(call).timeout(WITHIN)).await {
         Ok(Ok((_, reply))) => return Ok(reply),

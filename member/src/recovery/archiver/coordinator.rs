@@ -17,7 +17,8 @@ use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
 use super::threads::{contain, on_archive};
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
-use crate::api::{Call, Refusal, Reply};
+use crate::api::Refusal;
+use crate::calls;
 use crate::cut::{Cut, CutOutcome};
 use crate::handle::{MemberClient, Relay, Topology};
 use crate::ids::is_data_group;
@@ -126,13 +127,10 @@ impl Coordinator<'_> {
 
     /// Archives all that the logs have now.
     async fn round(&self, chain: &Mutex<Chain>) -> Result<(), Failure> {
-        let call = Call::Cut { unless_at: chain.lock().unless_at() };
+        let call = calls::cut(chain.lock().unless_at());
         match self.member_client.ask(call).await.map_err(Failure::NoCut)? {
-            Reply::Cut(outcome) => match *outcome {
-                CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
-                CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
-            },
-            reply => unreachable!("a cut was answered with {reply:?}"),
+            CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
+            CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
         }
         self.publish(&chain.lock());
 

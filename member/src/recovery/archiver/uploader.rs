@@ -15,7 +15,7 @@ use triune_storage::{Disk, Table, WalReader};
 use triune_transport::GroupId;
 
 use super::threads::{contain, on_thread};
-use crate::api::{Call, Reply};
+use crate::calls;
 use crate::format::applied_state::applied_mark;
 use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
@@ -147,7 +147,7 @@ impl Uploader {
     async fn applied_of(&self, mut ranges: Vec<EntryRange>) -> Result<Vec<EntryRange>, String> {
         let began = Instant::now();
         loop {
-            let Ok(Reply::Groups(groups)) = self.member_client.ask(Call::Groups).await else {
+            let Ok(groups) = self.member_client.ask(calls::groups()).await else {
                 return Err("the member does not answer".into());
             };
             let applied = BTreeMap::from_iter(groups.iter().map(|group| (group.group, group.applied)));

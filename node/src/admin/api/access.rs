@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use triune_listener::http::{self, Visitor};
 use triune_member::api::{Call, Refusal, Reply};
+use triune_member::calls::TypedCall;
 use triune_member::users::Principal;
 use triune_member::{MemberClient, Topology};
 
@@ -91,7 +92,7 @@ impl Root {
     }
 
     /// Makes a call that changes nothing.
-    pub(super) async fn read(&self, call: Call) -> Result<Reply, ApiError> {
+    pub(super) async fn read<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, ApiError> {
         self.call(call).await.map_err(ApiError::of_read)
     }
 
@@ -101,8 +102,8 @@ impl Root {
     }
 
     /// Makes any call, and leaves the meaning of a refusal to the caller.
-    pub(super) async fn call(&self, call: Call) -> Result<Reply, Refusal> {
-        self.member_client().ask(call.by(self.principal.clone())).await
+    pub(super) async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, Refusal> {
+        self.member_client().ask(call.into().by(self.principal.clone())).await
     }
 
     fn check_rights(&self) -> Result<(), ApiError> {

@@ -4,8 +4,9 @@
 //! raises it to the newest one that the members understand.
 
 use triune_console::Cluster;
-use triune_member::api::{Call, Reply};
-use triune_member::system::{MemberRecord, MembershipReply, Op, Query, SystemStore};
+use triune_member::api::Call;
+use triune_member::calls;
+use triune_member::system::{MemberRecord, Op};
 
 use super::access::{Body, Root};
 use super::error::{Answer, ApiError, Json};
@@ -19,7 +20,7 @@ pub(super) async fn status(root: Root) -> Json<Cluster> {
 
 pub(super) async fn name(root: Root) -> Answer<Name> {
     root.catch_up().await?;
-    let Reply::Status(status) = root.read(Call::Status).await? else { return Err(ApiError::unexpected_reply()) };
+    let status = root.read(calls::status()).await?;
     Ok(Json(Name { name: status.cluster_name }))
 }
 
@@ -36,10 +37,7 @@ pub(super) async fn finish_upgrade(root: Root, _: Body<Empty>) -> Answer<Upgrade
 }
 
 pub(super) async fn upgrade(root: Root) -> Answer<Upgrade> {
-    let reply = root.read(Call::read::<SystemStore>(Query::Versions)).await?;
-    let Some(MembershipReply::Versions { cluster, mut members }) = reply.answer() else {
-        return Err(ApiError::unexpected_reply());
-    };
+    let (cluster, mut members) = root.read(calls::versions()).await?;
     members.retain(MemberRecord::is_started);
 
     let mut upgrade = Upgrade {

@@ -6,9 +6,9 @@
 
 use axum::http::StatusCode;
 use triune_console::Groups;
-use triune_member::Topology;
 use triune_member::api::{Call, Consistency, Refusal};
-use triune_member::system::{MemberRecord, MembershipReply};
+use triune_member::system::MemberRecord;
+use triune_member::{Topology, calls};
 
 use super::access::{Body, Root};
 use super::error::{Answer, ApiError, Json};
@@ -51,8 +51,7 @@ pub(super) async fn keep(root: Root, Body(request): Body<SelectMember>) -> Answe
 
 /// Finds a member by name or ID. Names take precedence, because a name can look like an ID.
 async fn find(root: &Root, wanted: &str) -> Result<MemberRecord, ApiError> {
-    let reply = root.read(Call::MemberList(Consistency::Local)).await?;
-    let Some(MembershipReply::MemberList(members)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
+    let members = root.read(calls::list_members(Consistency::Local)).await?;
 
     // A member that has not started may have the empty name, which must not select it.
     let may_be_name = !wanted.is_empty() && !wanted.starts_with("0x");

@@ -7,7 +7,8 @@
 
 use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_member::api::{Call, Reply};
+use triune_member::api::Call;
+use triune_member::calls;
 use triune_transport::GroupId;
 
 use super::access::{Body, Root};
@@ -46,7 +47,7 @@ async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> Answ
 async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
     // After this read the member has started all its groups.
     root.catch_up().await?;
-    let Reply::Groups(groups) = root.read(Call::Groups).await? else { return Err(ApiError::unexpected_reply()) };
+    let groups = root.read(calls::groups()).await?;
     let members = root.topology().members;
     // A leader is identified by the ID of its data directory, its *disk*. A group without a leader has 0 there, and so
     // has a member that has not started. The two must not match.

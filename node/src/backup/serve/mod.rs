@@ -27,13 +27,13 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
-use triune_kv::api::{CallOptions, Responder, Responses, mismatch, spawn_stream, status_of};
+use triune_kv::api::{CallOptions, Responder, Responses, spawn_stream, status_of};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::login::Logins;
-use triune_member::View;
-use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, Reply, WaitPolicy};
+use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, WaitPolicy};
 use triune_member::host::{Host, Relay};
 use triune_member::users::Principal;
+use triune_member::{View, calls};
 use triune_storage::{Disk, StateView};
 use triune_transport::{ClusterId, Nanos};
 
@@ -160,8 +160,7 @@ impl Backup {
             Err(error) => return Err(status_of(&error.refusal)),
         }
 
-        let (header, reply) = member_client.call(Call::Status).await.map_err(|error| status_of(&error.refusal))?;
-        let Reply::Status(status) = reply else { return Err(mismatch()) };
+        let (header, status) = member_client.call(calls::status()).await.map_err(|error| status_of(&error.refusal))?;
         if status.applied == 0 {
             return Err(failed("this member has no data yet"));
         }

@@ -16,9 +16,9 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 use tonic::Status;
 use triune_kv::api::{mismatch, status_of};
-use triune_member::api::{Call, FIRST_GROUP, Refusal, Reply};
+use triune_member::api::{Call, Refusal, Reply};
 use triune_member::format::applied_state::applied_mark;
-use triune_member::{MemberClient, View};
+use triune_member::{MemberClient, View, calls};
 use triune_mq::store as mq;
 use triune_transport::GroupId;
 
@@ -78,7 +78,7 @@ pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) ->
 }
 
 async fn applied_indexes(member_client: &MemberClient) -> Result<BTreeMap<GroupId, u64>, Status> {
-    let Reply::Groups(groups) = call(member_client, FIRST_GROUP, Call::Groups).await? else { return Err(mismatch()) };
+    let groups = member_client.ask(calls::groups()).await.map_err(|refusal| status_of(&refusal))?;
     Ok(groups.iter().map(|group| (GroupId(group.group), group.applied)).collect())
 }
 

@@ -32,7 +32,7 @@ use crate::format::applied_state::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::state_files::StateFiles;
-use crate::system::founding::{self, Share};
+use crate::system::founding::{self, RestoreScope, Share};
 use crate::version::ClusterVersion;
 
 /// Why [`restore`] failed.
@@ -58,8 +58,8 @@ pub enum RestoreError {
 
 /// Creates the state files of `groups` groups in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
 ///
-/// `fill` returns one line that describes the backup. Only directories with equal lines form a cluster. If there is a
-/// `share`, `fill` may leave out the data groups that it does not have.
+/// `fill` returns one line that describes the backup. Only directories with equal lines form a cluster. `fill` may
+/// leave out the groups outside `scope`.
 ///
 /// # Errors
 /// If the directory is in use or holds data, or `fill` fails. A failed attempt removes what it wrote.
@@ -67,7 +67,7 @@ pub fn restore(
     dir: &Path,
     stores: &StoreList,
     groups: u32,
-    share: Option<Share>,
+    scope: RestoreScope,
     fill: impl FnOnce(&mut StateFiles) -> Result<String, BoxError>,
 ) -> Result<(), RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
@@ -77,7 +77,7 @@ pub fn restore(
     let attempt = || -> Result<(), RestoreError> {
         begin(&*disk)?;
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?).map_err(RestoreError::Import)?;
-        Ok(complete(&*disk, &text, share)?)
+        Ok(complete(&*disk, &text, scope)?)
     };
     let result = attempt();
     if result.is_err() {
@@ -107,10 +107,13 @@ pub(super) fn begin(disk: &dyn Disk) -> Result<(), DiskError> {
 }
 
 /// Makes the detached rows durable, and lets the directory form a cluster with those that have the same `text`.
-pub(super) fn complete(disk: &dyn Disk, text: &str, share: Option<Share>) -> Result<(), DiskError> {
+pub(super) fn complete(disk: &dyn Disk, text: &str, scope: RestoreScope) -> Result<(), DiskError> {
     disk.sync_dir(layout::GROUPS)?;
     disk.sync_dir("")?;
-    let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
+    let share = match scope {
+        RestoreScope::AllGroups => String::new(),
+        RestoreScope::Founder(share) => format!("{share}\n"),
+    };
     let marker = disk.open(MARKER, OpenMode::Create)?;
     marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
     marker.sync()

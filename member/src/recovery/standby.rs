@@ -28,7 +28,7 @@ use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::archive::{Archive, ArchiveError, Codec, CutKey, Manifest, Restorer, StandbyRecord, Timeline};
 use crate::state_files::StateFiles;
-use crate::system::founding::Share;
+use crate::system::founding::{RestoreScope, Share};
 
 /// One member of a standby.
 pub struct Standby<'a> {
@@ -213,8 +213,8 @@ impl Standby<'_> {
         self.forget()?;
         let text = finish(Promoted { files: &mut files, manifest: &manifest, parent: archive.cluster() })
             .map_err(StandbyError::Finish)?;
-        let share = self.share().filter(|_| manifest.data_groups().next().is_some());
-        restore::complete(&*self.disk, &text, share)?;
+        let scope = self.scope().for_data_groups(manifest.data_groups());
+        restore::complete(&*self.disk, &text, scope)?;
         if let Err(error) = archive.put_promoted(self.name) {
             tracing::warn!(%error, "cannot record the promotion in the bucket; remove --standby before the next start");
         }
@@ -395,7 +395,7 @@ impl Standby<'_> {
         let mut archive = archive.clone();
         archive.retries = DOWNLOAD_RETRIES;
         Ok(Copy {
-            restorer: Restorer::new(archive, self.stores, self.share(), reached),
+            restorer: Restorer::new(archive, self.stores, self.scope()).resuming(reached),
             files: StateFiles::open(&self.disk, self.stores, self.groups)?,
             saved: reached.map(|reached| (reached, Instant::now())),
         })
@@ -484,8 +484,9 @@ impl Standby<'_> {
         list_hash(self.initial_cluster)
     }
 
-    fn share(&self) -> Option<Share> {
+    fn scope(&self) -> RestoreScope {
         Share::of(self.name, self.initial_cluster.iter().map(|(name, _)| name.as_str()))
+            .map_or(RestoreScope::AllGroups, RestoreScope::Founder)
     }
 }
 

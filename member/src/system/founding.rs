@@ -51,6 +51,31 @@ impl fmt::Display for Share {
     }
 }
 
+/// The groups that a restore imports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreScope {
+    /// Every group, so that any founder can start with the directory.
+    AllGroups,
+    /// The global groups, and the data groups of one founder.
+    Founder(Share),
+}
+
+impl RestoreScope {
+    /// Whether the group is imported.
+    pub fn has(self, group: GroupId) -> bool {
+        match self {
+            Self::AllGroups => true,
+            Self::Founder(share) => share.has(group),
+        }
+    }
+
+    /// Returns the scope for a backup with these data groups. Without any, all founders get the same rows.
+    #[must_use]
+    pub fn for_data_groups(self, mut data_groups: impl Iterator<Item = GroupId>) -> Self {
+        if data_groups.next().is_some() { self } else { Self::AllGroups }
+    }
+}
+
 /// Notes in the detached rows of group 0 that the backup has these data groups. [`place`] gives them their voters.
 ///
 /// # Errors

@@ -11,7 +11,7 @@ use triune_member::recovery;
 use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Codec, DayTime, Manifest, Progress, Restorer, Timeline,
 };
-use triune_member::system::founding::Share;
+use triune_member::system::founding::RestoreScope;
 use triune_transport::ClusterId;
 
 use super::restore::{self, Origin};
@@ -49,15 +49,15 @@ impl Source {
         &self,
         target: &Manifest,
         rewind: Rewind,
-        share: Option<Share>,
+        scope: RestoreScope,
         dir: &Path,
         check: impl FnOnce(&StateFiles) -> anyhow::Result<()>,
     ) -> anyhow::Result<i64> {
         let stores = stores::list();
-        let share = share.filter(|_| target.data_groups().next().is_some());
+        let scope = scope.for_data_groups(target.data_groups());
         let mut revision = 0;
-        recovery::restore::restore(dir, &stores, target.global_groups(), share, |files| {
-            let mut restorer = Restorer::new(self.archive.clone(), &stores, share, None);
+        recovery::restore::restore(dir, &stores, target.global_groups(), scope, |files| {
+            let mut restorer = Restorer::new(self.archive.clone(), &stores, scope);
             self.advance(&mut restorer, target, files)?;
             restorer.flush()?;
             drop(restorer);

@@ -13,7 +13,7 @@ use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore::{self, Rewind};
 use triune_member::host::{End, StateFiles};
 use triune_member::store::StateError;
-use triune_member::system::founding::{self, Share};
+use triune_member::system::founding::{self, RestoreScope};
 use triune_member::{StoredState, recovery};
 use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
@@ -24,12 +24,12 @@ use crate::stores;
 
 /// Restores `backup` into the empty directory `dir`, and returns its revision. A failed attempt removes what it wrote.
 ///
-/// With a `share`, only the data groups that this founder will vote in are imported.
+/// Only the groups in `scope` are imported.
 pub(crate) fn run(
     file: &mut dyn ReadSeek,
     backup: Verified,
     rewind: Rewind,
-    share: Option<Share>,
+    scope: RestoreScope,
     dir: &Path,
 ) -> anyhow::Result<i64> {
     let stores = stores::list();
@@ -42,26 +42,20 @@ pub(crate) fn run(
     let mut revision = 0;
     // `restore` prepares the directory, and passes the store of each group in `files`. The closure fills them, and
     // returns a line that describes the backup.
-    recovery::restore::restore(
-        dir,
-        &stores,
-        origin.groups,
-        share.filter(|_| !origin.data_groups.is_empty()),
-        |files| {
-            for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
-                files.add(group)?;
-            }
-            for (group, rows) in files.by_group() {
-                backup.import(file, group, &**rows)?;
-            }
-            revision = detach_all(files, &origin, rewind)?;
-            // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
-            for (group, rows) in files.by_group() {
-                StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
-            }
-            Ok(origin.describe(revision, rewind))
-        },
-    )?;
+    recovery::restore::restore(dir, &stores, origin.groups, scope.for_data_groups(backup.data_groups()), |files| {
+        for group in backup.data_groups().filter(|group| scope.has(*group)) {
+            files.add(group)?;
+        }
+        for (group, rows) in files.by_group() {
+            backup.import(file, group, &**rows)?;
+        }
+        revision = detach_all(files, &origin, rewind)?;
+        // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
+        for (group, rows) in files.by_group() {
+            StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
+        }
+        Ok(origin.describe(revision, rewind))
+    })?;
     Ok(revision)
 }
 

@@ -10,6 +10,7 @@ use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
 use triune_member::recovery::archive::DayTime;
+use triune_member::system::founding::RestoreScope;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;
@@ -68,8 +69,7 @@ pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<
     warn_of_tiered(backup.check_tiered(bucket).as_ref());
 
     let fill = move |dir: &Path| {
-        let share = None;
-        backup.read("restoring", |file| restore::run(file, verified, EXACT, share, dir)).map(drop)
+        backup.read("restoring", |file| restore::run(file, verified, EXACT, RestoreScope::AllGroups, dir)).map(drop)
     };
     Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
 }
@@ -81,13 +81,12 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     eprintln!("copying {} as of {}", source.archive.folder(), DayTime(target.key.day_ms));
     let groups = target.global_groups();
     let fill = move |dir: &Path| {
-        let share = None;
         let check = |files: &StateFiles| {
             let checked = tiered.check_groups(files);
             warn_of_tiered(checked.as_ref().map(|()| &tiered));
             Ok(())
         };
-        source.restore(&target, EXACT, share, dir, check).map(drop)
+        source.restore(&target, EXACT, RestoreScope::AllGroups, dir, check).map(drop)
     };
     Ok(Contents { groups, fill: Box::new(fill) })
 }

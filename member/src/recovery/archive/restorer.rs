@@ -20,7 +20,7 @@ use super::parallel::in_order;
 use crate::error::StateError;
 use crate::list::StoreList;
 use crate::machine::Replay;
-use crate::system::founding::Share;
+use crate::system::founding::RestoreScope;
 
 /// Opens the rows of a group, or creates blank ones.
 pub type OpenRows<'a> = dyn FnMut(GroupId) -> Result<Arc<dyn OrderedStore>, StateError> + 'a;
@@ -39,8 +39,7 @@ pub enum Progress {
 pub struct Restorer {
     archive: Archive,
     tables: BTreeSet<Table>,
-    /// Without a share, the member gets all data groups.
-    share: Option<Share>,
+    scope: RestoreScope,
     replay: Replay,
     /// The last cut that all groups have reached. After a failure, some may be further.
     reached: Option<CutKey>,
@@ -64,10 +63,16 @@ enum Step<'a> {
 }
 
 impl Restorer {
-    /// Prepares to fill blank rows, or to go on with rows that were flushed after they had `reached` a cut.
-    pub fn new(archive: Archive, stores: &StoreList, share: Option<Share>, reached: Option<CutKey>) -> Self {
+    /// Prepares to fill blank rows.
+    pub fn new(archive: Archive, stores: &StoreList, scope: RestoreScope) -> Self {
         let replay = Replay::new(stores.clone());
-        Self { archive, tables: stores.state_tables(), share, replay, reached, passed_bases: BTreeMap::new() }
+        Self { archive, tables: stores.state_tables(), scope, replay, reached: None, passed_bases: BTreeMap::new() }
+    }
+
+    /// Continues with rows that were flushed when an earlier restorer had [reached](Self::reached) this cut.
+    #[must_use]
+    pub fn resuming(self, reached: Option<CutKey>) -> Self {
+        Self { reached, ..self }
     }
 
     /// Returns the last cut that was reached.
@@ -151,8 +156,8 @@ impl Restorer {
     }
 
     fn own_groups<'a>(&self, manifest: &'a Manifest) -> impl Iterator<Item = &'a GroupManifest> + use<'a> {
-        let share = self.share;
-        manifest.groups.iter().filter(move |group| share.is_none_or(|share| share.has(GroupId(group.group))))
+        let scope = self.scope;
+        manifest.groups.iter().filter(move |group| scope.has(GroupId(group.group)))
     }
 
     /// Loads the groups that are not open yet. Blank rows get their bases first.

@@ -14,6 +14,7 @@ use super::*;
 use crate::cut::{Cut, CutPoint};
 use crate::list::StoreList;
 use crate::machine::Replay;
+use crate::system::founding::RestoreScope;
 use crate::time::Time;
 
 const GROUP: GroupId = GroupId(0);
@@ -107,7 +108,7 @@ impl Primary {
 /// Returns the index that a restore of this time reaches.
 fn restore(archive: &Archive, at_ms: Option<u64>) -> Result<u64, ArchiveError> {
     let target = Catalog::read(archive)?.target(archive, at_ms.map(DayTime))?;
-    let mut restorer = Restorer::new(archive.clone(), &StoreList::default(), None, None);
+    let mut restorer = Restorer::new(archive.clone(), &StoreList::default(), RestoreScope::AllGroups);
     restorer.advance(&target, &mut |_| Ok(Arc::new(MemStore::new())), &mut |_| true)?;
     Ok(target.groups[0].index)
 }
@@ -185,7 +186,11 @@ fn a_gap_is_reported_and_ends_with_the_next_base() {
         (1, Some(Gap { from_day_ms: before.day_ms, to_day_ms: Some(after.day_ms) }))
     );
     assert!(restore(&primary.archive, Some(after.day_ms - 1)).unwrap_err().to_string().contains("in a gap"));
-    assert!(!Restorer::new(primary.archive.clone(), &StoreList::default(), None, Some(before)).can_reach(last));
+    assert!(
+        !Restorer::new(primary.archive.clone(), &StoreList::default(), RestoreScope::AllGroups)
+            .resuming(Some(before))
+            .can_reach(last)
+    );
 }
 
 #[test]

@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use triune_member::recovery;
 use triune_member::recovery::archive::{Archive, Catalog, DayTime, Restorer, Span, Timeline, check_base};
+use triune_member::system::founding::RestoreScope;
 
 use super::output::print_line;
 use crate::backup::archive::Source;
@@ -152,9 +153,8 @@ fn verify_span(source: &Source, span: Span, dir: &Path) -> anyhow::Result<()> {
     let manifest = |cut| source.archive.manifest(cut).map_err(|error| source.explain(error));
     let first = manifest(span.first)?;
     let last = manifest(span.last)?;
-    let share = None;
-    let mut restorer = Restorer::new(source.archive.clone(), &stores, share, None);
-    recovery::restore::restore(dir, &stores, first.global_groups(), share, |files| {
+    let mut restorer = Restorer::new(source.archive.clone(), &stores, RestoreScope::AllGroups);
+    recovery::restore::restore(dir, &stores, first.global_groups(), RestoreScope::AllGroups, |files| {
         source.advance(&mut restorer, &first, files)?;
         source.advance(&mut restorer, &last, files)?;
         Ok(String::new())

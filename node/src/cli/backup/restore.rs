@@ -8,7 +8,7 @@ use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::DayTime;
 use triune_member::recovery::standby::Standby;
-use triune_member::system::founding::Share;
+use triune_member::system::founding::{RestoreScope, Share};
 use triune_storage::FileDisk;
 use triune_storage::bucket::BucketUrl;
 
@@ -70,15 +70,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     }
     let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
     let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
-    let share = options.name.as_ref().map(share_of).transpose()?;
+    let scope = options.name.as_ref().map(share_of).transpose()?.map_or(RestoreScope::AllGroups, RestoreScope::Founder);
 
     let location = Location::of_input(&options.backup, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
     let spool_dir = options.data_dir.clone().unwrap_or_else(std::env::temp_dir);
     match Backup::open(&location, identities.as_ref(), &spool_dir)? {
         Some(_) if options.at.is_some() => bail!("--at needs an archive, and {location} is a backup"),
-        Some(backup) => restore_backup(options, &location, backup, share),
-        None => restore_archive(options, &location, share),
+        Some(backup) => restore_backup(options, &location, backup, scope),
+        None => restore_archive(options, &location, scope),
     }
 }
 
@@ -87,7 +87,7 @@ fn is_empty(dir: &Path) -> anyhow::Result<bool> {
     Ok(Standby::is_needed(&FileDisk::open(dir)?)?)
 }
 
-fn restore_archive(options: &Options, location: &Location, share: Option<Share>) -> anyhow::Result<ExitCode> {
+fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) -> anyhow::Result<ExitCode> {
     let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
@@ -102,7 +102,7 @@ fn restore_archive(options: &Options, location: &Location, share: Option<Share>)
     print_line(&format!("restoring {} as of {time}", source.archive.folder()));
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
-    let revision = source.restore(&target, options.rewind(), share, dir, |files| tiered.check_groups(files));
+    let revision = source.restore(&target, options.rewind(), scope, dir, |files| tiered.check_groups(files));
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
     report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());
@@ -113,14 +113,14 @@ fn restore_backup(
     options: &Options,
     location: &Location,
     mut input: Backup,
-    share: Option<Share>,
+    scope: RestoreScope,
 ) -> anyhow::Result<ExitCode> {
     let backup = input.verified;
     print_line(&format!("{location} is {backup}"));
     report_tiered(&input.check_tiered(options.mq_bucket.as_ref())?);
 
     if let Some(dir) = &options.data_dir {
-        let restored = input.read("restoring", |file| restore::run(file, backup, options.rewind(), share, dir));
+        let restored = input.read("restoring", |file| restore::run(file, backup, options.rewind(), scope, dir));
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         report_restored(options, dir, revision, "the same file", backup.groups());
     }

@@ -18,6 +18,7 @@ use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer,
     Upload, prune, put_base, put_entries, remaining,
 };
+use triune_member::system::founding::RestoreScope;
 use triune_sim::Rng;
 use triune_storage::StreamBatch;
 use triune_storage::testing::MemObjects;
@@ -216,7 +217,7 @@ impl Archiver {
     fn restore(&self, first: CutKey, later: &[CutKey]) -> Result<(), ArchiveError> {
         let files = Files::default();
         let mut open = |group| Ok(files.store(group).0 as _);
-        let mut restorer = Restorer::new(self.archive.clone(), &files.list, None, None);
+        let mut restorer = Restorer::new(self.archive.clone(), &files.list, RestoreScope::AllGroups);
         for (n, cut) in [first].iter().chain(later).enumerate() {
             let manifest = self.archive.manifest(*cut)?;
             if !restorer.can_reach(&manifest) {
@@ -232,7 +233,8 @@ impl Archiver {
             // As a standby that restarts, which checks the rows too.
             if n % 8 == 0 {
                 restorer.flush()?;
-                restorer = Restorer::new(self.archive.clone(), &files.list, None, restorer.reached());
+                restorer = Restorer::new(self.archive.clone(), &files.list, RestoreScope::AllGroups)
+                    .resuming(restorer.reached());
             }
         }
         Ok(())

@@ -8,7 +8,7 @@
 use triune_consensus::Configuration;
 use triune_member::format::restore::{Rewind, detach};
 use triune_member::recovery::archive::{Archive, Manifest, Restorer};
-use triune_member::system::founding::{self, Share};
+use triune_member::system::founding::{self, RestoreScope, Share};
 use triune_member::testing::{attach, founding_configuration};
 use triune_sim::{FaultClass, Swarm};
 use triune_storage::OrderedStore as _;
@@ -96,12 +96,13 @@ impl World {
     fn restore(&mut self, archive: &Archive, cut: &Manifest) -> Result<(), String> {
         let founders = Vec::from_iter(self.formed.iter().map(|member| member.disk));
         for node in &self.nodes {
-            let share = Share::of(&node.name, self.formed.iter().map(|member| member.name.as_str()));
-            let mut restorer = Restorer::new(archive.clone(), &node.files.list, share, None);
+            let share =
+                Share::of(&node.name, self.formed.iter().map(|member| member.name.as_str())).expect("it is a founder");
+            let mut restorer = Restorer::new(archive.clone(), &node.files.list, RestoreScope::Founder(share));
             let mut open = |group| Ok(node.files.store(group).0 as _);
             let restored = restorer.advance(cut, &mut open, &mut |_| true).and_then(|()| restorer.flush());
             restored.map_err(|error| error.to_string())?;
-            found(&node.files, cut, share.expect("it is a founder"), &founders);
+            found(&node.files, cut, share, &founders);
         }
         let stores = Vec::from_iter(self.group_rows().swap_remove(0).into_values());
         let has_ended = crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores);

@@ -81,7 +81,7 @@ impl Coordinator {
         local.queue.append_admitted(append, local.stamp_ms)
     }
 
-    /// Before an abort, sends its sequence numbers to the other groups of the transaction. A sequence number makes a
+    /// Before an abort, sends its subjects to the other groups of the transaction. A sequence number makes a
     /// group refuse the producer's older requests that arrive late. A batch or an offset that is still on its way there
     /// could otherwise enter the next transaction.
     pub(crate) fn sequence_in_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {

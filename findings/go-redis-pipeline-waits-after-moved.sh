@@ -5,7 +5,7 @@
 # Seen: "command waited false, pipeline waited true".
 # Needs Go and Debian 12's redis-server 7.0.15. Fails if the behaviour changes.
 set -euo pipefail
-PATH=$("$(dirname "$0")/../scripts/install-go"):$PATH
+PATH=$("$(dirname "$0")/../scripts/install" go):$PATH
 command -v redis-server >/dev/null || { apt-get update -q && apt-get install -qy 'redis-server=5:7.0.15-*'; } >/dev/null
 [[ $(redis-server --version) == *v=7.0.15* ]]
 dir=$(mktemp -d) owner=${PORT:-17431} pids=()

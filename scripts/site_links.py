@@ -2,7 +2,8 @@
 
 - `preprocess` is a preprocessor for mdBook. The site has no source files, so it replaces each link to one with the
   file's path in the repository.
-- `check FOLDER` fails if a link, an image or an anchor of the built site does not exist, or if the site lacks a page.
+- `check DIRECTORY` fails if a link, an image or an anchor of the built site does not exist, or if the site lacks a
+  page.
 """
 
 import json
@@ -31,9 +32,9 @@ def chapters(items):
             yield from chapters(item["Chapter"]["sub_items"])
 
 
-def without_source_links(markdown, folder):
+def without_source_links(markdown, directory):
     def replace(link):
-        text, path = link[1], os.path.normpath(folder / link[2])
+        text, path = link[1], os.path.normpath(directory / link[2])
         if path.startswith("docs/"):
             return link[0]
         is_file_name = path.endswith(text.strip("`"))
@@ -92,7 +93,7 @@ if __name__ == "__main__":
             preprocess()
         case ["preprocess", "supports", _renderer]:
             pass
-        case ["check", folder]:
-            check(Path(folder).resolve())
+        case ["check", directory]:
+            check(Path(directory).resolve())
         case _:
             sys.exit(__doc__)

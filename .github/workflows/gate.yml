@@ -25,7 +25,7 @@ jobs:
         run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
-          scripts/install-debian python3-pip python3-venv
+          scripts/install debian python3-pip python3-venv
       - run: .ci/run
       - name: Once a day, what is too slow for the gate
         if: github.event_name == 'schedule'

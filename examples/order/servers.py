@@ -102,7 +102,7 @@ class Servers:
 def kafka_jars():
     if home := os.environ.get("KAFKA_HOME"):
         return Path(home).absolute() / "libs"
-    install = subprocess.run(REPOSITORY / "scripts/install-kafka", stdout=subprocess.PIPE, text=True)
+    install = subprocess.run([REPOSITORY / "scripts/install", "kafka"], stdout=subprocess.PIPE, text=True)
     if install.returncode != 0:
         sys.exit("cannot fetch Apache Kafka; install Maven, or set KAFKA_HOME to an installation of Kafka 4")
     return Path(install.stdout.strip())

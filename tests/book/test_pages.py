@@ -1,4 +1,4 @@
-"""Runs the code blocks of the book's first pages as they are printed. `scripts/book` starts it.
+"""Runs the code blocks of the book's first pages as they are printed.
 
 Each session is one shell in an empty directory. It has its own network and process namespaces, so the default ports
 are free and no process outlives it.
@@ -15,13 +15,14 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
-import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+import pytest
+
+from support import ROOT, install
+from support.fixtures import selected_params
+
 SECONDS_MAX = 300
 
 PRELUDE = r"""
@@ -114,36 +115,48 @@ def exchange(text):
     return "\n".join([f"another_terminal {command}", *checks, *commands, "kill $dev", "wait $dev", ""])
 
 
-def run(name, script, expected):
-    folder, start = Path(tempfile.mkdtemp(prefix=f"triune-book-{name}-")), time.monotonic()
-    shutil.copytree(ROOT / "examples/order", folder / "examples/order", ignore=shutil.ignore_patterns(".venv"))
-    (folder / "bin").mkdir()
-    (folder / "bin/triune").symlink_to(Path(os.environ["TRIUNE"]).resolve())
-    (folder / "session.sh").write_text(PRELUDE + script)
-    environment = {
-        "PATH": f"{folder}/bin:{os.environ['PATH']}:/usr/sbin",
-        **{name: os.environ[name] for name in ("PIP_FIND_LINKS", "TRIUNE_POSTGRES_DIR")},
+def run(script, directory, binary, variables):
+    """Returns the exit status. The output is in the files `stdout` and `stderr`."""
+    shutil.copytree(ROOT / "examples/order", directory / "examples/order", ignore=shutil.ignore_patterns(".venv"))
+    (directory / "bin").mkdir()
+    (directory / "bin/triune").symlink_to(binary)
+    (directory / "session.sh").write_text(PRELUDE + script)
+    # A page must install its own Python packages, so the tests' virtual environment is left out.
+    path = [it for it in os.get_exec_path() if not Path(it, "../pyvenv.cfg").exists()]
+    environment = variables | {
+        "PATH": os.pathsep.join([f"{directory}/bin", *path]),
         "PIP_NO_INDEX": "1",
         "PIP_NO_COMPILE": "0",  # pip reads this as `compile = false`
     }
     isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child"]
-    with open(folder / "stdout", "w") as stdout, open(folder / "stderr", "w") as stderr:
+    with open(directory / "stdout", "w") as stdout, open(directory / "stderr", "w") as stderr:
         command = ["timeout", "--signal=KILL", str(SECONDS_MAX), *isolated, "bash", "session.sh"]
         files = {"stdin": subprocess.DEVNULL, "stdout": stdout, "stderr": stderr}
-        status = subprocess.run(command, cwd=folder, env=environment, **files).returncode
-    # A `triune dev` in the background prints its examples at any moment, between the lines of other commands.
-    output = re.sub(r"^(etcdctl|redis-cli|echo|printf) .*hello.*\n", "", (folder / "stdout").read_text(), flags=re.M)
-    if status == 0 and re.search(expected, output, re.S):
-        print(f"{name}: ok, {time.monotonic() - start:.0f} s")
-        shutil.rmtree(folder)
-        return True
-    reason = f"exit status {status}" if status else f"the output does not match {expected}"
-    print(f"{name}: FAILED, {reason}; see {folder}\n{output[-2000:]}{(folder / 'stderr').read_text()[-2000:]}")
-    return False
+        return subprocess.run(command, cwd=directory, env=environment, **files).returncode
 
 
-if __name__ == "__main__":
-    known = sessions()
+@pytest.fixture(scope="module")
+def shell_sessions(request, binary, tmp_path_factory):
+    """Runs the selected sessions concurrently, because they mostly wait. Yields the directory and future of each."""
+    variables = {"PIP_FIND_LINKS": install.book_wheels(), "TRIUNE_POSTGRES_DIR": install.postgres()}
     with ThreadPoolExecutor() as pool:
-        results = list(pool.map(lambda name: run(name, *known[name]), sys.argv[1:] or known))
-    sys.exit(not all(results))
+        started = {}
+        for params in selected_params(request):
+            script, _ = sessions()[params["name"]]
+            directory = tmp_path_factory.mktemp(params["name"])
+            started[params["name"]] = directory, pool.submit(run, script, directory, binary, variables)
+        yield started
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("name", sessions())
+def test_page(shell_sessions, name):
+    directory, future = shell_sessions[name]
+    status = future.result()
+    # A `triune dev` in the background prints its examples at any moment, between the lines of other commands.
+    output = re.sub(r"(?m)^(etcdctl|redis-cli|echo|printf) .*hello.*\n", "", (directory / "stdout").read_text())
+    details = f"see {directory}\n{output[-2000:]}{(directory / 'stderr').read_text()[-2000:]}"
+    _, expected = sessions()[name]
+    assert status == 0, details
+    assert re.search(expected, output, re.S), details
+    shutil.rmtree(directory)

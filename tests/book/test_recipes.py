@@ -1,27 +1,28 @@
-"""Checks one recipe of docs/recipes from outside. scripts/recipes runs it.
+"""Black-box tests of the recipes in docs/recipes, with the servers of examples/shop.
 
 All recipes are the same shop: GET /orders/ID reads through the cache, and POST /orders/ID/pay commits the row, the
-invalidation, the job and the event, or rolls them back above a limit. The job sets `shipped`. The consumer group `billing`
-adds each event's amount to the key `revenue`.
+invalidation, the job and the event, or rolls them back above a limit. The job sets `shipped`. The consumer group
+`billing` adds each event's amount to the key `revenue`.
 
-The commands come from the page's section "Install and start". Its first block installs, and each line of its second is a process.
-At the end the processes start again, as the users of the section "Before production".
+The commands come from the page's section "Install and start". Its first block installs, and each line of its second is
+a process. At the end the processes start again, as the users of the section "Before production".
 """
 
 import os
 import re
 import shutil
 import subprocess
-import sys
 import textwrap
 from dataclasses import dataclass
 from urllib.error import HTTPError
 from urllib.request import Request
 
 import psycopg
+import pytest
 import redis
-
 from servers import HOST, HTTP, MEMBERS, REPOSITORY, Servers, is_listening, wait_until
+
+pytestmark = pytest.mark.long
 
 
 @dataclass
@@ -41,10 +42,12 @@ CARD_LIMIT = 1000
 # Every tenth order is above the limit.
 AMOUNTS = {order: order + (CARD_LIMIT if order % 10 == 5 else 0) for order in range(1, 91)}
 PAID = [order for order, amount in AMOUNTS.items() if amount <= CARD_LIMIT]
-# Triggers in the application's database. They see what no client can: whether the calls are in the row's own transaction.
+# Triggers in the application's database. They see what no client can: whether the calls are in the row's own
+# transaction.
 PROBES = """
 CREATE FUNCTION check_calls() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    ASSERT (SELECT count(*) FROM triune.calls WHERE txn = triune.current_txn()) = 3, 'a payment commits with three calls';
+    ASSERT (SELECT count(*) FROM triune.calls WHERE txn = triune.current_txn()) = 3,
+        'a payment commits with three calls';
     RETURN NULL;
 END $$;
 CREATE CONSTRAINT TRIGGER check_calls AFTER UPDATE ON orders INITIALLY DEFERRED
@@ -60,8 +63,10 @@ CREATE TRIGGER fail_once AFTER UPDATE ON orders FOR EACH ROW WHEN (NEW.shipped) 
 """
 
 
-def check_excerpts(page, example):
+@pytest.mark.parametrize("name", RECIPES)
+def test_excerpts(name):
     """Each block that is not for a shell must be a verbatim part of the file that the page has linked last."""
+    page, example = (REPOSITORY / f"docs/recipes/{name}.md").read_text(), REPOSITORY / "examples" / name
     excerpts = 0
     for block in re.finditer(r"^```(\w+)\n(.*?)^```$", page, re.M | re.S):
         if block[1] in ("sh", "console"):
@@ -113,7 +118,8 @@ class Run:
         consumer = len(commands) - 1
         self.servers.kill(f"process-{consumer}")
         print(f"killed the consumer at a revenue of {self.revenue()}")
-        # A kill rarely hits the moment that repeats an event. This repeats them all, so a recipe without its guard fails.
+        # A kill rarely hits the moment that redelivers an event. This redelivers all, so a recipe without its guard
+        # fails.
         for partition in range(3):
             self.durable.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
         self.start(commands, consumer)
@@ -157,7 +163,7 @@ class Run:
         wait_until("the job has run", lambda: 100 in self.shipped())
         wait_until("the event is billed", lambda: self.revenue() == before + 7)
         expect("denied requests", [], [line for line in self.servers.triune("audit").splitlines() if "denied" in line])
-        print("the page's users have the rights that they need")
+        print("the page's users have the permissions that they need")
 
     def require_logins(self):
         """Restarts the cluster with authentication. From then on, `triune` logs in as root."""
@@ -214,12 +220,13 @@ class Run:
         return self.servers.triune(*arguments, "--brokers", self.servers.brokers())
 
 
-def main(name):
-    if name not in RECIPES:
-        sys.exit(f"unknown recipe: {name}")
+# The example's servers change the environment and the signal handlers.
+@pytest.mark.isolated
+@pytest.mark.usefixtures("binary", "postgres_bin", "go_bin")
+@pytest.mark.parametrize("name", RECIPES)
+def test_recipe(name):
     example = REPOSITORY / "examples" / name
     page = (REPOSITORY / f"docs/recipes/{name}.md").read_text()
-    check_excerpts(page, example)
     install, start, add_users = re.findall(
         r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S
     )
@@ -230,5 +237,6 @@ def main(name):
         run.check_with_logins(add_users, start.splitlines())
 
 
-if __name__ == "__main__":
-    main(sys.argv[1])
+@pytest.mark.usefixtures("binary", "postgres_bin")
+def test_shop():
+    subprocess.run([REPOSITORY / "examples/shop/run", "--check"], check=True)

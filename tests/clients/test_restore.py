@@ -1,31 +1,29 @@
-"""Stock clients keep running while their cluster goes back in time. `scripts/clients-rewind` installs them and calls this.
+"""Stock clients keep running through point-in-time recovery, a failover to a standby and a switchover.
 
-Usage: rewind.py JAVA_DIRECTORY CONFLUENT_KAFKA_DIRECTORY FRANZ_GO_DIRECTORY
-
-The cluster is restored to an earlier time, then lost and replaced by its standby, and then switched to another standby with
-`--drain`. Each successor has the same client addresses. The first two lose writes that the clients have seen. The clients are
-paused until the successor has taken new writes, because that is when a repeated offset or revision would deceive them.
+The cluster is restored to an earlier time, then lost and replaced by its standby, and then switched to another standby
+with `--drain`. Each successor has the same client addresses. The first two lose writes that the clients have seen. The
+clients are paused until the successor has taken new writes, because that is when a reused offset or revision would
+deceive them.
 
 1. Each Kafka consumer, with its default settings, gets every new record.
 2. An etcd watch ends with an error if writes were lost, and else gets every new one.
-3. kube-apiserver lists exactly the objects that exist, from etcd at once and from its cache soon.
+3. kube-apiserver lists exactly the objects that exist, from etcd immediately and from its cache soon.
 """
 
 import json
-import os
 import shutil
 import signal
-import sys
 import time
 from contextlib import contextmanager
-from datetime import datetime, timezone
-from pathlib import Path
+from datetime import UTC, datetime
 from subprocess import run
 
-from cluster import PATIENCE_SECONDS, Cluster
-from kube_apiserver import ApiServer
+import pytest
 
-JAVA, CONFLUENT_KAFKA, FRANZ_GO = sys.argv[1:]
+from clients.kafka.programs import client_program
+from support.cluster import TIMEOUT_SECONDS
+from support.kube_apiserver import ApiServer
+
 FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3"]
 LOST, NEW = 20, 30
 
@@ -45,15 +43,14 @@ class Consumers:
 
     def __init__(self, host, cluster):
         self.host, self.brokers = host, ",".join(cluster.addresses("kafka"))
-        java = ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{JAVA}:{JAVA}/*", "JavaClient"]
-        librdkafka = [sys.executable, Path(__file__).parent / "kafka/with_confluent_kafka.py"]
-        self.commands = {"franz-go-classic": [f"{FRANZ_GO}/client"]}
+        java, librdkafka = client_program("java"), client_program("confluent-kafka")
+        self.commands = {"franz-go-classic": client_program("franz-go")}
         for protocol in "classic", "consumer":
             self.commands |= {f"java-{protocol}": java, f"librdkafka-{protocol}": librdkafka}
         for name, command in self.commands.items():
             assert self.triune("topic", "create", name, "--partitions=3")
             arguments = ["follow", self.brokers, name, name.split("-")[-1]]
-            host.spawn(name, [*command, *arguments], env=os.environ | {"PYTHONPATH": CONFLUENT_KAFKA})
+            host.spawn(name, [*command, *arguments])
 
     def triune(self, *words, stdin=""):
         return triune(self.host, *words, f"--brokers={self.brokers}", stdin=stdin)
@@ -177,9 +174,7 @@ class Clients:
         api_seconds = time.monotonic() - began
         self.consumers.await_values(new)
         seconds = time.monotonic() - began
-        print(
-            f"ok: {event}: kube-apiserver is right after {api_seconds:.1f} s, and all consumers have all after {seconds:.1f} s"
-        )
+        print(f"{event}: kube-apiserver caught up in {api_seconds:.1f} s, and the consumers in {seconds:.1f} s")
         error = self.watch.await_values_or_error(new)
         # etcdctl also gives up if it reconnects to a member that has no leader at that moment.
         assert "no leader" in (error or "") or ("compacted" in (error or "") if lost else not error), error
@@ -187,37 +182,37 @@ class Clients:
         self.watch.begin()
 
 
-def await_cut(cluster, clients):
-    """Returns the time of a cut that has all writes so far."""
+def await_restore_point(cluster, clients):
+    """Returns the time of a restore point that has all writes so far."""
     now_ms = time.time() * 1000 + 100
 
-    def later_cut():
+    def later_restore_point():
         clients.watch.put("tick")
         status = triune(cluster, "status", "--json", f"--endpoints={cluster.addresses('etcd')[0]}")
         cut_ms = status and json.loads(status)["archive"]["last_cut_ms"]
         return cut_ms and cut_ms > now_ms and cut_ms
 
-    at = datetime.fromtimestamp(cluster.until("a later cut is archived", later_cut) / 1000, timezone.utc)
+    at = datetime.fromtimestamp(cluster.until("a later restore point is archived", later_restore_point) / 1000, UTC)
     return f"{at:%FT%T.%f}Z"
 
 
 def members(cluster):
-    return [f"m{member}" for member in cluster.founders]
+    return [f"m{member}" for member in cluster.initial_members]
 
 
 def start_standby(standby, primary, url):
     for own, other in zip(standby.ports, primary.ports):
         own.update(etcd=other["etcd"], kafka=other["kafka"])
     standby.flags += [f"--standby={url}", f"--archive={url}"]
-    for member in standby.founders:
+    for member in standby.initial_members:
         standby.start(member)
     standby.until(
-        "it follows", lambda: triune(standby, "archive", "list", url).count("s behind") == len(standby.founders)
+        "it follows", lambda: triune(standby, "archive", "list", url).count("s behind") == len(standby.initial_members)
     )
 
 
 def restore(cluster, clients, url):
-    at = await_cut(cluster, clients)
+    at = await_restore_point(cluster, clients)
     clients.see(lost := names("deleted", LOST))
     with clients.across("restore", lost):
         cluster.stop(*members(cluster))
@@ -228,7 +223,7 @@ def restore(cluster, clients, url):
 
 
 def lose_region(primary, standby, clients, url):
-    await_cut(primary, clients)
+    await_restore_point(primary, clients)
     start_standby(standby, primary, url)
     hidden = url.rename(url.with_name("unmounted"))
     clients.see(lost := names("unarchived", LOST))
@@ -236,11 +231,11 @@ def lose_region(primary, standby, clients, url):
         primary.stop(*members(primary))
         hidden.rename(url)
         assert triune(standby, "promote", url)
-        standby.await_service()
+        standby.await_ready()
 
 
 def switch(primary, standby, clients, url):
-    await_cut(primary, clients)
+    await_restore_point(primary, clients)
     start_standby(standby, primary, url)
     with clients.across("switch"):
         # On one machine, the standby can open its ports only when the primary has closed them.
@@ -248,29 +243,24 @@ def switch(primary, standby, clients, url):
             standby.processes[name].send_signal(signal.SIGSTOP)
         assert "nothing is lost" in triune(standby, "promote", url, "--drain")
         for name in members(primary):
-            primary.processes.pop(name).wait(PATIENCE_SECONDS)
+            primary.processes.pop(name).wait(TIMEOUT_SECONDS)
         for name in members(standby):
             standby.processes[name].send_signal(signal.SIGCONT)
-        standby.await_service()
+        standby.await_ready()
 
 
-def main():
-    with (
-        Cluster(size=0) as host,
-        Cluster(FLAGS, False) as first,
-        Cluster(FLAGS, False) as second,
-        Cluster(FLAGS, False) as third,
-    ):
-        (url := host.directory / "archive").mkdir()
-        first.flags.append(f"--archive={url}")
-        first.start_all()
-        clients = Clients(host, first)
-        try:
-            restore(first, clients, url)
-            lose_region(first, second, clients, url)
-            switch(second, third, clients, url)
-        finally:
-            clients.watch.process.kill()
-
-
-main()
+@pytest.mark.long
+@pytest.mark.usefixtures("kubernetes_bin")
+def test_clients_survive_recovery(new_cluster):
+    host = new_cluster(size=0)
+    first, second, third = (new_cluster(FLAGS, proxied=False) for _ in range(3))
+    (url := host.directory / "archive").mkdir()
+    first.flags.append(f"--archive={url}")
+    first.start_all()
+    clients = Clients(host, first)
+    try:
+        restore(first, clients, url)
+        lose_region(first, second, clients, url)
+        switch(second, third, clients, url)
+    finally:
+        clients.watch.process.kill()

@@ -9,8 +9,8 @@ import threading
 import time
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-from containers import sh, until
-from kubernetes import or_exit
+from deploy.containers import sh, until
+from deploy.kubernetes import or_exit
 
 CHART = "deploy/helm/triune"
 
@@ -52,7 +52,7 @@ class Chart:
 
 
 class Load:
-    """Writers that each commit numbered keys to all three stores. A failed commit is not repeated."""
+    """Writers that each commit numbered keys to all three stores. A failed commit is not retried."""
 
     def __init__(self, hosts, ca=None, password=None, noun="order"):
         self.hosts, self.ca, self.password, self.noun = hosts, ca, password, noun
@@ -132,9 +132,10 @@ class Load:
                 break
 
 
-def assert_refused(reason, *arguments):
+def assert_rejected(reason, *arguments):
     done = subprocess.run(["helm", *arguments], capture_output=True, text=True)
-    assert done.returncode and reason in done.stderr, f"helm {arguments}: {done.stderr}"
+    assert done.returncode, f"helm {arguments}: {done.stderr}"
+    assert reason in done.stderr, f"helm {arguments}: {done.stderr}"
 
 
 def b64(text):

@@ -12,18 +12,18 @@ import time
 from pathlib import Path
 from subprocess import Popen, run
 
-PATIENCE_SECONDS = 240
+TIMEOUT_SECONDS = 240
 
 
 def sh(*command, **options):
     """Returns the output of a command that must succeed."""
-    done = run(list(map(str, command)), capture_output=True, text=True, timeout=2 * PATIENCE_SECONDS, **options)
+    done = run(list(map(str, command)), capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS, **options)
     assert done.returncode == 0, f"{shlex.join(done.args)}:\n{done.stdout}{done.stderr}"
     return done.stdout
 
 
 def until(what, condition):
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.5)
@@ -87,7 +87,8 @@ class Sandbox:
         """Starts the image. `mounts` maps its paths to ours."""
         runtime, root = self.runtime, self.runtime.root
         steps = [["mount", "--bind", "-o", "ro", root, root]]
-        # Every container has these. In the static program, PostgreSQL's driver takes its random numbers from the devices.
+        # Every container has these. In the static program, PostgreSQL's driver takes its random numbers from the
+        # devices.
         standard = {path: Path(path) for path in ("/proc", "/dev/random", "/dev/urandom")}
         for inner, outer in (mounts | standard | {"/etc/hosts": runtime.hosts}).items():
             point = root / inner[1:]

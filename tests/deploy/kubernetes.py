@@ -17,8 +17,8 @@ from contextlib import suppress
 from subprocess import Popen
 from urllib.error import HTTPError
 
-from containers import PATIENCE_SECONDS, Sandbox, sh, until
-from kube_apiserver import TOKEN, prepare
+from deploy.containers import TIMEOUT_SECONDS, Sandbox, sh, until
+from support.kube_apiserver import TOKEN, prepare
 
 PORT = 6443
 SERVER = f"https://127.0.0.1:{PORT}"
@@ -127,7 +127,7 @@ class Pod:
             self._run_containers()
         except HTTPError:
             # An uninstallation may delete a ConfigMap before the pod that is about to restart with it.
-            if not self.deleted.wait(PATIENCE_SECONDS):
+            if not self.deleted.wait(TIMEOUT_SECONDS):
                 raise
         self.deleted.wait()
         self.sandbox.close()

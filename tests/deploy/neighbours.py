@@ -1,4 +1,7 @@
-"""The servers that a cluster in production talks to. They listen on the pods' bridge, and end with the PID namespace."""
+"""The servers that a cluster in production talks to.
+
+They listen on the pods' bridge, and end with the PID namespace.
+"""
 
 import base64
 import json
@@ -9,13 +12,13 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from containers import sh
+from deploy.containers import sh
 
 HOST = "10.0.0.1"
 
 
 class Database:
-    """PostgreSQL with the outbox. `programs` is the folder of its programs."""
+    """PostgreSQL with the outbox. `programs` is the directory of its programs."""
 
     URL = f"postgres://postgres:db-secret@{HOST}/postgres"
 

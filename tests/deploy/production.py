@@ -1,4 +1,4 @@
-"""Runs the chart with the values of a cluster in production, and then follows the book through a promotion and a restore.
+"""Runs the chart with production values, and then follows the book through a promotion and a restore.
 
 A volume that all pods share stands in for the bucket.
 """
@@ -8,15 +8,16 @@ import re
 import socket
 import ssl
 import subprocess
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from http.client import HTTPConnection
 from pathlib import Path
 
 import yaml
-from chart import CHART, Chart, Load, assert_refused, b64, say
-from containers import sh, until
-from kubernetes import api, claimed_volume, secret
-from neighbours import Database, Issuer
+
+from deploy.chart import CHART, Chart, Load, assert_rejected, b64, say
+from deploy.containers import sh, until
+from deploy.kubernetes import api, claimed_volume, secret
+from deploy.neighbours import Database, Issuer
 
 VALUES = f"""
 history: 5s
@@ -50,7 +51,8 @@ def check_production(kubelet, triune, postgres):
     primary.helm("install", "-f", values)
     load = Load(primary.hosts, save_ca(primary), secret("triune-root")["password"])
 
-    assert can_put(primary, "order-1", "--user=web:first") and not can_put(primary, "other", "--user=web:first")
+    assert can_put(primary, "order-1", "--user=web:first")
+    assert not can_put(primary, "other", "--user=web:first")
     assert can_put(primary, "anna-1", f"--user=anna:{issuer.token('anna')}")
     assert not can_put(primary, "anna-1", f"--user=ben:{issuer.token('ben')}")
     assert issuer.readers == {"system:serviceaccount:default:triune"}
@@ -128,7 +130,8 @@ def check_upgrade(chart, load):
         "--set=users.web.rights={--prefix=other},external.domain=example.test,external.sourceRanges={10.0.0.0/8}"
     )
     assert can_put(chart, "other", "--user=web:second")
-    assert not can_put(chart, "order-1", "--user=web:second") and not can_put(chart, "other", "--user=web:first")
+    assert not can_put(chart, "order-1", "--user=web:second")
+    assert not can_put(chart, "other", "--user=web:first")
 
     # This stands in for the load balancers and for ExternalDNS.
     for service in api("services")["items"]:
@@ -141,9 +144,10 @@ def check_upgrade(chart, load):
     brokers = sh(*load.kcat("triune.example.test"), "-L")
     slots = sh(*load.redis_cli("triune.example.test"), "-p", 7000, "cluster", "slots")
     assert all(f"triune-{n}.example.test:9092" in brokers for n in range(3)), brokers
-    assert ".example.test" in slots and "cluster.local" not in slots, slots
+    assert ".example.test" in slots, slots
+    assert "cluster.local" not in slots, slots
     assert sh(*load.kcat("triune.example.test"), "-C", "-t", "orders", "-c", 1).startswith("order/")
-    say("an upgrade changed a password and rights, and added names for clients outside")
+    say("an upgrade changed a password and permissions, and added names for clients outside")
 
 
 def check_copy(primary, values, time):
@@ -160,11 +164,11 @@ def check_copy(primary, values, time):
 
 def check_standby(primary, values, load, list_archive, database):
     flags = "-f", values, "--set=standby.url=/archive,rootSecret=triune-root"
-    assert_refused("only `helm install`", "upgrade", primary.name, CHART, *flags)
+    assert_rejected("only `helm install`", "upgrade", primary.name, CHART, *flags)
     standby = Chart(primary.kubelet, "triune-b")
     standby.helm("install", *flags)
     standby.upgrade("--set=podAnnotations.restart=yes")
-    assert_refused("replicas is fixed", "upgrade", standby.name, CHART, "--reuse-values", "--set=replicas=5")
+    assert_rejected("replicas is fixed", "upgrade", standby.name, CHART, "--reuse-values", "--set=replicas=5")
     until("the standby follows", lambda: len(re.findall(r"triune-b-\d is \d s behind", list_archive())) == 3)
 
     assert standby.pod(0).execute("triune", "promote", "/archive", "--drain") == 0
@@ -180,9 +184,9 @@ def check_standby(primary, values, load, list_archive, database):
 
 def check_restore(chart, values, time, database):
     flags = "-f", values, f"--set=restore.from=/archive,restore.at={time}"
-    assert_refused("only `helm install`", "upgrade", chart.name, CHART, *flags)
+    assert_rejected("only `helm install`", "upgrade", chart.name, CHART, *flags)
     chart.uninstall()
-    assert_refused("needs new volumes", "install", chart.name, CHART, *flags)
+    assert_rejected("needs new volumes", "install", chart.name, CHART, *flags)
     chart.delete_claims()
     chart.helm("install", *flags)
     assert "precious" in etcdctl(chart, "get", "precious").stdout
@@ -205,7 +209,7 @@ def check_restore(chart, values, time, database):
 
 def archived_time(triune, archive):
     """Waits until all that has happened can be restored, and returns that time."""
-    now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
     def reached():
         ends = re.findall(r"restore .* to (\S+)", sh(triune, "archive", "list", archive))

@@ -1,48 +1,75 @@
-"""Checks a release archive as its user would: the unit, the image, the compose file and the chart."""
+"""Checks a release archive as its user would: the unit, the image, the compose file and the chart. Needs root."""
 
 import json
 import os
 import shlex
-import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+import pytest
 import yaml
-from chart import CHART, Chart, Load, assert_refused, say
-from containers import Runtime, Sandbox, sh, until
-from kubernetes import Kubelet, api, passes, secret, start_control_plane
-from production import check_production
+
+from deploy.chart import CHART, Chart, Load, assert_rejected, say
+from deploy.containers import Runtime, Sandbox, sh, until
+from deploy.kubernetes import Kubelet, api, passes, secret, start_control_plane
+from deploy.production import check_production
+from support import ROOT, install
+from support.processes import output
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("kubernetes_bin")]
 
 
-def main(archive):
-    postgres = Path(os.environ["TRIUNE_POSTGRES_DIR"])
-    for name in [name for name in os.environ if name.lower().endswith("_proxy") or name.startswith("TRIUNE_")]:
-        del os.environ[name]
-    directory = Path(tempfile.mkdtemp(prefix="triune-deploy-"))
-    print(f"after a failure, the logs are in {directory}", flush=True)
+# Every process that a test starts ends with its PID namespace.
+in_namespaces = pytest.mark.isolated("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+
+
+@pytest.fixture(scope="module")
+def release(pytestconfig, tmp_path_factory):
+    """The directory of the unpacked archive."""
+    install.programs("buildah", "docker-compose", "systemd-analyze")
+    archive = Path(pytestconfig.getoption("release_archive") or output(ROOT / "scripts/release")).resolve()
+    directory = tmp_path_factory.mktemp("release")
     sh("sha256sum", "--check", f"{archive}.sha256", cwd=archive.parent)
     sh("tar", "-xf", archive, "-C", directory)
-    release = directory / archive.name.removesuffix(".tar.gz")
+    return directory / archive.name.removesuffix(".tar.gz")
+
+
+def start_runtime(directory, release):
+    """Also changes the working directory and the environment, so the test must be isolated."""
+    for name in [name for name in os.environ if name.lower().endswith("_proxy") or name.startswith("TRIUNE_")]:
+        del os.environ[name]
     os.chdir(release)
-    check_files(directory, release)
-    check_mistakes()
-    runtime = Runtime(directory, release)
+    print(f"after a failure, the logs are in {directory}")
+    return Runtime(directory, release)
+
+
+@in_namespaces
+def test_image(release, tmp_path):
+    runtime = start_runtime(tmp_path, release)
     assert not runtime.user.startswith(("0", "root"))
     check_late_name(runtime)
     check_compose(runtime)
-    start_control_plane(directory, release / "triune")
+
+
+@in_namespaces
+def test_chart_on_kubernetes(release, tmp_path, postgres_bin):
+    runtime = start_runtime(tmp_path, release)
+    start_control_plane(tmp_path, release / "triune")
     kubelet = Kubelet(runtime)
     check_chart(Chart(kubelet))
-    check_production(kubelet, release / "triune", postgres)
-    shutil.rmtree(directory, ignore_errors=True)
+    check_production(kubelet, release / "triune", postgres_bin)
 
 
-def check_files(directory, release):
-    unit = directory / "triune.service"
-    unit.write_text(Path("deploy/triune.service").read_text().replace("/usr/local/bin", str(release)))
+def test_systemd_unit(release, tmp_path):
+    unit = tmp_path / "triune.service"
+    unit.write_text((release / "deploy/triune.service").read_text().replace("/usr/local/bin", str(release)))
     assert not sh("sh", "-c", f"systemd-analyze verify {unit} 2>&1")
+
+
+def test_chart_is_valid(release, tmp_path, monkeypatch):
+    monkeypatch.chdir(release)
+    validate = Path(sys.executable).with_name("kubernetes-validate")
     sh("helm", "lint", "--strict", CHART)
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
     other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
@@ -59,34 +86,35 @@ def check_files(directory, release):
         restore,
         standby,
     ):
-        (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
-        sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
+        (tmp_path / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
+        sh(validate, "--strict", tmp_path / "chart.yaml", "deploy/helm/recover.yaml")
     # Tools that only render the chart must get the same objects each time.
     own_secrets = "--set=tlsSecret=a,rootSecret=b,monitoring.enabled=true,monitoring.secret=c"
     assert sh("helm", "template", CHART, own_secrets) == sh("helm", "template", CHART, own_secrets)
-    say("the unit and the chart are valid")
 
 
-def check_mistakes():
-    for values, reason in {
-        "replica=5": "'replica' not allowed",
-        "storage.sise=20Gi": "'sise' not allowed",
-        "resources.limit.memory=4Gi": "'limit' not allowed",
-        "users.web.rights={--prefx=order}": "/users/web/rights/0",
-        "users.root.rights={--all}": "'root'",
-        "restore.from=/archive,restore.at=yesterday": "/restore/at",
-        "restore.from=/archive": "set rootSecret",
-        "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",
-        "restore.from=/archive,archive.url=/archive": "needs restore.at",
-        "standby.url=/archive,replicas=6": "at most five members",
-        "sources.shop.secret=shop": "needs a user",
-        "external.domain=example.com": "needs external.sourceRanges",
-        "dataGroups=8,membersJob=false": "needs membersJob",
-        "separateNodes=true,affinity.nodeAffinity.a=b": "only one of them",
-        "history=null": "--reset-then-reuse-values",
-    }.items():
-        assert_refused(reason, "template", "shop", CHART, f"--set={values}")
-    say("the chart rejects mistakes in its values")
+INVALID_VALUES = {
+    "replica=5": "'replica' not allowed",
+    "storage.sise=20Gi": "'sise' not allowed",
+    "resources.limit.memory=4Gi": "'limit' not allowed",
+    "users.web.rights={--prefx=order}": "/users/web/rights/0",
+    "users.root.rights={--all}": "'root'",
+    "restore.from=/archive,restore.at=yesterday": "/restore/at",
+    "restore.from=/archive": "set rootSecret",
+    "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",
+    "restore.from=/archive,archive.url=/archive": "needs restore.at",
+    "standby.url=/archive,replicas=6": "at most five members",
+    "sources.shop.secret=shop": "needs a user",
+    "external.domain=example.com": "needs external.sourceRanges",
+    "dataGroups=8,membersJob=false": "needs membersJob",
+    "separateNodes=true,affinity.nodeAffinity.a=b": "only one of them",
+    "history=null": "--reset-then-reuse-values",
+}
+
+
+@pytest.mark.parametrize("values", INVALID_VALUES)
+def test_chart_rejects_invalid_values(release, values):
+    assert_rejected(INVALID_VALUES[values], "template", "shop", release / CHART, f"--set={values}")
 
 
 def check_late_name(runtime):
@@ -117,7 +145,7 @@ def check_compose(runtime):
     load = Load(lambda: list(services))
     load.stop()
     load.verify("m1")
-    for sandbox, process in members:
+    for _, process in members:
         process.terminate()
         assert process.wait() == 0
     say(f"the image serves all three protocols as the compose file runs it: {len(load.acknowledged)} commits")
@@ -141,15 +169,16 @@ def check_chart(chart):
     for count in 3, 5, 3:
         chart.upgrade(f"--set=replicas={count}")
         settled(f"scaled to {count}", count)
-    assert chart.pod(0) is first and first.starts == 1, "scaling restarts no member"
+    assert chart.pod(0) is first, "scaling restarts no member"
+    assert first.starts == 1, "scaling restarts no member"
     budget = "poddisruptionbudgets/triune"
     until("one pod may be evicted", lambda: api(budget, group="apis/policy/v1")["status"]["disruptionsAllowed"] == 1)
 
     chart.lose_volumes(0)
-    settled("the founder lost its volume", 3)
+    settled("the first member lost its volume", 3)
     chart.helm("rollback")
     settled("rolled back to 5, onto the volumes of removed members", 5)
-    check_refused_upgrades()
+    check_rejected_upgrades()
     settled("Kubernetes refused to scale to 3", 5)
     chart.pod(3).lose_machine()
     until("it is not ready", lambda: len(chart.hosts()) == 4)
@@ -162,9 +191,10 @@ def check_chart(chart):
         "--set=podAnnotations.restart=early",
         "--timeout=20s",
     ]
-    assert subprocess.run(restart, capture_output=True).returncode and chart.pod(4).starts == 1
-    refusal, logs = "triune-3; nothing was changed", "*before-upgrade*.log"
-    until("the Job says why", lambda: any(refusal in log.read_text() for log in chart.directory.glob(logs)))
+    assert subprocess.run(restart, capture_output=True).returncode
+    assert chart.pod(4).starts == 1
+    rejection, logs = "triune-3; nothing was changed", "*before-upgrade*.log"
+    until("the Job says why", lambda: any(rejection in log.read_text() for log in chart.directory.glob(logs)))
     chart.upgrade("--set=replicas=3")
     settled("scaled to 3 while a surplus member was down", 3)
     chart.upgrade("--set=replicas=4")
@@ -207,7 +237,7 @@ def check_chart(chart):
     chart.delete_claims()
 
 
-def check_refused_upgrades():
+def check_rejected_upgrades():
     def objects():
         kinds = "statefulsets,configmaps,services,networkpolicies"
         listed = json.loads(sh("kubectl", "get", kinds, "-o", "json"))["items"]
@@ -222,9 +252,9 @@ def check_refused_upgrades():
         "extraVolumeMounts[0].name=none,extraVolumeMounts[0].mountPath=/none": 'Not found: "none"',
         "external.domain=example.com,external.sourceRanges={10.0.0/8}": "10.0.0/8",
     }.items():
-        assert_refused(reason, "upgrade", "triune", CHART, "--reuse-values", f"--set=replicas=3,{values}")
+        assert_rejected(reason, "upgrade", "triune", CHART, "--reuse-values", f"--set=replicas=3,{values}")
         assert objects() == before, values
-    assert_refused('Not found: "none"', "rollback", "triune")
+    assert_rejected('Not found: "none"', "rollback", "triune")
     assert objects() == before
     # Helm leaves a rollback whose hook has failed pending, and refuses upgrades until another rollback.
     history = json.loads(sh("helm", "history", "triune", "-o", "json"))
@@ -248,7 +278,3 @@ def check_data_groups(chart, *counts):
     for host in chart.hosts():
         load.verify(host)
     say(f"scaled to {counts} with data groups: {len(load.acknowledged)} commits present, {load.failures} calls failed")
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))

@@ -1,10 +1,7 @@
-"""Usage: commit_faults.py FAULTS GROUPS TRANSACTIONS [early-seq]
+"""Redis, etcd and SQL clients that commit transactions over keys, durable cache entries and a topic.
 
-Redis, etcd and SQL clients commit transactions over keys, durable cache entries and a topic, while members are killed,
-paused and cut off, and PostgreSQL crashes and fails over. `scripts/faults-commit` runs it, and commit_history.py judges.
-
-The first letter of a register says where it is: k is a key, c a cache entry, and s a row that SQL copies to the cache.
-With `early-seq`, SQL transactions draw their number before their row locks. That mistake must be found.
+commit_history.py checks what they observe. The first letter of a register says where it is: k is a key, c a cache
+entry, and s a row that SQL copies to the cache.
 """
 
 import base64
@@ -14,7 +11,6 @@ import json
 import random
 import re
 import subprocess
-import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import closing, suppress
@@ -24,15 +20,14 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from cluster import FAULTS, HOST, MEMBERS, Cluster, background
-from commit_history import Txn, check, test_the_checker
-from postgres import Postgres
+from faults.commit_history import Txn, check
+from support import HOST
+from support.cluster import MEMBERS, background
 
 TOPIC = "log"
-TIMEOUT_SECONDS = 20
+REQUEST_TIMEOUT_SECONDS = 20
 # After this many transactions the clients move on to new registers, which keeps the values short.
 GENERATION = 100
-DATABASE_FAULTS = [("crash", "any"), ("fail over", "any")]
 
 
 def ids_of(value):
@@ -42,7 +37,7 @@ def ids_of(value):
 class RedisClient:
     def __init__(self, workload, member):
         port = workload.cluster.ports[member]["redis"]
-        options = {"socket_timeout": TIMEOUT_SECONDS, "retry": Retry(NoBackoff(), 0), "decode_responses": True}
+        options = {"socket_timeout": REQUEST_TIMEOUT_SECONDS, "retry": Retry(NoBackoff(), 0), "decode_responses": True}
         self.workload, self.redis = workload, redis.Redis(HOST, port, **options)
 
     def close(self):
@@ -64,8 +59,8 @@ class RedisClient:
             if txn.publishes:
                 multi.execute_command("MQ.PRODUCE", TOPIC, name, txn.id)
         # Sent a second time below, whatever became of the first.
-        is_repeated = txn.appends and random.random() < 0.1
-        if is_repeated:
+        is_retried = txn.appends and random.random() < 0.1
+        if is_retried:
             multi.execute_command("TXN.ONCE", txn.id, 3600)
         commands = list(multi.command_stack)
         try:
@@ -75,25 +70,25 @@ class RedisClient:
             assert isinstance(error, redis.WatchError) or re.search("TRYAGAIN|LOADING", str(error)), error
             txn.committed = False
         finally:
-            if is_repeated and txn.committed is not False:
-                self.workload.repeats.append(commands)
+            if is_retried and txn.committed is not False:
+                self.workload.retries.append(commands)
 
-    def repeat(self):
-        while self.workload.repeats:
+    def retry(self):
+        while self.workload.retries:
             multi = self.redis.pipeline()
             with suppress(IndexError, redis.WatchError):
-                multi.command_stack = self.workload.repeats.pop()
+                multi.command_stack = self.workload.retries.pop()
                 multi.execute()
 
     def step(self):
         self.run()
-        self.repeat()
+        self.retry()
 
 
 class EtcdClient:
     def __init__(self, workload, member):
         self.workload = workload
-        self.http = http.client.HTTPConnection(HOST, workload.cluster.ports[member]["etcd"], TIMEOUT_SECONDS)
+        self.http = http.client.HTTPConnection(HOST, workload.cluster.ports[member]["etcd"], REQUEST_TIMEOUT_SECONDS)
 
     def close(self):
         self.http.close()
@@ -140,7 +135,7 @@ class EtcdClient:
 class SqlClient(RedisClient):
     def __init__(self, workload, member):
         super().__init__(workload, member)
-        self.sql = psycopg.connect(workload.postgres.url, autocommit=True, connect_timeout=TIMEOUT_SECONDS)
+        self.sql = psycopg.connect(workload.postgres.url, autocommit=True, connect_timeout=REQUEST_TIMEOUT_SECONDS)
 
     def close(self):
         super().close()
@@ -149,14 +144,15 @@ class SqlClient(RedisClient):
     def step(self):
         txn, _ = self.workload.begin("ss", "")
         txn.publishes, is_rolled_back = True, random.random() < 0.05
-        statements = ["BEGIN", "SET CONSTRAINTS ALL IMMEDIATE" if self.workload.draws_early else "SELECT"]
+        statements = ["BEGIN", "SET CONSTRAINTS ALL IMMEDIATE" if self.workload.sequences_early else "SELECT"]
         # The calls come before the row locks, as they do with an ORM.
         for name in txn.appends:
             statements += [f"SELECT triune.redis(0, 'APPEND', '{name}', ' {txn.id}')"]
             statements += [f"SELECT triune.publish('{TOPIC}', '{name}', '{txn.id}'), triune.put('{name}', '{txn.id}')"]
         statements += ["SAVEPOINT undone", f"SELECT triune.publish('{TOPIC}', 'undone', '')", "ROLLBACK TO undone"]
         self.sql.execute("; ".join(statements))
-        upsert = "INSERT INTO registers VALUES ('{}', '{}') ON CONFLICT (name) DO UPDATE SET ids = registers.ids || excluded.ids"
+        upsert = """INSERT INTO registers VALUES ('{}', '{}')
+            ON CONFLICT (name) DO UPDATE SET ids = registers.ids || excluded.ids"""
         statements = [upsert.format(name, f" {txn.id}") for name in sorted(txn.appends)]
         self.sql.execute("; ".join([*statements, "ROLLBACK" if is_rolled_back else "COMMIT"]))
         txn.committed = not is_rolled_back
@@ -166,9 +162,9 @@ class SqlClient(RedisClient):
 
 
 class Workload:
-    def __init__(self, cluster, postgres, draws_early):
-        self.cluster, self.postgres, self.draws_early = cluster, postgres, draws_early
-        self.history, self.repeats, self.errors, self.done, self.stopped = [], [], [], Counter(), False
+    def __init__(self, cluster, postgres, *, sequences_early=False):
+        self.cluster, self.postgres, self.sequences_early = cluster, postgres, sequences_early
+        self.history, self.retries, self.errors, self.done, self.stopped = [], [], [], Counter(), False
         self.ids = itertools.count()
         self.roles = list(itertools.product([RedisClient, EtcdClient, SqlClient], MEMBERS))
         self.threads = [background(self.run, *role) for role in self.roles]
@@ -240,45 +236,13 @@ class Workload:
         return records
 
 
-class ClusterWithDatabase(Cluster):
-    def inject(self, action, victims, seconds):
-        {"crash": self.postgres.crash, "fail over": self.postgres.fail_over}.get(
-            action, lambda: Cluster.inject(self, action, victims, seconds)
-        )()
+class ThrottledWorkload(Workload):
+    def begin(self, *arguments):
+        """The pause leaves the CPU to the members."""
+        time.sleep(random.uniform(0, 1))
+        return super().begin(*arguments)
 
 
 def add_source(cluster, postgres):
-    postgres.sql(subprocess.check_output([cluster.binary, "source", "sql", "postgres"], text=True))
+    cluster.add_source(postgres)
     postgres.sql("CREATE TABLE registers (name text PRIMARY KEY, ids text)")
-    cluster.flags.append(f"--source=shop={postgres.url}")
-
-
-def run(faults, groups, transactions, draws_early):
-    with ClusterWithDatabase(["--listeners=etcd,redis,kafka,admin", f"--groups={groups}"]) as cluster:
-        with Postgres([next(cluster.free_ports) for _ in range(2)]) as cluster.postgres:
-
-            def triune(*words):
-                return subprocess.run([cluster.binary, *words], check=True, capture_output=True, text=True).stdout
-
-            add_source(cluster, cluster.postgres)
-            cluster.start_all()
-            triune("slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0])
-            triune("topic", "create", TOPIC, "--partitions=6", f"--brokers={cluster.addresses('kafka')[0]}")
-            workload = Workload(cluster, cluster.postgres, draws_early)
-            kinds = [FAULTS[0], *DATABASE_FAULTS, *FAULTS[1:]]
-            for number, _ in enumerate(itertools.chain([None], cluster.faults(faults, groups, kinds))):
-                workload.await_progress(transactions * (number + 1) // (faults + 1))
-            committed, unknown = workload.finish(), sum(txn.committed is None for txn in workload.history)
-            print(f"ok: {faults} faults, {groups} groups, {committed} commits, {unknown} outcomes were unknown")
-
-
-if __name__ == "__main__":
-    test_the_checker()
-    try:
-        run(*map(int, sys.argv[1:4]), draws_early := sys.argv[4:] == ["early-seq"])
-    except AssertionError as error:
-        if not draws_early or not str(error).startswith("order:"):
-            raise
-        print("ok: the planted mistake was found")
-    else:
-        assert not draws_early, "the planted mistake was not found"

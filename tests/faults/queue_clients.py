@@ -1,9 +1,8 @@
 """Usage: queue_clients.py idempotent|transactional|group|share|copier|audit BROKERS TOPIC NAME
 
-The librdkafka clients of queue_faults.py, queue_loop.py and placement.py.
-Each prints the events that queue_history.py describes, stops at the end of
-its input, and fails on an error that an application could not retry. KAFKA_SETTINGS may hold further settings, as
-NAME=VALUE separated by spaces.
+The librdkafka clients of queue_workload.py, test_exactly_once.py and test_placement.py. Each prints the events that
+queue_history.py describes, stops at the end of its input, and fails on an error that an application could not retry.
+KAFKA_SETTINGS may hold further settings, as NAME=VALUE separated by spaces.
 """
 
 import itertools

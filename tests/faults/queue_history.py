@@ -1,4 +1,4 @@
-"""What the clients of queue_faults.py saw, and the checks of it. A client prints one line for each event:
+"""What the clients of queue_workload.py saw, and the checks of it. A client prints one line for each event:
 
     acknowledged RECORD                      a delivery report, or the commit of the record's transaction
     aborted RECORD                           the record was stored, and its transaction was aborted

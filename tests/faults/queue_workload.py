@@ -1,24 +1,22 @@
-"""Usage: queue_faults.py FAULTS GROUPS DISK
+"""Kafka producers and consumer groups that record what they observe.
 
-Four idempotent and two transactional producers write to one topic while members are killed, paused and cut off. Two
-consumer groups read it, with two members each: one uses librdkafka and one Java. `scripts/faults-queue` runs it.
+Four idempotent and two transactional producers write to one topic while members are killed, paused and partitioned. Two
+consumer groups read it, with two members each: one uses librdkafka and one Java.
 
 After each fault, every producer must store new records, and both groups must read them. At the end all members are
 killed once more, and a new consumer reads the whole topic. queue_history.py then checks all three readers. No fault
 lasts as long as a session, so any rebalance is a failure.
 """
 
-import itertools
 import subprocess
 import sys
 from pathlib import Path
 
-from cluster import Cluster
-from queue_history import Events, History, violations
+from faults.queue_history import Events, History, violations
 
 HERE = Path(__file__).parent
-TOPIC, PARTITIONS = "records", 6
-JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m", HERE / "QueueGroup.java"]
+TOPIC = "records"
+JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]
 
 
 def librdkafka(role):
@@ -26,12 +24,13 @@ def librdkafka(role):
 
 
 class Workload:
-    def __init__(self, cluster):
+    def __init__(self, cluster, kafka_jars, partitions=6):
         self.cluster, self.brokers = cluster, ",".join(cluster.addresses("kafka"))
-        create = ["topic", "create", TOPIC, f"--partitions={PARTITIONS}", f"--brokers={self.brokers}"]
+        create = ["topic", "create", TOPIC, f"--partitions={partitions}", f"--brokers={self.brokers}"]
         subprocess.run([cluster.binary, *create], check=True)
-        self.groups = self.start(librdkafka("group"), "librdkafka") | self.start(JAVA, "java")
-        cluster.until("both groups are stable", lambda: all(map(is_stable, self.groups.values())))
+        java = [*JAVA, "-cp", f"{kafka_jars}/*", HERE / "QueueGroup.java"]
+        self.groups = self.start(librdkafka("group"), "librdkafka") | self.start(java, "java")
+        cluster.until("both groups are stable", lambda: all(is_stable(it, partitions) for it in self.groups.values()))
         for group in self.groups.values():
             group.rebalances.clear()
         self.producers = {}
@@ -70,7 +69,7 @@ class Workload:
         self.await_groups()
         self.stop(self.groups)
         self.cluster.inject("kill", self.cluster.members, 0)
-        self.cluster.await_service()
+        self.cluster.await_ready()
         audit = self.start(librdkafka("audit"), "audit")
         self.stop(audit)
         acknowledged, aborted = self.produced("acknowledged"), self.produced("aborted")
@@ -81,9 +80,9 @@ class Workload:
         return f"{len(acknowledged)} records acknowledged and read by {len(readers)} readers, {len(aborted)} aborted"
 
 
-def is_stable(group):
+def is_stable(group, partitions):
     members = group.update().assigned.values()
-    return [len(member) for member in members] == [PARTITIONS / 2] * 2 and len(set.union(*members)) == PARTITIONS
+    return [len(member) for member in members] == [partitions / 2] * 2 and len(set.union(*members)) == partitions
 
 
 def last_offsets(records):
@@ -93,13 +92,3 @@ def last_offsets(records):
 def has_read(group, ends):
     reached = last_offsets(group.update().read)
     return all(reached.get(partition, -1) >= end for partition, end in ends.items())
-
-
-if __name__ == "__main__":
-    FAULTS, GROUPS, DISK = sys.argv[1:]
-    with Cluster(["--listeners=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
-        cluster.start_all()
-        workload = Workload(cluster)
-        for _ in itertools.chain([None], cluster.faults(int(FAULTS), int(GROUPS))):
-            workload.await_progress()
-        print(f"ok: {FAULTS} faults, {GROUPS} groups, {DISK} disk, {workload.finish()}, no rebalance")

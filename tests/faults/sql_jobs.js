@@ -1,5 +1,5 @@
 // Usage: sql_jobs.js produce | work | list
-// The BullMQ side of sql_jobs.py. REDIS_PORT and DATABASE_URL name the servers.
+// The BullMQ side of test_sql_jobs.py. REDIS_PORT and DATABASE_URL name the servers.
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Worker } = require("bullmq");
@@ -11,7 +11,7 @@ const { SqlQueue } = require("../../examples/node/adapter.cjs");
 const options = { connection: { host: "127.0.0.1", port: Number(process.env.REDIS_PORT) }, prefix: "{a}" };
 const JOB_OPTIONS = [{}, {}, { priority: 1 }, { delay: 200 }];
 
-// The job has no id of its own, because BullMQ would then hide a repeat.
+// The job has no id of its own, because BullMQ would then hide a duplicate.
 async function order(queue, sql) {
   const token = randomUUID();
   await sql.query("INSERT INTO orders VALUES ($1)", [token]);

@@ -1,33 +1,33 @@
-"""Usage: archive.py folder|minio|garage|seaweedfs|rclone FAULTS OUTAGE_SECONDS
+"""Continuous archiving, point-in-time recovery and standby promotion, under faults.
 
 Three members with three groups archive transactions. Each counts in the cache, writes a key and appends a record.
 
 1. No write fails while the bucket is down, or full.
 2. A restore of any time has each transaction in all three stores or in none.
-3. A restore of the newest time has all transactions that were acknowledged before the last cut.
+3. A restore of the newest time has all transactions that were acknowledged before the last restore point.
 4. A standby takes over after all members are killed, and a consumer at a lost offset gets each new record.
 5. The standby has five members. Three others take over from them with `--drain`, under load, and lose nothing.
 
-The loss and the time of the promotion depend on the machine, so they are printed and not judged.
-`scripts/faults-archive` runs it.
+The loss and the time of the promotion depend on the machine, so they are printed and not asserted.
 """
 
 import json
-import os
 import re
 import socket
-import sys
 import threading
 import time
 import uuid
 from contextlib import closing, contextmanager, suppress
-from datetime import datetime, timezone
-from pathlib import Path
+from datetime import UTC, datetime
 from subprocess import run
 
-from buckets import BUCKET, KEY, REGION, SECRET, Server
-from cluster import HOST, PATIENCE_SECONDS, Cluster, background
+import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+
+from support import HOST
+from support.buckets import BUCKET, KEY, REGION, SECRET
+from support.cluster import TIMEOUT_SECONDS, Cluster, background
+from support.processes import output
 
 FLAGS = ["--listeners=etcd,redis,kafka,admin", "--groups=3"]
 PARTITIONS = range(3)
@@ -43,7 +43,8 @@ def triune(cluster, *words):
 def commit(cluster, member, name):
     """Sends one transaction, and returns whether it is acknowledged."""
     partition = hash(name) % len(PARTITIONS)
-    commands = f"MULTI\r\nSADD names {name}\r\nKV.PUT names/{name} x\r\nMQ.PRODUCE orders k {name} PARTITION {partition}\r\nEXEC\r\n"
+    commands = f"MULTI\r\nSADD names {name}\r\nKV.PUT names/{name} x\r\n"
+    commands += f"MQ.PRODUCE orders k {name} PARTITION {partition}\r\nEXEC\r\n"
     with suppress(OSError), socket.create_connection((HOST, cluster.ports[member]["redis"]), timeout=5) as connection:
         connection.sendall(commands.encode())
         with connection.makefile("rb") as replies:
@@ -55,7 +56,7 @@ class Writer:
 
     def __init__(self, cluster):
         self.acknowledged, self.failures, self.stopped = {}, 0, threading.Event()
-        self.threads = [background(self.write, cluster, member) for member in cluster.founders]
+        self.threads = [background(self.write, cluster, member) for member in cluster.initial_members]
 
     def write(self, cluster, member):
         while not self.stopped.wait(0.02):
@@ -66,7 +67,7 @@ class Writer:
 
     def await_progress(self, cluster):
         count = len(self.acknowledged)
-        cluster.until("writes go on", lambda: len(self.acknowledged) > count + 30)
+        cluster.until("writes continue", lambda: len(self.acknowledged) > count + 30)
 
     def stop(self):
         self.stopped.set()
@@ -86,7 +87,7 @@ def connect(cluster):
 
 def end_offsets(cluster):
     with connect(cluster) as consumer:
-        return {n: consumer.get_watermark_offsets(TopicPartition("orders", n), PATIENCE_SECONDS)[1] for n in PARTITIONS}
+        return {n: consumer.get_watermark_offsets(TopicPartition("orders", n), TIMEOUT_SECONDS)[1] for n in PARTITIONS}
 
 
 def records(cluster, starts):
@@ -95,7 +96,7 @@ def records(cluster, starts):
     with connect(cluster) as consumer:
         consumer.assign([TopicPartition("orders", partition, start) for partition, start in starts.items()])
         while len(ended) < len(starts):
-            message = consumer.poll(PATIENCE_SECONDS)
+            message = consumer.poll(TIMEOUT_SECONDS)
             if error := message.error():
                 assert error.code() == KafkaError._PARTITION_EOF, error
                 ended.add(message.partition())
@@ -116,13 +117,13 @@ def names_in_all_stores(cluster):
         values = records(cluster, dict.fromkeys(PARTITIONS, OFFSET_BEGINNING))
         return sorted(cached) == sorted(key.removeprefix("names/") for key in keys) == sorted(values) and set(cached)
 
-    # A transaction that was decided at the cut reaches the other groups after the start.
+    # A transaction that was decided at the restore point reaches the other groups after the start.
     return cluster.until("the stores have the same transactions", agreed)
 
 
 @contextmanager
 def restored(primary, url, *options):
-    """Yields a cluster of one member, and the time of its cut."""
+    """Yields a cluster of one member, and the time of its restore point."""
     with Cluster(FLAGS, proxied=False, size=1) as cluster:
         cluster.env = primary.env
         report = triune(cluster, "restore", url, f"--data-dir={cluster.directory}/m0", *options)
@@ -131,10 +132,10 @@ def restored(primary, url, *options):
 
 
 def check_restore(primary, url, writer, *options):
-    with restored(primary, url, *options) as (cluster, cut_time):
+    with restored(primary, url, *options) as (cluster, restore_time):
         names = names_in_all_stores(cluster)
         # The cluster's time follows its leader's clock, within the delay of a message.
-        missing = [name for name, at in writer.acknowledged.items() if at < cut_time - 0.5 and name not in names]
+        missing = [name for name, at in writer.acknowledged.items() if at < restore_time - 0.5 and name not in names]
         assert not missing, missing
         print(f"restored {len(names)} transactions", *options)
 
@@ -144,18 +145,18 @@ def spans(cluster, url):
     return [[datetime.fromisoformat(f"{text}+00:00").timestamp() for text in span] for span in found]
 
 
-def await_cut(cluster, url):
+def await_restore_point(cluster, url):
     now = time.time()
-    cluster.until("a later cut is archived", lambda: any(end > now for _, end in spans(cluster, url)))
+    cluster.until("a later restore point is archived", lambda: any(end > now for _, end in spans(cluster, url)))
 
 
 @contextmanager
-def outage(primary, server, url):
+def unavailable(primary, server, url):
     if server:
         primary.stop("bucket")
         yield
         server.start()
-        primary.until("the bucket answers", lambda: server.tries(server.keys))
+        primary.until("the bucket responds", lambda: server.tries(server.keys))
     else:
         hidden = url.rename(url.with_name("unmounted"))
         yield
@@ -164,7 +165,7 @@ def outage(primary, server, url):
 
 @contextmanager
 def full(server, url):
-    """Only a folder and Garage can be filled at once. MinIO enforces a quota minutes later."""
+    """Only a directory and Garage can be filled immediately. MinIO enforces a quota minutes later."""
     if server:
         server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "1")
         yield
@@ -197,7 +198,7 @@ def write_through(primary, writer, what, seconds):
 def await_standby(standby, url):
     def follows():
         return len(re.findall(r"m\d is [01] s behind", triune(standby, "archive", "list", url))) == len(
-            standby.founders
+            standby.initial_members
         )
 
     standby.until("the standby follows", follows)
@@ -210,7 +211,7 @@ def switch(primary, url):
         primary.until(
             "the new primary has an archive", lambda: "restored from" in triune(primary, "archive", "list", url)
         )
-        for member in standby.founders:
+        for member in standby.initial_members:
             standby.start(member)
         await_standby(standby, url)
         writer.await_progress(primary)
@@ -221,17 +222,17 @@ def switch(primary, url):
         seconds = time.monotonic() - began
         writer.stop()
         for name in list(primary.processes):
-            primary.processes.pop(name).wait(PATIENCE_SECONDS)
+            primary.processes.pop(name).wait(TIMEOUT_SECONDS)
         assert writer.acknowledged.keys() <= names_in_all_stores(standby)
         print(
-            f"switched from {len(primary.founders)} members to {len(standby.founders)} in {seconds:.1f} s; nothing is lost"
+            f"switched from {len(primary.initial_members)} members to {len(standby.initial_members)} in {seconds:.1f} s"
         )
 
 
 def promote(primary, standby, url, writer):
     await_standby(standby, url)
     ends = end_offsets(primary)
-    primary.stop(*(f"m{member}" for member in primary.founders))
+    primary.stop(*(f"m{member}" for member in primary.initial_members))
     killed = time.time()
     writer.stop()
 
@@ -247,58 +248,81 @@ def promote(primary, standby, url, writer):
     print(f"promoted in {seconds:.1f} s; the last {killed - min(lost, default=killed):.1f} s of writes are lost")
 
 
-def check_refusal(cluster):
-    """rclone answers a request for a range with the status 200, which the S3 client refuses."""
-    cluster.start(0)
-    assert cluster.processes.pop("m0").wait(PATIENCE_SECONDS) and "cannot use --archive" in cluster.log("m0")
-    print("ok: refused at the start")
+@pytest.fixture
+def small_disk(tmp_path):
+    """A directory can be filled only on its own file system. Needs root."""
+    output("mount", "-t", "tmpfs", "-o", "size=256m", "archive", tmp_path)
+    yield tmp_path
+    output("umount", "--lazy", tmp_path)
 
 
-def main(kind, faults, outage_seconds):
-    with Cluster(FLAGS) as primary, Cluster(FLAGS, proxied=False, size=5) as standby:
-        server, url = None, Path(os.environ["SMALL_DISK"]) / "archive"
-        if kind == "folder":
-            url.mkdir()
-        else:
-            server, url = Server(primary, kind), f"s3://{BUCKET}/shop"
-            server.create()
-            primary.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
-            primary.env |= {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
-        primary.flags.append(f"--archive={url}")
-        if kind == "rclone":
-            return check_refusal(primary)
-        primary.start_all()
-        triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
-        standby.env = primary.env
-        for member in standby.founders:
-            standby.start(member, f"--standby={url}", f"--archive={url}")
+@pytest.fixture
+def primary(new_cluster):
+    return new_cluster(FLAGS)
 
-        writer = Writer(primary)
+
+@pytest.fixture
+def server(primary, start_object_store, store):
+    return None if store == "directory" else start_object_store(primary, store)
+
+
+@pytest.fixture
+def url(request, primary, server):
+    """The location of the primary's archive."""
+    if server:
+        url = f"s3://{BUCKET}/shop"
+        primary.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
+        primary.env |= {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+    else:
+        url = request.getfixturevalue("small_disk") / "archive"
+        url.mkdir()
+    primary.flags.append(f"--archive={url}")
+    return url
+
+
+@pytest.mark.case("long", store="rclone")
+@pytest.mark.usefixtures("url")
+def test_incompatible_store_is_rejected(primary):
+    """rclone responds to a range request with status 200, which the S3 client rejects."""
+    primary.start(0)
+    assert primary.processes["m0"].wait(TIMEOUT_SECONDS) != 0
+    assert "cannot use --archive" in primary.log("m0")
+
+
+@pytest.mark.case("long", store="directory", faults=9, outage=10)
+@pytest.mark.case("long", store="minio", faults=9, outage=600)
+@pytest.mark.case("long", store="garage", faults=9, outage=10)
+@pytest.mark.case("long", store="seaweedfs", faults=9, outage=10)
+def test_disaster_recovery(new_cluster, primary, server, url, store, faults, outage):
+    standby = new_cluster(FLAGS, proxied=False, size=5)
+    primary.start_all()
+    triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
+    standby.env = primary.env
+    for member in standby.initial_members:
+        standby.start(member, f"--standby={url}", f"--archive={url}")
+
+    writer = Writer(primary)
+    writer.await_progress(primary)
+    began = time.time()
+    for _ in primary.faults(faults, groups=3):
         writer.await_progress(primary)
-        began = time.time()
-        for _ in primary.faults(int(faults), groups=3):
-            writer.await_progress(primary)
-        for _ in range(5):
-            writer.await_progress(primary)
-        with outage(primary, server, url):
-            write_through(primary, writer, "down", int(outage_seconds))
-        await_cut(primary, url)
-        if kind in ("folder", "garage"):
-            with full(server, url):
-                write_through(primary, writer, "full", 5)
-            await_cut(primary, url)
-        [first] = re.findall(r"^cluster-\w+", triune(primary, "archive", "list", url), re.MULTILINE)
-        promote(primary, standby, url, writer)
-        switch(standby, url)
+    for _ in range(5):
+        writer.await_progress(primary)
+    with unavailable(primary, server, url):
+        write_through(primary, writer, "down", outage)
+    await_restore_point(primary, url)
+    if store in ("directory", "garage"):
+        with full(server, url):
+            write_through(primary, writer, "full", 5)
+        await_restore_point(primary, url)
+    [first] = re.findall(r"^cluster-\w+", triune(primary, "archive", "list", url), re.MULTILINE)
+    promote(primary, standby, url, writer)
+    switch(standby, url)
 
-        url = f"{url}/{first}"
-        print(triune(primary, "archive", "verify", url), end="")
-        check_restore(primary, url, writer)
-        usable = [(max(start, began), end) for start, end in spans(primary, url) if end > began]
-        for _ in range(RESTORES):
-            at = datetime.fromtimestamp(primary.random.uniform(*primary.random.choice(usable)), timezone.utc)
-            check_restore(primary, url, writer, f"--at={at:%FT%T.%f}Z")
-        print(f"ok: {len(writer.acknowledged)} transactions, archived in {kind}")
-
-
-main(*sys.argv[1:])
+    url = f"{url}/{first}"
+    print(triune(primary, "archive", "verify", url), end="")
+    check_restore(primary, url, writer)
+    usable = [(max(start, began), end) for start, end in spans(primary, url) if end > began]
+    for _ in range(RESTORES):
+        at = datetime.fromtimestamp(primary.random.uniform(*primary.random.choice(usable)), UTC)
+        check_restore(primary, url, writer, f"--at={at:%FT%T.%f}Z")

@@ -1,10 +1,10 @@
-"""Usage: cache_faults.py FAULTS GROUPS
+"""The cache serves no stale read and loses no durable write under faults.
 
-Clients on all three members write rising numbers and read them, while members are killed, paused and cut off.
-`scripts/faults-cache` runs it. Each key has one writer, so a read can be judged by the last acknowledgement before it began.
+Clients on all three members write increasing numbers and read them, while members are killed, paused and partitioned.
+Each key has one writer, so a read can be checked against the last acknowledgement before it began.
 
-1. No read is older than an acknowledged write, or than an earlier read. Near copies answer some of the reads.
-2. Only the memory class loses values. Durable keys and bound keys are never missing.
+1. No read is older than an acknowledged write, or than an earlier read. Near copies serve some of the reads.
+2. Only memory databases lose values. Durable keys and bound keys are never missing.
 3. A durable list holds every acknowledged element, once and in order.
 4. After each fault, the cache of a tracking client on each member holds nothing from before the fault ended.
 """
@@ -14,27 +14,30 @@ import itertools
 import json
 import random
 import socket
-import subprocess
-import sys
 import time
 import urllib.request
 from collections import Counter
 from contextlib import closing
 from http.client import HTTPException
 
-from cluster import HOST, MEMBERS, Cluster, background
+import pytest
+
+from support import HOST
+from support.cluster import MEMBERS, background
+from support.processes import output
 
 DATABASES = {"memory": 8, "bound": 8, "durable": 0}
-TIMEOUT_SECONDS = 15
+REQUEST_TIMEOUT_SECONDS = 15
 # Enough for a near copy, and for some reads of it.
 READS_PER_BURST = 20
+HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Redis:
-    """A RESP3 connection that never repeats a command. `cache` follows the invalidations."""
+    """A RESP3 connection that never retries a command. `cache` follows the invalidations."""
 
     def __init__(self, port):
-        self.socket = socket.create_connection((HOST, port), TIMEOUT_SECONDS)
+        self.socket = socket.create_connection((HOST, port), REQUEST_TIMEOUT_SECONDS)
         self.input, self.cache = self.socket.makefile("rb"), {}
         self.call("HELLO 3")
 
@@ -78,7 +81,8 @@ class Register:
 
 
 class Workload:
-    def __init__(self, cluster):
+    def __init__(self, cluster, groups):
+        self.groups = groups
         self.cluster, self.errors, self.done, self.stopped = cluster, [], Counter(), False
         self.retired, self.appended, self.caches = [], [[] for _ in MEMBERS], {}
         self.values = itertools.count(1)
@@ -114,7 +118,7 @@ class Workload:
         for value in self.values:
             if kind == "bound":
                 self.put(member, register.key.replace("bound:", "/rows/"), value)
-            elif kind == "memory" and value % 3 == 0 and GROUPS == "1":
+            elif kind == "memory" and value % 3 == 0 and self.groups == 1:
                 self.put(member, f".triune/cache/{DATABASES[register.kind]}/{register.key}", value)
             elif value % 3 == 1:
                 # The script declares another key of the same slot, so the owner learns of the write only afterwards.
@@ -130,7 +134,7 @@ class Workload:
     def put(self, member, key, value):
         body = {name: base64.b64encode(str(text).encode()).decode() for name, text in [("key", key), ("value", value)]}
         url = f"http://{self.cluster.addresses('etcd')[member]}/v3/kv/put"
-        HTTP.open(url, json.dumps(body).encode(), TIMEOUT_SECONDS).close()
+        HTTP.open(url, json.dumps(body).encode(), REQUEST_TIMEOUT_SECONDS).close()
 
     def read(self, redis, _member, kind):
         while True:
@@ -210,25 +214,18 @@ def near_hits(cluster):
     return sum(cluster.metric(member, "triune_redis_near_hits_total") or 0 for member in MEMBERS)
 
 
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-FAULTS, GROUPS = sys.argv[1:]
-FLAGS = [
-    "--listeners=etcd,redis,admin",
-    f"--groups={GROUPS}",
-    "--cache-memory-databases=8-15",
-    "--cache-bind=8/bound:=/rows/",
-]
-with Cluster(FLAGS) as cluster:
+@pytest.mark.case("gate", faults=4, groups=3)
+@pytest.mark.case("long", faults=50, groups=1)
+@pytest.mark.case("long", faults=50, groups=3)
+def test_consistency(new_cluster, faults, groups):
+    flags = ["--listeners=etcd,redis,admin", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
+    cluster = new_cluster([*flags, f"--groups={groups}"])
     cluster.start_all()
-    subprocess.run(
-        [cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]],
-        check=True,
-        capture_output=True,
-    )
-    workload = Workload(cluster)
-    for _ in itertools.chain([None], cluster.faults(int(FAULTS))):
+    output(cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0])
+    workload = Workload(cluster, groups)
+    for _ in itertools.chain([None], cluster.faults(faults)):
         hits = near_hits(cluster)
         workload.await_progress()
-        cluster.until("near copies answer reads", lambda: near_hits(cluster) > hits)
+        cluster.until("near copies serve reads", lambda: near_hits(cluster) > hits)
     workload.finish()
-    print(f"ok: {FAULTS} faults, {GROUPS} groups, {next(workload.values)} writes, {workload.done['reads']} reads")
+    print(f"{next(workload.values)} writes, {workload.done['reads']} reads")

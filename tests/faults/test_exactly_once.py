@@ -1,35 +1,33 @@
-"""Usage: queue_loop.py FAULTS GROUPS DISK
+"""Exactly-once processing through pauses, asymmetric partitions and membership changes.
 
 Four transactional producers of librdkafka copy a topic in the consume-and-produce loop, and abort now and then. They
 give up on a member after 5 s, and each fault lasts longer. So their old requests arrive during later transactions.
-`scripts/faults-queue` runs it.
 
 After each fault, every copier must commit again. At the end, each record must have one debit and one credit.
 """
 
 import itertools
-import os
 import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
 
-from cluster import Cluster
-from queue_history import Events, identity
+import pytest
+
+from faults.queue_history import Events, identity
 
 TOPIC, COPIERS = "transfers", 4
 FAULTS = [
     ("pause", "leader"),
-    ("mute", "leader"),
+    ("block traffic from", "leader"),
     ("replace", "leader"),
-    ("deafen", "leader"),
+    ("block traffic to", "leader"),
     ("pause", "any"),
-    ("mute", "any"),
-    ("deafen", "any"),
+    ("block traffic from", "any"),
+    ("block traffic to", "any"),
     ("replace", "any"),
 ]
 FAULT_SECONDS = (5.5, 9.0)
-os.environ["KAFKA_SETTINGS"] = "socket.timeout.ms=5000 " + os.environ.get("KAFKA_SETTINGS", "")
 
 
 def start(cluster, name, role, topic, group):
@@ -52,7 +50,7 @@ def acknowledged(clients):
 def await_progress(cluster, clients):
     before = {name: len(client.update().acknowledged) for name, client in clients.items()}
     for name, client in clients.items():
-        cluster.until(f"{name} goes on", lambda: len(client.update().acknowledged) > before[name])
+        cluster.until(f"{name} continues", lambda: len(client.update().acknowledged) > before[name])
 
 
 def violations(sent, copied, read):
@@ -60,12 +58,15 @@ def violations(sent, copied, read):
     debits, credits = sides.values()
     found = {"torn": (debits - credits) + (credits - debits), "committed twice": copied - sent}
     for key, side in sides.items():
-        found |= {f"lost {key}": sent - side, f"repeated {key}": side - sent}
+        found |= {f"lost {key}": sent - side, f"duplicate {key}": side - sent}
     return [f"{name}: {cases.total()}, such as {list(cases)[:3]}" for name, cases in found.items() if cases]
 
 
-COUNT, GROUPS, DISK = sys.argv[1:]
-with Cluster(["--listeners=kafka,etcd,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
+@pytest.mark.case("long", faults=200, groups=1)
+@pytest.mark.case("long", faults=200, groups=3)
+def test_consume_transform_produce(new_cluster, monkeypatch, faults, groups):
+    monkeypatch.setenv("KAFKA_SETTINGS", "socket.timeout.ms=5000", prepend=" ")
+    cluster = new_cluster(["--listeners=kafka,etcd,admin", f"--groups={groups}"])
     cluster.start_all()
     for topic, partitions in (TOPIC, COPIERS), (f"{TOPIC}-out", 2):
         create = ["topic", "create", topic, f"--partitions={partitions}", f"--brokers={cluster.addresses('kafka')[0]}"]
@@ -73,7 +74,7 @@ with Cluster(["--listeners=kafka,etcd,admin", f"--groups={GROUPS}", f"--disk={DI
     source, copiers = start(cluster, "source", "idempotent", TOPIC, "source"), {}
     for number in range(COPIERS):
         copiers |= start(cluster, f"copier{number}", "copier", TOPIC, "copiers")
-    for _ in itertools.chain([None], cluster.faults(int(COUNT), int(GROUPS), FAULTS, FAULT_SECONDS)):
+    for _ in itertools.chain([None], cluster.faults(faults, groups, FAULTS, FAULT_SECONDS)):
         await_progress(cluster, source | copiers)
     stop(cluster, source)
     sent = acknowledged(source)
@@ -83,4 +84,4 @@ with Cluster(["--listeners=kafka,etcd,admin", f"--groups={GROUPS}", f"--disk={DI
     stop(cluster, audit)
     found = violations(sent, acknowledged(copiers), audit["audit"].update().read)
     assert not found, "\n" + "\n".join(found)
-    print(f"ok: {COUNT} faults, {GROUPS} groups, {DISK} disk, {len(sent)} records copied exactly once")
+    print(f"{len(sent)} records copied exactly once")

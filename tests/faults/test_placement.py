@@ -1,130 +1,35 @@
-"""Usage: placement.py capacity [MIB [ROUNDS]] | faults [FAULTS [MIB]] | tiered [MIB]
-
-Runs up to nine members in three zones, with 24 data groups. `scripts/placement` runs it.
-
-capacity  Produces MIB to 48 partitions on 3, 6 and 9 members, with data groups and without. It prints what a member
-          stores for each byte, and the CPU time of all members for each record.
-faults    Goes from 6 to 9 to 6 members that hold MIB, under the clients of queue_faults.py and commit_faults.py and
-          a share consumer, and applies their checks. The first fault kills a zone. Without faults, no client may see an error, and the bytes
-          that have moved are compared with the least that had to.
-tiered    Adds a member to three whose MIB are mostly in a bucket, and compares what it receives with what it then stores.
-"""
+"""Scaling out and in: up to nine members in three zones, with 24 data groups."""
 
 import itertools
-import json
-import os
-import random
 import re
-import sys
-import tempfile
 import time
 from collections import defaultdict
 from statistics import median
 from subprocess import run
 
-from confluent_kafka import Producer
+import pytest
 
-import commit_faults
-import queue_faults
-from cluster import FAULT_SECONDS, HOST, MEMBERS, PORTS, Cluster, background, du
-from postgres import Postgres
+from faults import commit_workload, queue_workload
+from faults.zoned_cluster import DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES, ZonedCluster
+from support.cluster import FAULT_SECONDS, background, du
 
-DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
+pytestmark = pytest.mark.timed
+
 SHARE_MAX = {3: 1.1, 6: 0.55, 9: 0.37}
 MOVED_MAX = 1.2
 # The default limit of the log, and room for its newest segments and the other files.
 OTHER_MIB_MAX = 512 + 256
 
 
-class Growing(Cluster):
-    """The first three members stay, one in each zone. The commands go to them."""
-
-    def __init__(self, flags):
-        super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied=False)
-
-    def start(self, member):
-        super().start(member, f"--zone=z{member % ZONES}")
-
-    def triune(self, *words):
-        """Returns the output, or None after a failure."""
-        endpoints = ",".join(self.addresses("etcd")[: len(MEMBERS)])
-        result = run([self.binary, *words, f"--endpoints={endpoints}"], capture_output=True, text=True)
-        with open(self.directory / "commands.log", "a") as log:
-            print(time.strftime("%T", time.gmtime()), *words, result.stderr, file=log)
-        return None if result.returncode else result.stdout
-
-    def groups(self):
-        return json.loads(self.until("the groups are listed", lambda: self.triune("group", "list", "--json")))
-
-    def data_groups(self):
-        return {group["group"]: group for group in self.groups()["groups"] if group["is_data"]}
-
-    def names(self):
-        listed = self.until("the members are listed", lambda: self.triune("member", "list", "--json"))
-        return {member["name"] or member["peerURLs"][0].split("/")[-1] for member in json.loads(listed)["members"]}
-
-    def add_data_groups(self):
-        assert self.triune("group", "add", str(DATA_GROUPS)) is not None
-        probe = "topic", "create", "probe", f"--set=triune.group={max(self.data_groups())}"
-        self.until("topics use the groups", lambda: self.triune(*probe) or self.triune("topic", "describe", "probe"))
-
-    def add(self, *flags):
-        member = len(self.ports)
-        self.ports.append({name: next(self.free_ports) for name in PORTS})
-        self.advertised.append(self.ports[member]["peer"])
-        address = f"{HOST}:{self.advertised[member]}"
-        command = "member", "add", f"m{member}", f"--peer-addr={address}", *flags
-        self.until(f"m{member} is added", lambda: self.triune(*command) or {address, f"m{member}"} & self.names())
-        self.replaced.add(member)
-        self.members.append(member)
-        self.start(member)
-        self.until(f"m{member} has joined", lambda: self.page(member, "/metrics"))
-
-    def await_balance(self):
-        def is_balanced():
-            found = self.groups()
-            voters = {name for group in found["groups"] if group["is_data"] for name in group["voters"]}
-            return found["is_balanced"] and voters == {f"m{member}" for member in self.members}
-
-        self.until("the groups are balanced", is_balanced)
-
-    def fill(self, mib, *settings):
-        """Returns the number of records. All batches have one size, however fast the cluster is."""
-        assert self.triune(
-            "topic", "create", "filled", f"--partitions={PARTITIONS}", *(f"--set={it}" for it in settings)
-        )
-        config = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
-        producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | config)
-        count, value, errors = (mib << 20) // RECORD_BYTES, os.urandom(RECORD_BYTES), []
-        for number in range(count):
-            producer.produce(
-                "filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error)
-            )
-            while len(producer) > 30_000:
-                producer.poll(0.05)
-        assert producer.flush(600) == 0 and not errors, errors
-        return count
-
-    def total(self, metric):
-        return sum(self.metric(member, metric) or 0 for member in self.members)
-
-    def cpu_seconds(self):
-        def ticks(member):
-            with open(f"/proc/{self.processes[f'm{member}'].pid}/stat") as stat:
-                return sum(map(int, stat.read().rpartition(")")[2].split()[11:13]))
-
-        return sum(map(ticks, self.members)) / os.sysconf("SC_CLK_TCK")
-
-
 def measure(size, is_placed, mib):
     """Returns the largest share that a member stores, the CPU microseconds for each record, and the most other MiB."""
-    with Growing(["--listeners=etcd,kafka,admin"]) as cluster:
+    with ZonedCluster(["--listeners=etcd,kafka,admin"]) as cluster:
         cluster.start_all()
         if is_placed:
             cluster.add_data_groups()
         while len(cluster.members) < size:
             cluster.add(*([] if is_placed or len(cluster.members) < 5 else ["--learner"]))
-        cluster.await_service()
+        cluster.await_ready()
         if is_placed:
             cluster.await_balance()
         before = cluster.cpu_seconds()
@@ -139,7 +44,10 @@ def measure(size, is_placed, mib):
         return max(records.values()) / (mib << 20), micros, other / (1 << 20)
 
 
-def capacity(mib=1024, rounds=3):
+@pytest.mark.case("long", mib=1024, rounds=3)
+@pytest.mark.usefixtures("binary")
+def test_capacity(mib, rounds):
+    """Measures disk and CPU usage on 3, 6 and 9 members, with data groups and without. Needs 20 times `mib` of disk."""
     results = defaultdict(list)
     for number, is_placed, size in itertools.product(range(rounds), [True, False], SHARE_MAX):
         results[is_placed, size].append(found := measure(size, is_placed, mib))
@@ -149,36 +57,27 @@ def capacity(mib=1024, rounds=3):
         )
     medians = {key: list(map(median, zip(*found))) for key, found in results.items()}
     print(f"\n{mib} MiB in records of {RECORD_BYTES} bytes, median of {rounds} rounds")
-    print(
-        "data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members  log and others"
-    )
+    print("data groups  members  largest share of the data       CPU per record  against 3 members  log and others")
     for (is_placed, size), (share, micros, other) in medians.items():
         ratio = micros / medians[is_placed, 3][1]
         print(
-            f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}  {other:10.0f} MiB"
+            f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:25.3f}  {micros:16.1f} µs  "
+            f"{ratio:17.2f}  {other:10.0f} MiB"
         )
     for size, share_max in SHARE_MAX.items():
         assert medians[True, size][0] <= share_max, f"one of {size} members stores more than {share_max}"
         assert medians[True, size][2] <= OTHER_MIB_MAX, f"one of {size} members has too much beside its records"
 
 
-class Orders(commit_faults.Workload):
-    def begin(self, *arguments):
-        """The pause leaves the processors to the members."""
-        time.sleep(random.uniform(0, 1))
-        return super().begin(*arguments)
-
-
 class Resizing:
     """One run from 6 to 9 to 6 members. Each change of a member gets its part of the faults, from its first move on."""
 
-    def __init__(self, cluster, postgres, faults):
+    def __init__(self, cluster, postgres, kafka_jars, faults):
         self.cluster, self.faults, self.injected, self.changes, self.leaving = cluster, faults, 0, 0, []
-        # These reach all data groups.
-        queue_faults.PARTITIONS = DATA_GROUPS
-        assert cluster.triune("topic", "create", commit_faults.TOPIC, "--partitions=6")
-        self.queue, self.orders = queue_faults.Workload(cluster), Orders(cluster, postgres, False)
-        self.share = self.queue.start(queue_faults.librdkafka("share"), "share")
+        assert cluster.triune("topic", "create", commit_workload.TOPIC, "--partitions=6")
+        self.queue = queue_workload.Workload(cluster, kafka_jars, partitions=DATA_GROUPS)
+        self.orders = commit_workload.ThrottledWorkload(cluster, postgres)
+        self.share = self.queue.start(queue_workload.librdkafka("share"), "share")
         self.await_progress()
 
     def await_progress(self):
@@ -216,7 +115,7 @@ class Resizing:
         self.cluster.until("a group moves", has_begun)
         while self.injected < -(-self.faults * self.changes // 6):
             self.inject_fault()
-            self.cluster.await_service()
+            self.cluster.await_ready()
             self.await_progress()
 
     def inject_fault(self):
@@ -237,7 +136,7 @@ class Resizing:
         cluster.stop(*(f"m{member}" for member in victims))
         time.sleep(seconds)
         if action != "kill":
-            # Everything must go on without the zone, except for the clients that know only a member in it.
+            # Everything must continue without the zone, except for the clients that know only a member in it.
             roles, self.orders.roles = self.orders.roles, [role for role in self.orders.roles if role[1] not in victims]
             self.await_progress()
             self.orders.roles = roles
@@ -251,7 +150,7 @@ class Resizing:
         sizes = {number: (group["bytes"], group["voters"]) for number, group in cluster.data_groups().items()}
         copies, received = self.copies(), self.received()
         change()
-        cluster.await_service()
+        cluster.await_ready()
         cluster.await_balance()
         self.await_progress()
         for group in cluster.data_groups().values():
@@ -298,52 +197,54 @@ class Resizing:
         return f"{records}, no rebalance; {commits} commits across stores, {unknown} outcomes were unknown"
 
 
-def faults(count=50, mib=512):
-    with Growing(["--listeners=etcd,redis,kafka,admin", "--groups=3"]) as cluster:
-        with Postgres([next(cluster.free_ports)]) as postgres:
-            commit_faults.add_source(cluster, postgres)
-            cluster.start_all()
-            cluster.add_data_groups()
-            assert cluster.triune("slots", "rebalance") is not None
-            for _ in range(ZONES):
-                cluster.add()
-            cluster.await_balance()
-            cluster.fill(mib)
-            # Slow moves meet more faults.
-            assert not count or cluster.triune("group", "throttle", "4MiB") is not None
-            resizing = Resizing(cluster, postgres, count)
-            resizing.run(resizing.grow)
-            resizing.run(resizing.shrink)
-            print(f"ok: 6 to 9 to 6 members, {count} faults, {resizing.finish()}")
+@pytest.mark.case("long", faults=0, mib=512)
+@pytest.mark.case("long", faults=50, mib=512)
+def test_resize_under_load(enter, postgres, kafka_jars, faults, mib):
+    """Goes from 6 to 9 to 6 members. The first fault kills a zone.
+
+    Without faults, no client may see an error, and little more than the minimum of bytes may move.
+    """
+    cluster = enter(ZonedCluster(["--listeners=etcd,redis,kafka,admin", "--groups=3"]))
+    commit_workload.add_source(cluster, postgres)
+    cluster.start_all()
+    cluster.add_data_groups()
+    assert cluster.triune("slots", "rebalance") is not None
+    for _ in range(ZONES):
+        cluster.add()
+    cluster.await_balance()
+    cluster.fill(mib)
+    # Slow moves overlap with more faults.
+    assert not faults or cluster.triune("group", "throttle", "4MiB") is not None
+    resizing = Resizing(cluster, postgres, kafka_jars, faults)
+    resizing.run(resizing.grow)
+    resizing.run(resizing.shrink)
+    print(resizing.finish())
 
 
-def tiered(mib=2048):
-    with tempfile.TemporaryDirectory() as bucket:
-        flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={bucket}", "--mq-cleanup-interval=500ms"]
-        with Growing([*flags, f"--consensus-log-retention-size={mib // 4}MiB"]) as cluster:
-            cluster.start_all()
-            cluster.add_data_groups()
-            local_bytes = (mib << 20) // PARTITIONS // 16
-            count = cluster.fill(mib, "remote.storage.enable=true", f"local.retention.bytes={local_bytes}")
-            cluster.until("most is only in the bucket", lambda: cluster.total("triune_mq_stored_bytes") < mib << 20)
-            cluster.add()
-            cluster.await_balance()
-            received = cluster.metric(3, "etcd_network_peer_received_bytes_total")
-            tails = cluster.metric(3, "triune_mq_stored_bytes")
-            print(f"the new member received {received / tails:.3f} times its local records of {tails / 2**20:.0f} MiB")
-            fetched = lambda: cluster.metric(3, 'triune_mq_bucket_downloaded_bytes_total{purpose="fetch"}')
-            assert fetched() == 0
-            # Consumers read from leaders, and a member is given no leadership in its first seconds.
-            cluster.until(
-                "m3 leads a group", lambda: any(group["leader"] == "m3" for group in cluster.data_groups().values())
-            )
-            read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
-            found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
-            assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
-            assert fetched() > RECORD_BYTES, "the new member has served no record from the bucket"
-            assert received <= MOVED_MAX * tails, "the new member has received much more than its local records"
-            print(f"ok: all {count} records were read back")
+@pytest.mark.case("long", mib=2048)
+def test_tiered_records_are_not_copied(tmp_path, enter, mib):
+    """A new member receives only the records that are still local."""
+    flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={tmp_path}", "--mq-cleanup-interval=500ms"]
+    cluster = enter(ZonedCluster([*flags, f"--consensus-log-retention-size={mib // 4}MiB"]))
+    cluster.start_all()
+    cluster.add_data_groups()
+    local_bytes = (mib << 20) // PARTITIONS // 16
+    count = cluster.fill(mib, "remote.storage.enable=true", f"local.retention.bytes={local_bytes}")
+    cluster.until("most is only in the bucket", lambda: cluster.total("triune_mq_stored_bytes") < mib << 20)
+    cluster.add()
+    cluster.await_balance()
+    received = cluster.metric(3, "etcd_network_peer_received_bytes_total")
+    tails = cluster.metric(3, "triune_mq_stored_bytes")
+    print(f"the new member received {received / tails:.3f} times its local records of {tails / 2**20:.0f} MiB")
 
+    def fetched():
+        return cluster.metric(3, 'triune_mq_bucket_downloaded_bytes_total{purpose="fetch"}')
 
-if __name__ == "__main__":
-    {"capacity": capacity, "faults": faults, "tiered": tiered}[sys.argv[1]](*map(int, sys.argv[2:]))
+    assert fetched() == 0
+    # Consumers read from leaders, and a member is given no leadership in its first seconds.
+    cluster.until("m3 leads a group", lambda: any(group["leader"] == "m3" for group in cluster.data_groups().values()))
+    read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
+    found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
+    assert fetched() > RECORD_BYTES, "the new member has served no record from the bucket"
+    assert received <= MOVED_MAX * tails, "the new member has received much more than its local records"

@@ -1,34 +1,35 @@
-"""Usage: soak.py MINUTES
+"""A soak test: no data is lost, and resource usage stops growing. Needs 10 GB of disk.
 
-Six members in three zones run with data groups, tiering and a SQL source, and meet one fault each minute. `scripts/soak` runs it.
+Six members in three zones run with data groups, tiering and a SQL source, and get one fault each minute.
 
 Three loads run throughout, and each checks what it reads:
-- Records: a Kafka producer writes 20 GB in two hours. One consumer follows it, and another stays so far behind that it reads the bucket.
+- Records: a Kafka producer writes 20 GB in two hours. One consumer follows it, and another stays so far behind that it
+  reads the bucket.
 - Rewrites: a million keys in two hours, a tenth of them in the key-value store, are each written four times.
-- Orders: the transactions of commit_faults.py, from Redis, etcd and SQL clients.
+- Orders: the transactions of commit_workload.py, from Redis, etcd and SQL clients.
 
-A shorter run has the same rates. Memory, disk and open files are measured from outside before each fault. Member m0 is never killed,
-because a restart would hide its leaks.
+A shorter run has the same rates. Memory, disk and open files are measured from outside before each fault. Member m0 is
+never killed, because a restart would hide its leaks.
 """
 
 import itertools
 import os
 import random
 import signal
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
 import redis
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-import commit_faults
-from cluster import HOST, background, du
-from placement import ZONES, Growing, Orders
-from postgres import Postgres
+from faults import commit_workload
+from faults.zoned_cluster import ZONES, ZonedCluster
+from support import HOST
+from support.cluster import background, du
 
 FULL_MINUTES = 120
 TOPIC, PARTITIONS = "records", 24
@@ -43,7 +44,8 @@ PREFETCHED_RECORDS = 10 * RECORDS_PER_SECOND / PARTITIONS
 RETENTION_SECONDS = 300
 FULL_KEYS, ROUNDS, BATCH_KEYS = 1_000_000, 4, 200
 ALL_DISKS_BYTES_MAX = 10e9
-# The last third of a run may exceed the middle third by this factor. A shorter run does not fill its retention before that third.
+# The last third of a run may exceed the middle third by this factor. A shorter run does not fill its retention before
+# that third.
 GROWTH_MAX = 1.2
 GROWTH_MINUTES_MIN = 18
 FAULT_SECONDS = (3, 15)
@@ -116,7 +118,8 @@ class Records(Load):
         consumer = Consumer(self.brokers | settings)
         consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
         offsets = self.offsets[delay_seconds]
-        # Each partition waits for itself. If the whole consumer waited, a partition that fell behind would never catch up.
+        # Each partition waits for itself. If the whole consumer waited, a partition that fell behind would never catch
+        # up.
         paused = {}
         while not (self.is_complete and self.read[delay_seconds] == self.acknowledged):
             for partition, due in list(paused.items()):
@@ -176,7 +179,10 @@ class Rewrites(Load):
 
     @staticmethod
     def key(number):
-        """The keys of a batch share a slot. A pipeline needs a commit each time that it turns to another group or store."""
+        """The keys of a batch share a slot.
+
+        A pipeline needs a commit each time that it turns to another group or store.
+        """
         return f"{{{number // BATCH_KEYS}}}:{number}"
 
     @staticmethod
@@ -188,7 +194,7 @@ class Rewrites(Load):
         return None if round < 0 else f"{round}/{number}/".ljust(100, "x").encode()
 
     def call(self, commands):
-        """Sends the commands to any member until all have succeeded. They are safe to repeat."""
+        """Sends the commands to any member until all have succeeded. They are idempotent."""
         while True:
             with redis.Redis(HOST, random.choice(self.ports), socket_timeout=5, retry=Retry(NoBackoff(), 0)) as client:
                 pipeline = client.pipeline(transaction=False)
@@ -223,10 +229,10 @@ class Soak:
         tiering = ["remote.storage.enable=true", f"local.retention.ms={LOCAL_RETENTION_SECONDS * 1000}"]
         settings = [f"--set={setting}" for setting in [*tiering, f"retention.ms={RETENTION_SECONDS * 1000}"]]
         assert cluster.triune("topic", "create", TOPIC, f"--partitions={PARTITIONS}", *settings)
-        assert cluster.triune("topic", "create", commit_faults.TOPIC, "--partitions=6")
+        assert cluster.triune("topic", "create", commit_workload.TOPIC, "--partitions=6")
         self.records = Records(cluster)
         self.rewrites = Rewrites(cluster, minutes)
-        self.orders = Orders(cluster, postgres, False)
+        self.orders = commit_workload.ThrottledWorkload(cluster, postgres)
         self.usages = []
         self.has_needed_bucket = False
 
@@ -247,7 +253,7 @@ class Soak:
                 f"{time.strftime('%T', time.gmtime())} minute {minute}: {self.usages[-1]}; {fault.__name__}", flush=True
             )
             fault(self.cluster.random.uniform(*FAULT_SECONDS))
-            self.cluster.await_service()
+            self.cluster.await_ready()
             self.await_progress()
         self.cluster.until("the time is over", lambda: time.monotonic() > began + minutes * 60)
 
@@ -280,7 +286,8 @@ class Soak:
 
     def await_progress(self):
         def has_progressed():
-            assert not self.records.errors and not self.rewrites.errors, self.records.errors + self.rewrites.errors
+            assert not self.records.errors, self.records.errors + self.rewrites.errors
+            assert not self.rewrites.errors, self.records.errors + self.rewrites.errors
             return all(now > then for now, then in zip(self.records.progress(), before))
 
         before = self.records.progress()
@@ -288,9 +295,11 @@ class Soak:
         self.orders.await_progress()
 
     def measure(self):
-        folders = [Path(f"/proc/{self.cluster.processes[f'm{member}'].pid}") for member in self.cluster.members]
-        memory = [int((folder / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") for folder in folders]
-        open_files = [len(os.listdir(folder / "fd")) for folder in folders]
+        directories = [Path(f"/proc/{self.cluster.processes[f'm{member}'].pid}") for member in self.cluster.members]
+        memory = [
+            int((directory / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") for directory in directories
+        ]
+        open_files = [len(os.listdir(directory / "fd")) for directory in directories]
         usage = Usage(memory[0], sum(memory), open_files[0], sum(open_files), du(self.cluster.directory))
         self.usages.append(usage)
         assert usage.disk < ALL_DISKS_BYTES_MAX, f"the members and the bucket take {usage.disk} bytes"
@@ -333,30 +342,26 @@ class Soak:
             assert last <= GROWTH_MAX * middle, f"{name} is still growing"
 
 
-def main(minutes):
+@pytest.mark.case("long", minutes=20)
+def test_soak(enter, postgres, minutes):
     flags = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]
     # By default, these take a day.
     flags += ["--storage-purge-interval=5m", "--mq-bucket-delete-delay=1m"]
-    with Growing(flags) as cluster:
-        with Postgres([next(cluster.free_ports)]) as postgres:
-            bucket = cluster.directory / "bucket"
-            bucket.mkdir()
-            cluster.flags.append(f"--mq-bucket={bucket}")
-            commit_faults.add_source(cluster, postgres)
-            cluster.start_all()
-            cluster.add_data_groups()
-            assert cluster.triune("slots", "rebalance") is not None
-            for _ in range(ZONES):
-                cluster.add()
-            cluster.await_balance()
+    cluster = enter(ZonedCluster(flags))
+    bucket = cluster.directory / "bucket"
+    bucket.mkdir()
+    cluster.flags.append(f"--mq-bucket={bucket}")
+    commit_workload.add_source(cluster, postgres)
+    cluster.start_all()
+    cluster.add_data_groups()
+    assert cluster.triune("slots", "rebalance") is not None
+    for _ in range(ZONES):
+        cluster.add()
+    cluster.await_balance()
 
-            soak = Soak(cluster, postgres, bucket, minutes)
-            soak.run(minutes)
-            summary = soak.finish()
-            if minutes >= GROWTH_MINUTES_MIN:
-                soak.check_growth()
-            print(f"ok: {minutes} minutes and faults, {summary}")
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    soak = Soak(cluster, postgres, bucket, minutes)
+    soak.run(minutes)
+    summary = soak.finish()
+    if minutes >= GROWTH_MINUTES_MIN:
+        soak.check_growth()
+    print(summary)

@@ -1,7 +1,7 @@
-"""Usage: sql_jobs.py FAULTS GROUPS
+"""Jobs that SQL transactions enqueue run exactly once under faults.
 
-SQL transactions insert orders and add a BullMQ job for each, while members and PostgreSQL are killed. Some transactions and
-savepoints are rolled back. `scripts/faults-sql-jobs` runs it, and sql_jobs.js has the clients. At the end:
+SQL transactions insert orders and add a BullMQ job for each, while members and PostgreSQL are killed. Some transactions
+and savepoints are rolled back. sql_jobs.js has the clients. At the end:
 
 1. Each order in the table has exactly one job, and that has completed. No other job exists, and nothing is rejected.
 2. Only those jobs have run. One has run again only after BullMQ found it stalled, because its worker lost contact.
@@ -10,14 +10,16 @@ savepoints are rolled back. `scripts/faults-sql-jobs` runs it, and sql_jobs.js h
 import json
 import os
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
-from cluster import MEMBERS, Cluster
-from postgres import Postgres
+import pytest
 
-CLIENT = ["node", Path(__file__).with_suffix(".js")]
+from support import ROOT, install
+from support.cluster import MEMBERS
+
+EXAMPLE = ROOT / "examples/node"
+CLIENT = install.node_program(EXAMPLE, Path(__file__).with_name("sql_jobs.js"))
 PRODUCERS = ["producer0", "producer1"]
 WORKERS = ["worker0", "worker1"]
 FAULTS = [("kill", "leader"), ("kill", "all"), ("pause", "leader"), ("kill", "any")]
@@ -47,7 +49,7 @@ class Shop:
             self.cluster.until(f"further {what}", lambda: len(self.lines(names)) >= before + 20)
 
     def jobs(self):
-        """The tokens of the jobs in each state, or None if some have not finished or the cluster does not answer."""
+        """The tokens of the jobs in each state, or None if some have not finished or the cluster does not respond."""
         listed = subprocess.run([*CLIENT, "list"], env=self.env(0), stdout=subprocess.PIPE)
         jobs = json.loads(listed.stdout) if listed.returncode == 0 else None
         if jobs and not any(jobs[state] for state in ("delayed", "prioritized", "waiting", "active")):
@@ -80,34 +82,31 @@ class Shop:
         )
 
 
-def run(faults, groups):
-    # PostgreSQL needs no sync, because only processes are killed.
-    with (
-        Cluster(["--listeners=etcd,redis,admin", f"--groups={groups}"], proxied=False) as cluster,
-        Postgres([next(cluster.free_ports)], ["fsync = off"]) as postgres,
-    ):
-        print(f"SEED={cluster.seed}", flush=True)
-        postgres.sql(subprocess.check_output([cluster.binary, "source", "sql", "postgres"], text=True))
-        postgres.sql("CREATE TABLE orders (token text PRIMARY KEY)")
-        cluster.flags.append(f"--source=shop={postgres.url}")
-        cluster.start_all()
-        if groups > 1:
-            rebalance = [cluster.binary, "slots", "rebalance", f"--endpoints={cluster.addresses('etcd')[0]}"]
-            cluster.until(
-                "the slots are spread", lambda: subprocess.run(rebalance, capture_output=True).returncode == 0
-            )
+@pytest.fixture(scope="module", autouse=True)
+def _node_modules():
+    install.npm(EXAMPLE, "--no-package-lock")
 
-        shop = Shop(cluster, postgres)
-        shop.start_clients()
-        shop.await_progress()
-        for number, _ in enumerate(cluster.faults(faults, groups, FAULTS)):
-            # Every other crash comes while the source still catches up after the members' fault.
-            if number % 2 == 1:
-                shop.await_progress()
-            postgres.crash()
+
+@pytest.mark.case("long", faults=30, groups=1)
+@pytest.mark.case("long", faults=30, groups=3)
+def test_one_job_per_commit(new_cluster, new_postgres, faults, groups):
+    cluster = new_cluster(["--listeners=etcd,redis,admin", f"--groups={groups}"], proxied=False)
+    # PostgreSQL needs no fsync, because only processes are killed.
+    postgres = new_postgres("fsync = off")
+    cluster.add_source(postgres)
+    postgres.sql("CREATE TABLE orders (token text PRIMARY KEY)")
+    cluster.start_all()
+    if groups > 1:
+        rebalance = [cluster.binary, "slots", "rebalance", f"--endpoints={cluster.addresses('etcd')[0]}"]
+        cluster.until("the slots are spread", lambda: subprocess.run(rebalance, capture_output=True).returncode == 0)
+
+    shop = Shop(cluster, postgres)
+    shop.start_clients()
+    shop.await_progress()
+    for number, _ in enumerate(cluster.faults(faults, groups, FAULTS)):
+        # Every other crash comes while the source still catches up after the members' fault.
+        if number % 2 == 1:
             shop.await_progress()
-        print("ok:", shop.check())
-
-
-if __name__ == "__main__":
-    run(int(sys.argv[1]), int(sys.argv[2]))
+        postgres.crash()
+        shop.await_progress()
+    print(shop.check())

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Checks that overload causes no election: [TRIUNE=BINARY] scripts/steady-leader [MINUTES]
+"""Overload causes no leader election.
 
 Three members with default settings share this machine with two busy loops and three loads that never wait:
 
@@ -8,25 +7,24 @@ Three members with default settings share this machine with two busy loops and t
     produce  four librdkafka producers with 1,024 records of 1 KiB in flight each
 
 It fails if a member starts an election, even a pre-vote, or if the term or the leader of a group changes. It also
-fails if a load ends or gets nothing done, or if the members take more than 6 GB of disk. The default is ten minutes.
-It needs cc and micromamba, and root if kcat or librdkafka's headers are missing.
+fails if a load ends or gets nothing done, or if the members take more than 6 GB of disk.
 """
 
 import json
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from threading import Event
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parent.parent / "bench"))
+import pytest
 
-from brokers import LARGE, Brokers, Topic, install_load
-from common import install, log, output, stored_bytes, triune_binary
-from cluster import MEMBERS, Cluster
-from servers import post, redis_benchmark
+from support import install
+from support.brokers import LARGE, Brokers, Topic, install_load
+from support.cluster import MEMBERS
+from support.processes import output, stored_bytes
+from support.servers import post, redis_benchmark
+
+pytestmark = pytest.mark.timed
 
 DISK_BYTES_MAX = 6 * 10**9
 RUN_SECONDS, RUN_SECONDS_MAX = 5, 120
@@ -50,7 +48,7 @@ def orders(cluster, leader):
     while True:
         report = json.loads(output(*command, f"--duration={RUN_SECONDS}s", "--warmup=0", timeout=RUN_SECONDS_MAX))
         if report["errors"]:
-            log(f"orders have failed: {report['errors']}")
+            print(f"orders have failed: {report['errors']}")
         yield report["ops"]
         revision = post(cluster.ports[leader], "maintenance/status", {}, RUN_SECONDS_MAX)["header"]["revision"]
         assert post(cluster.ports[leader], "kv/compaction", {"revision": revision}, RUN_SECONDS_MAX), "cannot compact"
@@ -102,38 +100,38 @@ def all_pages(cluster, path):
     return all(pages) and pages
 
 
-def main(minutes):
-    triune_binary()
-    install("redis")
+@pytest.fixture(autouse=True)
+def _load_generators():
+    install.redis()
     install_load()
-    with Cluster(proxied=False) as cluster:
-        cluster.start_all()
-        leader = cluster.leader()
-        first_leaders, first_changes = leaders(cluster), role_changes(cluster)
-        assert first_changes, "the first election is not in the logs, so a later one would be missed too"
 
-        def check():
-            now, changes = leaders(cluster), role_changes(cluster) - first_changes
-            assert not changes, "\n".join(["an election has started:", *sorted(changes)])
-            assert now == first_leaders, f"terms and leaders were {first_leaders}, and are {now}"
 
-        for number in range(2):
-            cluster.spawn(f"loop{number}", ["sh", "-c", "while :; do :; done"])
-        loads = {"SET": sets(cluster, leader), "order": orders(cluster, leader), "produce": records(cluster, leader)}
-        deadline, disk_bytes = time.monotonic() + 60 * minutes, 0
-        with running(loads) as rates:
-            while time.monotonic() < deadline:
-                time.sleep(2)
-                check()
-                for rate in rates.values():
-                    if rate.done():
-                        raise rate.exception()
-                disk_bytes = max(disk_bytes, stored_bytes(cluster.directory))
-                assert disk_bytes < DISK_BYTES_MAX, f"the members take {disk_bytes:,} bytes of disk"
-        check()
-        lines = [f"| {name} | {rate.result():,.0f} |" for name, rate in rates.items()]
+@pytest.mark.case("long", minutes=10)
+def test_no_election_under_overload(cluster, minutes):
+    cluster.start_all()
+    leader = cluster.leader()
+    first_leaders, first_changes = leaders(cluster), role_changes(cluster)
+    assert first_changes, "the first election is not in the logs, so a later one would be missed too"
+
+    def check():
+        now, changes = leaders(cluster), role_changes(cluster) - first_changes
+        assert not changes, "\n".join(["an election has started:", *sorted(changes)])
+        assert now == first_leaders, f"terms and leaders were {first_leaders}, and are {now}"
+
+    for number in range(2):
+        cluster.spawn(f"loop{number}", ["sh", "-c", "while :; do :; done"])
+    loads = {"SET": sets(cluster, leader), "order": orders(cluster, leader), "produce": records(cluster, leader)}
+    deadline, disk_bytes = time.monotonic() + 60 * minutes, 0
+    with running(loads) as rates:
+        while time.monotonic() < deadline:
+            time.sleep(2)
+            check()
+            for rate in rates.values():
+                if rate.done():
+                    raise rate.exception()
+            disk_bytes = max(disk_bytes, stored_bytes(cluster.directory))
+            assert disk_bytes < DISK_BYTES_MAX, f"the members take {disk_bytes:,} bytes of disk"
+    check()
+    lines = [f"| {name} | {rate.result():,.0f} |" for name, rate in rates.items()]
     print("| load | per second |", "|--|--:|", *lines, sep="\n")
     print(f"\nNo election in {minutes:g} minutes. The members took at most {disk_bytes / 1e9:.1f} GB of disk together.")
-
-
-main(float(sys.argv[1]) if sys.argv[1:] else 10)

@@ -1,19 +1,18 @@
-"""Usage: tiered_storage.py minio|garage MIB KILLS
+"""Tiered storage on real S3 servers. Needs six times `mib` of disk.
 
-Three members with three groups keep a topic in a bucket. Each partition has a local retention of MIB / 32.
+Three members with three groups keep a topic in a bucket. Each partition has a local retention of `mib` / 32.
 
 1. Every record is read back, and each byte is uploaded at most 1.1 times.
-2. A bucket that hangs, is down, is full or refuses the key fails no producer. A damaged object yields no record.
+2. A bucket that hangs, is down, is full or rejects the key fails no producer. A corrupt object yields no record.
    The status shows a request that hangs, and a missing object before any consumer has asked for it.
 3. A new member votes after it has received at most 1.2 times the local records.
-4. After KILLS killed leaders and the delay, the bucket has as many objects as the rows, and in the end none.
+4. After leader crashes and the delay, the bucket has as many objects as the rows, and in the end none.
 5. No log, backup or page contains a credential.
 
-The speeds depend on the machine, so they are printed and not judged. `scripts/tiered-storage` runs it.
+Throughput and latency depend on the machine, so they are printed and not asserted.
 """
 
 import os
-import random
 import signal
 import statistics
 import sys
@@ -22,55 +21,22 @@ import time
 from contextlib import contextmanager
 from subprocess import PIPE, Popen, run
 
-from buckets import BUCKET, KEY, REGION, SECRET, Server
-from cluster import MEMBERS, PATIENCE_SECONDS, Cluster
-from confluent_kafka import Consumer, Producer, TopicPartition
+import pytest
+from confluent_kafka import Producer, TopicPartition
 
-PARTITIONS, RECORD_BYTES = range(3), 16 << 10
+from faults.tiered_reader import PARTITIONS, QUIET, RECORD_BYTES, consumer_at, read, value_of
+from support import ROOT
+from support.buckets import BUCKET, KEY, REGION, SECRET
+from support.cluster import MEMBERS, TIMEOUT_SECONDS
+
+pytestmark = pytest.mark.timed
+
 WRONG_KEY, TOKEN = "GK" + "deadbeef" * 3, "session-" + "7e57" * 8
-NOISE = random.Random(0).randbytes(2 * RECORD_BYTES)
 DELAY_SECONDS = 5
-# The bucket and the reader of a backlog stand for other machines, so in measurements they get only the CPU time that is left.
+# The bucket and the reader of a backlog stand for other machines, so in measurements they get only the CPU time that is
+# left.
 ELSEWHERE = ["chrt", "--idle", "0"]
-QUIET = {"log_level": 0}
 FETCHED, CHECKED = (f'bucket_downloaded_bytes_total{{purpose="{purpose}"}}' for purpose in ("fetch", "check"))
-
-
-def value_of(partition, offset):
-    start = (offset * 31 + partition) % RECORD_BYTES
-    return b"%8d" % offset + NOISE[start : start + RECORD_BYTES - 8]
-
-
-def consumer_at(brokers, topic, starts):
-    # By default librdkafka pauses for a second whenever its buffer is full.
-    config = {
-        "group.id": "reader",
-        "enable.auto.commit": False,
-        "fetch.queue.backoff.ms": 5,
-        "auto.offset.reset": "error",
-    }
-    consumer = Consumer({"bootstrap.servers": brokers} | config | QUIET)
-    consumer.assign([TopicPartition(topic, partition, start) for partition, start in starts.items()])
-    return consumer
-
-
-def read(brokers, topic, starts, end, verifies=True):
-    """Reads each partition up to `end`, and returns the MiB per second from the first record on."""
-    consumer, next_offsets, began = consumer_at(brokers, topic, starts), dict(starts), None
-    total = left = sum(end - start for start in starts.values())
-    while left:
-        messages = consumer.consume(min(left, 200) if began else 1, PATIENCE_SECONDS)
-        assert messages, f"{topic} stops at {next_offsets}"
-        began = began or time.monotonic()
-        for message in messages:
-            partition, offset = message.partition(), message.offset()
-            assert not message.error() and offset == next_offsets[partition], (message.error(), partition, offset)
-            assert not verifies or message.value() == value_of(partition, offset), (partition, offset)
-            next_offsets[partition] += 1
-            left -= offset < end
-    seconds = time.monotonic() - began
-    consumer.close()
-    return total * RECORD_BYTES / seconds / (1 << 20)
 
 
 class Check:
@@ -91,11 +57,11 @@ class Check:
     def total(self, name):
         return sum(self.cluster.metric(member, f"triune_mq_{name}") or 0 for member in MEMBERS)
 
-    def write(self, topic, count, goes_on=lambda: False):
+    def write(self, topic, count, should_continue=lambda: False):
         config = {"enable.idempotence": True, "linger.ms": 20, "queue.buffering.max.kbytes": 32 << 10}
         producer, errors = Producer({"bootstrap.servers": self.brokers} | config | QUIET), []
         offset, end = self.ends.get(topic, 0), self.ends.get(topic, 0) + count
-        while offset < end or goes_on():
+        while offset < end or should_continue():
             for partition in PARTITIONS:
                 while len(producer) > 1000:
                     producer.poll(0.01)
@@ -103,7 +69,8 @@ class Check:
                 producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error))
             offset += 1
             producer.poll(0.01 if offset > end else 0)
-        assert producer.flush(PATIENCE_SECONDS) == 0 and not any(errors), set(map(str, errors))
+        assert producer.flush(TIMEOUT_SECONDS) == 0, set(map(str, errors))
+        assert not any(errors), set(map(str, errors))
         self.ends[topic] = offset
 
     def read(self, topic, start=0):
@@ -114,10 +81,12 @@ class Check:
         bytes_max = len(PARTITIONS) * (self.local_bytes + (64 << 20))
         waiting_max = len(PARTITIONS) * min(self.local_bytes, 64 << 20) * 1.01
         written = self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES
-        has_moved = lambda member: (
-            (self.cluster.metric(member, "triune_mq_tiered_bytes") or 0) >= written - waiting_max
-            and self.cluster.metric(member, "triune_mq_stored_bytes") <= bytes_max
-        )
+
+        def has_moved(member):
+            return (
+                self.cluster.metric(member, "triune_mq_tiered_bytes") or 0
+            ) >= written - waiting_max and self.cluster.metric(member, "triune_mq_stored_bytes") <= bytes_max
+
         self.cluster.until("the records are in the bucket", lambda: all(map(has_moved, MEMBERS)))
 
     def await_log(self, text):
@@ -139,13 +108,17 @@ class Check:
         self.write("tiered", self.backlog)
         self.await_uploads()
         written = self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES
-        most_local = lambda: max(self.cluster.metric(member, "triune_mq_stored_bytes") for member in MEMBERS)
+
+        def most_local():
+            return max(self.cluster.metric(member, "triune_mq_stored_bytes") for member in MEMBERS)
+
         self.cluster.until("some records are only in the bucket", lambda: most_local() < written)
         remote_bytes = written - most_local()
         ratio = self.total("bucket_uploaded_bytes_total") / written
         read_back = self.total(CHECKED) / self.total("bucket_uploaded_bytes_total")
         print(f"the members have read back {read_back:.2f} times what they uploaded")
-        assert self.total(CHECKED) >= remote_bytes and self.total(FETCHED) == 0
+        assert self.total(CHECKED) >= remote_bytes
+        assert self.total(FETCHED) == 0
         assert not any("failed its probe" in self.cluster.log(f"m{n}") for n in MEMBERS)
         # The members then have no records in memory.
         self.restart()
@@ -153,13 +126,17 @@ class Check:
         files = (self.cluster.directory / "m0" / "mq").rglob("*.log")
         disk_mib = sum({stat.st_ino: stat.st_blocks for stat in map(os.stat, files)}.values()) >> 11
         print(f"all records read back; each byte uploaded {ratio:.3f} times; {disk_mib} MiB remain in a member's files")
-        assert ratio <= 1.1 and self.total(FETCHED) >= remote_bytes
+        assert ratio <= 1.1
+        assert self.total(FETCHED) >= remote_bytes
 
     def replace_a_member(self):
         tails = self.cluster.metric(0, "triune_mq_stored_bytes")
         self.cluster.replace(2)
-        self.cluster.await_service()
-        stored = lambda member: self.cluster.metric(member, "triune_mq_stored_bytes")
+        self.cluster.await_ready()
+
+        def stored(member):
+            return self.cluster.metric(member, "triune_mq_stored_bytes")
+
         # Local records may still go meanwhile, because each object is read back first.
         self.cluster.until("it has all groups", lambda: stored(2) == stored(0))
         received = self.cluster.metric(2, "etcd_network_peer_received_bytes_total")
@@ -181,32 +158,28 @@ class Check:
             until = time.monotonic() + 5
             latencies[None] += self.probe(producer, lambda: time.monotonic() < until)
             for topic in rates:
-                command = [*ELSEWHERE, sys.executable, "-B", __file__, "read", self.brokers, topic, str(count)]
-                with Popen(command, stdout=PIPE) as reader:
+                command = [*ELSEWHERE, sys.executable, "-m", "faults.tiered_reader", self.brokers, topic, str(count)]
+                with Popen(command, stdout=PIPE, cwd=ROOT / "tests") as reader:
                     latencies[topic] += self.probe(producer, lambda: reader.poll() is None)
                     rates[topic].append(float(reader.stdout.read()))
         local, tiered = (statistics.median(found) for found in rates.values())
         beside_local, beside_tiered, alone = (
             statistics.quantiles(found, n=100)[-1] * 1000 for found in latencies.values()
         )
-        print(
-            f"a backlog is read at {tiered:.0f} MiB/s from the bucket, {local:.0f} from the disk: {tiered / local:.2f} times"
-        )
-        print(
-            f"a producer's p99 is {beside_tiered:.1f} ms meanwhile, {alone:.1f} alone: {beside_tiered / alone:.2f} times"
-        )
+        print(f"backlog: {tiered:.0f} MiB/s from the bucket, {local:.0f} from disk: {tiered / local:.2f} times")
+        print(f"produce p99: {beside_tiered:.1f} ms meanwhile, {alone:.1f} alone: {beside_tiered / alone:.2f} times")
         print(f"it is {beside_local:.1f} ms while the backlog is read from the disk")
         self.server.restart()
         self.triune("topic", "delete", "local")
         self.triune("topic", "delete", "probe")
 
-    def probe(self, producer, goes_on):
+    def probe(self, producer, should_continue):
         """Sends one small record at a time, and returns their latencies."""
         latencies = []
-        while not latencies or goes_on():
+        while not latencies or should_continue():
             began = time.monotonic()
             producer.produce("probe", b"x" * 100)
-            assert producer.flush(PATIENCE_SECONDS) == 0
+            assert producer.flush(TIMEOUT_SECONDS) == 0
             latencies.append(time.monotonic() - began)
             time.sleep(0.002)
         return latencies
@@ -229,7 +202,7 @@ class Check:
         with self.outage("no answer within 5s"):
             self.await_problem("request to the bucket hangs")
             self.cluster.processes["bucket"].send_signal(signal.SIGCONT)
-        assert waiting.poll(PATIENCE_SECONDS).value() == value_of(0, 0)
+        assert waiting.poll(TIMEOUT_SECONDS).value() == value_of(0, 0)
         waiting.close()
 
         self.cluster.stop("bucket")
@@ -252,8 +225,10 @@ class Check:
             with self.outage("the bucket is full"):
                 self.server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "none")
 
-    def damage_an_object(self):
-        get = lambda key, **part: self.server.client.get_object(BUCKET, key, **part).read()
+    def corrupt_an_object(self):
+        def get(key, **part):
+            return self.server.client.get_object(BUCKET, key, **part).read()
+
         key = next(key for key in self.server.keys() if value_of(0, 0)[:100] in get(key, length=1000))
         intact = get(key)
         for message, content in (
@@ -268,7 +243,7 @@ class Check:
             self.await_log(message)
             assert consumer.poll(1) is None
             self.server.put(key, intact)
-            assert consumer.poll(PATIENCE_SECONDS).value() == value_of(0, 0)
+            assert consumer.poll(TIMEOUT_SECONDS).value() == value_of(0, 0)
             consumer.close()
         print("a flipped bit and a missing object stopped a consumer until the object was put back")
 
@@ -312,34 +287,28 @@ class Check:
         assert self.server.keys() == []
 
 
-def main(kind, mib, kills):
+@pytest.mark.case("long", store="minio", mib=2048, faults=20)
+@pytest.mark.case("long", store="garage", mib=2048, faults=20)
+def test_tiered_topic(new_cluster, start_object_store, store, mib, faults):
     flags = ["--listeners=etcd,kafka,admin", "--groups=3", "--mq-cleanup-interval=500ms", "--mq-disk-free-min=0"]
     flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay={DELAY_SECONDS}s"]
     # A new member replays the log as long as it is whole. With 2 GiB, this is the default.
-    flags += [f"--consensus-log-retention-size={int(mib) // 4}MiB"]
+    flags += [f"--consensus-log-retention-size={mib // 4}MiB"]
     # The libraries must not log credentials either.
     flags += ["--log-level=info,object_store=trace,reqwest=trace,hyper_util::client=trace"]
-    with Cluster(flags, proxied=False) as cluster:
-        server = Server(cluster, kind)
-        server.create()
-        credentials = cluster.directory / "credentials"
-        credentials.write_text(f"[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n")
-        cluster.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
-        cluster.env["AWS_SHARED_CREDENTIALS_FILE"] = credentials
-        cluster.start_all()
-        check = Check(cluster, server, int(mib))
-        check.upload_and_read()
-        check.replace_a_member()
-        check.measure()
-        check.break_the_bucket()
-        check.damage_an_object()
-        check.kill_leaders(int(kills))
-        check.find_no_credentials()
-        check.delete_the_topic()
-        print(f"ok: {mib} MiB on {kind}")
-
-
-if sys.argv[1] == "read":
-    print(read(sys.argv[2], sys.argv[3], dict.fromkeys(PARTITIONS, 0), int(sys.argv[4]), verifies=False))
-else:
-    main(*sys.argv[1:])
+    cluster = new_cluster(flags, proxied=False)
+    server = start_object_store(cluster, store)
+    credentials = cluster.directory / "credentials"
+    credentials.write_text(f"[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n")
+    cluster.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
+    cluster.env["AWS_SHARED_CREDENTIALS_FILE"] = credentials
+    cluster.start_all()
+    check = Check(cluster, server, mib)
+    check.upload_and_read()
+    check.replace_a_member()
+    check.measure()
+    check.break_the_bucket()
+    check.corrupt_an_object()
+    check.kill_leaders(faults)
+    check.find_no_credentials()
+    check.delete_the_topic()

@@ -1,11 +1,16 @@
-"""Single Kafka requests in kafka-python's encoding. A producer or a consumer would split them, or hide a refusal by retrying."""
+"""Single Kafka requests in kafka-python's encoding.
+
+A producer or a consumer would split them, or hide a rejection by retrying.
+"""
 
 from kafka import errors
 from kafka.protocol.admin import CreateTopicsRequest
+from kafka.protocol.consumer import OffsetCommitRequest
 from kafka.protocol.parser import KafkaProtocol
-from kafka.protocol.producer import InitProducerIdRequest
+from kafka.protocol.producer import InitProducerIdRequest, ProduceRequest
+from kafka.record.memory_records import MemoryRecordsBuilder
 
-from . import MIB, dial
+from limits.helpers import MIB, dial
 
 HOUR_MS = 3_600_000
 # kafka-python has no names for these.
@@ -68,3 +73,22 @@ def raise_for(code):
 def raise_for_each(results):
     for result in results:
         raise_for(result.error_code)
+
+
+def batch(value, compression=0, count=1, **producer):
+    builder = MemoryRecordsBuilder(2, compression, 64 * MIB, **producer)
+    for _ in range(count):
+        builder.append(None, None, value)
+    builder.close()
+    return bytes(builder.buffer())
+
+
+def produce(broker, topic, batches):
+    """Sends one batch to each partition, in one request."""
+    response = broker.call(ProduceRequest[7](None, -1, HOUR_MS, [(topic, list(enumerate(batches)))]))
+    raise_for_each(response.responses[0].partition_responses)
+
+
+def commit(broker, group, partitions, metadata):
+    offsets = [(partition, 0, metadata) for partition in partitions]
+    raise_for_each(broker.call(OffsetCommitRequest[5](group, -1, "", [("t", offsets)])).topics[0].partitions)

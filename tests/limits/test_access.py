@@ -4,19 +4,22 @@ import asyncio
 import urllib.request
 from contextlib import ExitStack, suppress
 
+import pytest
 from aetcd import rpc
-from cluster import HOST, PATIENCE_SECONDS
 from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 from redis import Redis
-from sso.scenario import Issuer
 
-from . import KIB, dial, refused, start
-from .broker import Broker
-from .etcd import channel
+from limits.broker import Broker
+from limits.helpers import KIB, channel, dial, rejected, start
+from support import HOST
+from support.cluster import TIMEOUT_SECONDS
+from support.oidc import Issuer
+
+pytestmark = pytest.mark.long
 
 
-def try_connections(cluster, port, request, reply, refusal=b""):
+def try_connections(cluster, port, request, reply, rejection=b""):
     """Opens 10,000 connections, and one more. The limit is fair among addresses, so each has its own."""
     member = start(cluster)
     with ExitStack() as connections:
@@ -31,28 +34,28 @@ def try_connections(cluster, port, request, reply, refusal=b""):
             return b""
 
         for number in range(10_000):
-            assert reply in first_reply(number), f"connection {number} was refused"
-        assert first_reply(10_000) == refusal
+            assert reply in first_reply(number), f"connection {number} was rejected"
+        assert first_reply(10_000) == rejection
 
 
-def check_etcd_connections(cluster):
+def test_etcd_connections(cluster):
     request = (
         b'POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 34\r\n\r\n{"key":"a2V5","serializable":true}'
     )
     try_connections(cluster, "etcd", request, b"200 OK")
 
 
-def check_redis_connections(cluster):
+def test_redis_connections(cluster):
     try_connections(cluster, "redis", b"PING\r\n", b"+PONG", b"-ERR max number of clients reached\r\n")
 
 
-def check_kafka_connections(cluster):
+def test_kafka_connections(cluster):
     request = ApiVersionsRequest[0]()
     request.with_header(correlation_id=int.from_bytes(b"echo", "big"))
     try_connections(cluster, "kafka", request.encode(header=True, framed=True), b"echo")
 
 
-async def check_users_and_roles(cluster):
+async def test_users_and_roles(cluster):
     auth = rpc.AuthStub(channel(cluster, start(cluster)))
 
     def add_user(name):
@@ -64,7 +67,7 @@ async def check_users_and_roles(cluster):
     for add in add_user, add_role:
         for batch in range(100):
             await asyncio.gather(*(add(f"n{batch}-{number}") for number in range(100)))
-        with refused("too many"):
+        with rejected("too many"):
             await add("more")
 
 
@@ -75,7 +78,7 @@ def start_with_root(cluster, *flags):
 
 
 def log_in(cluster, user, password):
-    return Redis(HOST, cluster.ports[0]["redis"], username=user, password=password, socket_timeout=PATIENCE_SECONDS)
+    return Redis(HOST, cluster.ports[0]["redis"], username=user, password=password, socket_timeout=TIMEOUT_SECONDS)
 
 
 def log_in_to_kafka(cluster, mechanism, message):
@@ -84,7 +87,7 @@ def log_in_to_kafka(cluster, mechanism, message):
     assert not broker.call(SaslAuthenticateRequest[1](message.encode())).auth_bytes
 
 
-def check_rules_and_passwords(cluster):
+def test_rules_and_passwords(cluster):
     start_with_root(cluster)
     root = log_in(cluster, "root", "secret")
     passwords = [str(number).ljust(16 * KIB - 100, "x") for number in range(8)]
@@ -94,13 +97,13 @@ def check_rules_and_passwords(cluster):
         root.execute_command("ACL SETUSER", "app", f">{password}")
     assert log_in(cluster, "app", passwords[-1]).set(patterns[-1][1:], "v")
     log_in_to_kafka(cluster, "PLAIN", f"\0app\0{passwords[-1]}")
-    with refused("password"):
+    with rejected("password"):
         root.execute_command("ACL SETUSER", "app", ">ninth")
-    with refused("rules"):
+    with rejected("rules"):
         root.execute_command("ACL SETUSER", "app", "~" + "x" * KIB)
 
 
-async def check_token_size(cluster):
+async def test_token_size(cluster):
     issuer = Issuer(cluster)
     flags = [
         f"--oidc-issuer={issuer.url}",
@@ -122,6 +125,6 @@ async def check_token_size(cluster):
     page = urllib.request.Request(
         f"http://{cluster.addresses('admin')[0]}/metrics", headers={"Authorization": f"Bearer {token}"}
     )
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(page, timeout=PATIENCE_SECONDS).close()
-    with refused("UNAUTHENTICATED"):
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(page, timeout=TIMEOUT_SECONDS).close()
+    with rejected("UNAUTHENTICATED"):
         await kv.Put(rpc.PutRequest(key=b"k"), metadata=[("token", token_with(830))])

@@ -1,36 +1,43 @@
-"""The cache's limits on connections, replies and work. redis_sizes.py has those on requests and scripts."""
+"""The cache's limits on connections, replies and work. scale/test_redis_sizes.py has those on requests and scripts."""
 
-from . import KIB, MIB, redis_client, refused, start
+import pytest
+
+from limits.helpers import KIB, MIB, redis_client, rejected, start
+
+pytestmark = pytest.mark.long
 
 
-def check_input_size(cluster):
-    """The commands that a MULTI has queued count as input. `--maxmemory` would close the connection earlier on a small machine."""
+def test_input_size(cluster):
+    """The commands that a MULTI has queued count as input.
+
+    `--maxmemory` would close the connection earlier on a small machine.
+    """
     redis = redis_client(cluster, start(cluster, "--maxmemory=0")).client()
     redis.execute_command("MULTI")
     value = bytes(MIB - KIB)
     for _ in range(1_024):
         assert redis.echo(value) == b"QUEUED"
-    with refused("Connection"):
+    with rejected("Connection"):
         redis.echo(value * 2)
 
 
-def check_reply_size(cluster):
+def test_reply_size(cluster):
     redis = redis_client(cluster, start(cluster))
     value = bytes(MIB - KIB)
     redis.set("k", value)
     assert redis.mget(["k"] * 512) == [value] * 512
 
 
-def check_script_reply_size(cluster):
+def test_script_reply_size(cluster):
     redis = redis_client(cluster, start(cluster))
     script = "local t = {} for i = 1, ARGV[2] do t[i] = ARGV[1] end return t"
     value = bytes(MIB - KIB)
     assert redis.eval(script, 0, value, 256) == [value] * 256
-    with refused("256 MiB"):
+    with rejected("256 MiB"):
         redis.eval(script, 0, value, 258)
 
 
-def check_subscriber_backlog(cluster):
+def test_subscriber_backlog(cluster):
     redis = redis_client(cluster, start(cluster))
     subscriber = redis.pubsub()
     subscriber.subscribe("c")
@@ -43,7 +50,7 @@ def check_subscriber_backlog(cluster):
         assert next(messages)["data"] == value
 
 
-def check_string_growth(cluster):
+def test_string_growth(cluster):
     redis = redis_client(cluster, start(cluster))
     redis.set("k", bytes(64 * MIB - KIB))
     assert redis.append("k", bytes(KIB)) == 64 * MIB
@@ -51,22 +58,22 @@ def check_string_growth(cluster):
     assert redis.setbit("k", bits - 1, 1) == 0
     assert redis.execute_command("BITFIELD", "k", "SET", "u8", bits - 8, 0) == [1]
     for command in ["APPEND", "k", "x"], ["SETRANGE", "k", 64 * MIB, "x"], ["SETBIT", "k", bits, 1]:
-        with refused("exceeds"):
+        with rejected("exceeds"):
             redis.execute_command(*command)
 
 
-def check_swapdb_keys(cluster):
+def test_swapdb_keys(cluster):
     redis = redis_client(cluster, start(cluster))
     for first in range(0, 80_000, 10_000):
         redis.mset(dict.fromkeys(range(first, first + 10_000), "v"))
     redis.swapdb(0, 1)
     assert redis.dbsize() == 0
     redis.mset(dict.fromkeys(range(20_000), "v"))
-    with refused("would block the log"):
+    with rejected("would block the log"):
         redis.swapdb(0, 1)
 
 
-def check_swapdb_size(cluster):
+def test_swapdb_size(cluster):
     redis = redis_client(cluster, start(cluster))
     for number in range(165):
         redis.set(number, bytes(1_000_000))
@@ -74,7 +81,7 @@ def check_swapdb_size(cluster):
     assert redis.dbsize() == 0
 
 
-def check_xreadgroup_entries(cluster):
+def test_xreadgroup_entries(cluster):
     redis = redis_client(cluster, start(cluster))
     redis.xgroup_create("k", "g", mkstream=True)
     for _ in range(30):

@@ -2,15 +2,15 @@
 
 import json
 import subprocess
-from contextlib import contextmanager
-from pathlib import Path
 
-from postgres import Postgres
+import pytest
 
-from . import KIB, MIB, await_usage, redis_client, refused, start, triune
-from .etcd import REQUEST_BYTES
+from limits.helpers import KIB, MIB, REQUEST_BYTES, await_usage, redis_client, rejected, start, triune
+from support import ROOT
 
-MARIADB_MIGRATION = Path(__file__).resolve().parents[3] / "txn/src/mariadb/migration.sql"
+pytestmark = pytest.mark.long
+
+MARIADB_MIGRATION = ROOT / "txn/src/mariadb/migration.sql"
 
 
 def transact(redis, *commands):
@@ -27,8 +27,8 @@ def with_three_groups(cluster):
     return redis_client(cluster, member)
 
 
-def check_size(cluster):
-    """The limit of a Redis request is raised, so that the refusal is that of the log entry."""
+def test_size(cluster):
+    """The limit of a Redis request is raised, so that the rejection is that of the log entry."""
     redis = redis_client(cluster, start(cluster, "--cache-request-size-max=128MiB"))
 
     def write(size):
@@ -40,32 +40,32 @@ def check_size(cluster):
         )
 
     write(63 * MIB)
-    with refused("too large"):
+    with rejected("too large"):
         write(63 * MIB + KIB)
     assert redis.strlen("k") == 63 * MIB
 
 
-def check_size_across_groups(cluster):
+def test_size_across_groups(cluster):
     redis = with_three_groups(cluster)
     transact(redis, ["KV.PUT", "k", "v"], ["SET", "a", bytes(64 * MIB - KIB)], ["SET", "c", "v"])
-    with refused("too large"):
+    with rejected("too large"):
         transact(redis, ["KV.PUT", "k", "v"], *(["SET", key, bytes(32 * MIB)] for key in "ac"))
     assert redis.strlen("a") == 64 * MIB - KIB
 
 
-def check_key_value_size(cluster):
+def test_key_value_size(cluster):
     redis = redis_client(cluster, start(cluster))
 
     def write(size):
         transact(redis, ["KV.PUT", "k", bytes(size)], ["SET", "k", bytes(size)])
 
     write(REQUEST_BYTES - KIB)
-    with refused("too large"):
+    with rejected("too large"):
         write(REQUEST_BYTES)
     assert redis.strlen("k") == REQUEST_BYTES - KIB
 
 
-def check_arguments(cluster):
+def test_arguments(cluster):
     """The names of the commands count too."""
     redis = redis_client(cluster, start(cluster))
 
@@ -73,64 +73,62 @@ def check_arguments(cluster):
         return transact(redis, ["KV.PUT", "k", "v"], ["RPUSH", "k", *["v"] * count])[1]
 
     assert push(499_995) == 499_995
-    with refused("500000 arguments"):
+    with rejected("500000 arguments"):
         push(499_996)
 
 
-def check_many_commands(cluster):
+def test_many_commands(cluster):
     """etcd's limit on operations does not apply to a Redis client."""
     redis = redis_client(cluster, start(cluster))
     for command in ["KV.PUT"], ["MQ.PRODUCE", "t"]:
         assert len(transact(redis, *([*command, number, bytes(100)] for number in range(10_000)))) == 10_000
 
 
-def check_record_size(cluster):
+def test_record_size(cluster):
     redis = redis_client(cluster, start(cluster))
     assert redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588 - 100)) == [0, 0]
-    with refused("max.message.bytes"):
+    with rejected("max.message.bytes"):
         redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588))
 
 
-def check_script_writes(cluster):
+def test_script_writes(cluster):
     redis = with_three_groups(cluster)
     script = "redis.call('set', KEYS[1], ('x'):rep(ARGV[1]))"
     transact(redis, ["KV.PUT", "k", "v"], *(["EVAL", script, 1, key, 4 * MIB - KIB] for key in "abc"))
-    with refused("may have 4 MiB"):
+    with rejected("may have 4 MiB"):
         transact(redis, ["KV.PUT", "k", "v"], ["EVAL", script, 1, "a", 4 * MIB + KIB])
     assert [redis.strlen(key) for key in "abc"] == [4 * MIB - KIB] * 3
 
 
-def check_copied_keys(cluster):
+def test_copied_keys(cluster):
     redis = with_three_groups(cluster)
     redis.set("a", bytes(MIB - KIB))
     transact(redis, ["KV.PUT", "k", "v"], ["RENAME", "a", "b"])
     assert redis.append("b", bytes(2 * KIB)) == MIB + KIB
-    with refused("tag"):
+    with rejected("tag"):
         transact(redis, ["KV.PUT", "k", "v"], ["RENAME", "b", "a"])
 
 
-def check_cursors(cluster):
+def test_cursors(cluster):
     member = start(cluster)
     redis = redis_client(cluster, member)
-    with refused("512"):
+    with rejected("512"):
         redis.execute_command("TXN.ADVANCE", "x" * 513, 0, 1)
     numbers = range(256 * MIB // (512 + 128))
     for first in numbers[::1_000]:
         transact(redis, *(["TXN.ADVANCE", f"{number:512}", 0, 1] for number in numbers[first : first + 1_000]))
     await_usage(cluster, member, "txn.cursors_bytes_max", 256 * MIB - KIB)
-    with refused("cursors"):
+    with rejected("cursors"):
         redis.execute_command("TXN.ADVANCE", "x" * 512, 0, 1)
     assert redis.execute_command("TXN.ADVANCE", f"{0:512}", 1, 2)
 
 
-@contextmanager
-def source(cluster):
-    """Yields a database and a Redis client. In the end, Triune must have rejected nothing."""
-    with Postgres([next(cluster.free_ports)]) as postgres:
-        postgres.sql(triune(cluster, "source", "sql", "postgres"))
-        redis = redis_client(cluster, start(cluster, f"--source=shop={postgres.url}"))
-        yield postgres, redis
-        assert postgres.sql("SELECT count(*) FROM triune.rejected") == [["0"]]
+@pytest.fixture
+def redis(cluster, postgres):
+    """A client of a cluster whose source is `postgres`. In the end, Triune must have rejected nothing."""
+    cluster.add_source(postgres)
+    yield redis_client(cluster, start(cluster))
+    assert postgres.sql("SELECT count(*) FROM triune.rejected") == [["0"]]
 
 
 def apply(cluster, postgres, redis, script):
@@ -140,39 +138,37 @@ def apply(cluster, postgres, redis, script):
     cluster.until("the transaction is applied", lambda: redis.getdel("applied"))
 
 
-def check_source_call(cluster):
-    with source(cluster) as (postgres, redis):
-        value = "repeat('x', 999900)"
-        calls = f"triune.put('k', {value}), triune.redis(0, 'SET', 'k', {value}), triune.publish('t', 'k', {value})"
-        apply(cluster, postgres, redis, f"SELECT {calls}")
-        assert len(redis.execute_command("KV.GET", "k")) == 999_900
-        assert redis.strlen("k") == 999_900
-        assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
-        postgres.sql("""DO $$ BEGIN
-            PERFORM triune.put('k', repeat('x', 1000001));
-            RAISE 'the call was accepted';
-        EXCEPTION WHEN SQLSTATE '22023' THEN END $$""")
+def test_source_call(cluster, postgres, redis):
+    value = "repeat('x', 999900)"
+    calls = f"triune.put('k', {value}), triune.redis(0, 'SET', 'k', {value}), triune.publish('t', 'k', {value})"
+    apply(cluster, postgres, redis, f"SELECT {calls}")
+    assert len(redis.execute_command("KV.GET", "k")) == 999_900
+    assert redis.strlen("k") == 999_900
+    assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
+    postgres.sql("""DO $$ BEGIN
+        PERFORM triune.put('k', repeat('x', 1000001));
+        RAISE 'the call was accepted';
+    EXCEPTION WHEN SQLSTATE '22023' THEN END $$""")
 
 
-def check_source_transaction(cluster):
+def test_source_transaction(cluster, postgres, redis):
     """1,000 calls with nearly 1 MiB are one commit, so their keys have one revision."""
-    with source(cluster) as (postgres, redis):
-        apply(cluster, postgres, redis, "SELECT triune.put(n::text, repeat('x', 996)) FROM generate_series(1, 1000) n")
-        revisions = {redis.execute_command("KV.GET", key, "WITHREVISION")[1] for key in range(1, 1_001)}
-        assert len(revisions) == 1, revisions
-        assert revisions != {0}
+    apply(cluster, postgres, redis, "SELECT triune.put(n::text, repeat('x', 996)) FROM generate_series(1, 1000) n")
+    revisions = {redis.execute_command("KV.GET", key, "WITHREVISION")[1] for key in range(1, 1_001)}
+    assert len(revisions) == 1, revisions
+    assert revisions != {0}
 
 
-def check_tracked_row(cluster):
-    with source(cluster) as (postgres, redis):
-        postgres.sql(
-            "CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)"
-        )
-        apply(cluster, postgres, redis, "INSERT INTO t VALUES (1, repeat('x', 999800))")
-        assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
+def test_tracked_row(cluster, postgres, redis):
+    postgres.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)"
+    )
+    apply(cluster, postgres, redis, "INSERT INTO t VALUES (1, repeat('x', 999800))")
+    assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
 
 
-def check_mariadb_call(cluster):
+@pytest.mark.usefixtures("mariadb")
+def test_mariadb_call(cluster):
     """It tries only the stored procedure, because a default build has no driver for MariaDB."""
     cluster.start_all()
     options = ["--no-defaults", f"--datadir={cluster.directory}/mariadb", f"--tmpdir={cluster.directory}"]
@@ -193,27 +189,27 @@ def check_mariadb_call(cluster):
 
     sql(MARIADB_MIGRATION.read_text())
     call(1_000, 1_000_000)
-    with refused("1 to 1000 commands"):
+    with rejected("1 to 1000 commands"):
         call(1_001, 1_000_000)
-    with refused("the limit is 1000000"):
+    with rejected("the limit is 1000000"):
         call(1_000, 1_000_001)
 
 
-def check_sources(cluster):
-    with Postgres([next(cluster.free_ports)], ["max_connections = 300", "fsync = off"]) as postgres:
-        migration = triune(cluster, "source", "sql", "postgres")
-        flags = []
-        for number in range(64):
-            postgres.run("psql", "-X", postgres.url, f"--command=CREATE DATABASE db{number} STRATEGY FILE_COPY")
-            url = postgres.url.replace("/postgres?", f"/db{number}?")
-            postgres.run(
-                "psql",
-                "-qX1",
-                "--set=ON_ERROR_STOP=1",
-                "--file=-",
-                url,
-                input=f"{migration}; SELECT triune.redis(0, 'INCR', 'k')",
-            )
-            flags.append(f"--source=db{number}={url}")
-        redis = redis_client(cluster, start(cluster, *flags))
-        cluster.until("every source has applied its call", lambda: redis.get("k") == b"64")
+def test_sources(cluster, new_postgres):
+    postgres = new_postgres("max_connections = 300", "fsync = off")
+    migration = triune(cluster, "source", "sql", "postgres")
+    flags = []
+    for number in range(64):
+        postgres.run("psql", "-X", postgres.url, f"--command=CREATE DATABASE db{number} STRATEGY FILE_COPY")
+        url = postgres.url.replace("/postgres?", f"/db{number}?")
+        postgres.run(
+            "psql",
+            "-qX1",
+            "--set=ON_ERROR_STOP=1",
+            "--file=-",
+            url,
+            input=f"{migration}; SELECT triune.redis(0, 'INCR', 'k')",
+        )
+        flags.append(f"--source=db{number}={url}")
+    redis = redis_client(cluster, start(cluster, *flags))
+    cluster.until("every source has applied its call", lambda: redis.get("k") == b"64")

@@ -7,19 +7,13 @@ from base64 import b64encode
 from contextlib import closing
 from http.client import HTTPConnection
 
-import grpc
+import pytest
 from aetcd import rpc
-from cluster import PATIENCE_SECONDS
 
-from . import KIB, MIB, await_usage, refused, start
+from limits.helpers import MIB, REQUEST_BYTES, await_usage, channel, rejected, start
+from support.cluster import TIMEOUT_SECONDS
 
-REQUEST_BYTES = 1536 * KIB
-
-
-def channel(cluster, member):
-    """Returns a channel with a connection of its own."""
-    options = {"grpc.max_receive_message_length": -1, "grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
-    return grpc.aio.insecure_channel(cluster.addresses("etcd")[member], list(options.items()))
+pytestmark = pytest.mark.long
 
 
 def puts(keys):
@@ -35,41 +29,41 @@ async def try_request_size(cluster, member, size):
     kv = rpc.KVStub(channel(cluster, member))
     value = os.urandom(size - 32)
     await kv.Put(rpc.PutRequest(key=b"k", value=value))
-    with refused("request is too large"):
+    with rejected("request is too large"):
         await kv.Put(rpc.PutRequest(key=b"k", value=bytes(size)))
     for reader in cluster.members:
         response = await rpc.KVStub(channel(cluster, reader)).Range(rpc.RangeRequest(key=b"k"))
         assert response.kvs[0].value == value
 
 
-async def check_request_size(cluster):
+async def test_request_size(cluster):
     await try_request_size(cluster, start(cluster), REQUEST_BYTES)
 
 
-async def check_largest_request_size(cluster):
+async def test_largest_request_size(cluster):
     await try_request_size(cluster, start(cluster, "--etcd-request-size-max=64MiB"), 64 * MIB)
 
 
-def check_json(cluster):
+def test_json(cluster):
     address = cluster.addresses("etcd")[start(cluster)]
     put = {"key": "a2V5", "value": b64encode(bytes(REQUEST_BYTES - 32)).decode()}
     for path, request in ("put", put), ("txn", nested(40)):
-        with closing(HTTPConnection(address, timeout=PATIENCE_SECONDS)) as http:
+        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as http:
             http.request("POST", f"/v3/kv/{path}", json.dumps(request).ljust(REQUEST_BYTES * 3 // 2))
             response = http.getresponse()
             assert response.status == 200, response.read()
 
 
-async def check_operations(cluster):
+async def test_operations(cluster):
     kv = rpc.KVStub(channel(cluster, start(cluster)))
     for prefixes in ["k"], ["k", ".triune/cache/0/k", ".triune/mq/t/0/k"]:
         keys = [f"{prefixes[number % len(prefixes)]}{number}" for number in range(129)]
         assert len((await kv.Txn(puts(keys[:128]))).responses) == 128
-        with refused("too many operations"):
+        with rejected("too many operations"):
             await kv.Txn(puts(keys))
 
 
-async def check_work(cluster):
+async def test_work(cluster):
     kv = rpc.KVStub(channel(cluster, start(cluster)))
     for batch in range(1_000):
         await kv.Txn(puts(f"k{batch}/{number}" for number in range(100)))
@@ -85,11 +79,11 @@ async def check_work(cluster):
         sum(step.response_range.count for step in (await write_and_read(6_000_000, count_only=True)).responses)
         == 6_000_000
     )
-    with refused("INVALID_ARGUMENT"):
+    with rejected("INVALID_ARGUMENT"):
         await write_and_read(300_000)
 
 
-async def check_calls(cluster):
+async def test_calls(cluster):
     """A call is open from its headers on, so these hold back their messages."""
     member = start(cluster)
     channels = [channel(cluster, member) for _ in range(20)]
@@ -104,7 +98,7 @@ async def check_calls(cluster):
     await asyncio.gather(*map(finish, calls))
 
 
-async def check_watch_streams(cluster):
+async def test_watch_streams(cluster):
     member = start(cluster)
     channels = [channel(cluster, member) for _ in range(99)]
     streams = []

@@ -1,25 +1,38 @@
 """The limits on consumer groups and share groups."""
 
+import zipfile
 from types import new_class
 
+import pytest
 from kafka.protocol.admin import DescribeGroupsRequest, IncrementalAlterConfigsRequest
 from kafka.protocol.api_message import ApiMessage
-from kafka.protocol.consumer import JoinGroupRequest, ListOffsetsRequest, OffsetCommitRequest, SyncGroupRequest
+from kafka.protocol.consumer import JoinGroupRequest, ListOffsetsRequest, SyncGroupRequest
 from kafka.protocol.producer import AddOffsetsToTxnRequest, TxnOffsetCommitRequest
 
-from . import FAMILIES, KIB, MIB, await_usage, fill, refused
-from .broker import HOUR_MS, Broker, raise_for_each
-from .kafka import batch, produce
+from limits.broker import HOUR_MS, Broker, batch, commit, produce, raise_for_each
+from limits.helpers import FAMILIES, KIB, MIB, await_usage, fill, rejected
+
+pytestmark = pytest.mark.long
 
 # kafka-python lacks these messages. It finds a response's class by itself, as long as that class exists.
-MESSAGES = {
-    api + kind: new_class(api + kind, (ApiMessage,), {"load_json": "java_client.common.message"})
-    for api in ("ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "ShareFetch", "ShareAcknowledge")
-    for kind in ("Request", "Response")
-}
+MESSAGES = {}
 SESSION_MS_MAX = 30 * 60_000
 GROUP_RESOURCE = 32
 REJECT = 3
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _messages(kafka_jars, tmp_path_factory):
+    """Fills MESSAGES from the schemas in the Java client, which kafka-python loads as package resources."""
+    directory = tmp_path_factory.mktemp("schemas")
+    [jar] = kafka_jars.glob("kafka-clients-*.jar")
+    with zipfile.ZipFile(jar) as files:
+        files.extractall(directory / "java_client", [it for it in files.namelist() if it.startswith("common/message/")])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(directory)
+        for api in "ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "ShareFetch", "ShareAcknowledge":
+            for name in f"{api}Request", f"{api}Response":
+                MESSAGES[name] = new_class(name, (ApiMessage,), {"load_json": "java_client.common.message"})
 
 
 def join(group, instance="i", protocol="range", metadata=b"", session_ms=SESSION_MS_MAX):
@@ -44,12 +57,7 @@ def share_session(group, member, topic_ids, partitions):
     return MESSAGES["ShareFetchRequest"][1](group_id=group, member_id=str(member), topics=topics)
 
 
-def commit(broker, group, partitions, metadata):
-    offsets = [(partition, 0, metadata) for partition in partitions]
-    raise_for_each(broker.call(OffsetCommitRequest[5](group, -1, "", [("t", offsets)])).topics[0].partitions)
-
-
-def check_fields(cluster):
+def test_fields(cluster):
     broker = Broker.start(cluster)
     broker.call(join("g" * KIB, instance="i" * 249, protocol="p" * 249))
     broker.call(join("short", session_ms=6_000))
@@ -69,11 +77,11 @@ def check_fields(cluster):
         ("INVALID_REGULAR_EXPRESSION", consumer_join("g", 0, subscribed_topic_regex="a" * 8_200)),
         ("INVALID_REQUEST", share_join("g", 0, [f"t{number}" for number in range(1_001)])),
     ]:
-        with refused(error):
+        with rejected(error):
             broker.call(request)
 
 
-def check_classic_members(cluster):
+def test_classic_members(cluster):
     """The most members, with nearly 64 MiB together, complete a rebalance."""
     broker = Broker.start(cluster)
     leader = broker.call(join("g"))
@@ -83,7 +91,7 @@ def check_classic_members(cluster):
     cluster.until(
         "all have joined", lambda: len(broker.call(DescribeGroupsRequest[0](["g"])).groups[0].members) == 1_000
     )
-    with refused("GROUP_MAX_SIZE_REACHED"):
+    with rejected("GROUP_MAX_SIZE_REACHED"):
         broker.call(join("g", instance="more"))
     again = join("g")
     again.member_id = leader.member_id
@@ -98,14 +106,14 @@ def check_classic_members(cluster):
 
 
 def join_all(broker, requests):
-    """Sends them side by side, because these members send no heartbeats and will expire."""
+    """Sends them concurrently, because these members send no heartbeats and will expire."""
     clients = [broker.another() for _ in requests]
     for client, request in zip(clients, requests):
         client.send(request)
     raise_for_each(client.receive() for client in clients)
 
 
-def check_consumer_members(cluster):
+def test_consumer_members(cluster):
     broker = Broker.start(cluster)
     topics = [f"t{number}" for number in range(2_000)]
     broker.create(topics)
@@ -114,25 +122,25 @@ def check_consumer_members(cluster):
         join_all(
             broker, [consumer_join(group, member, subscribed_topic_names=subscription) for member in range(members)]
         )
-        with refused("GROUP_MAX_SIZE_REACHED"):
+        with rejected("GROUP_MAX_SIZE_REACHED"):
             broker.call(consumer_join(group, "more", subscribed_topic_names=topics[:1]))
 
 
-def check_share_members(cluster):
+def test_share_members(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"])
     join_all(broker, [share_join("g", member, ["t"]) for member in range(1_000)])
-    with refused("GROUP_MAX_SIZE_REACHED"):
+    with rejected("GROUP_MAX_SIZE_REACHED"):
         broker.call(share_join("g", "more", ["t"]))
 
 
-def check_members_size(cluster):
+def test_members_size(cluster):
     broker = Broker.start(cluster)
     fill(lambda group: broker.call(join(group, metadata=bytes(MIB))), "COORDINATOR_LOAD_IN_PROGRESS", 256)
     await_usage(cluster, broker.member, "mq.members_bytes_max", 254 * MIB)
 
 
-def check_share_members_size(cluster):
+def test_share_members_size(cluster):
     """The limit is lowered to 16 MiB, because these members send no heartbeats and will expire."""
     broker = Broker.start(cluster, "--limit-override=mq.members_bytes_max=16MiB")
     topics = [f"t{number:0248}" for number in range(1_000)]
@@ -140,13 +148,13 @@ def check_share_members_size(cluster):
     await_usage(cluster, broker.member, "mq.members_bytes_max", 15 * MIB)
 
 
-def check_offsets_size(cluster):
+def test_offsets_size(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 10_000)
     metadata = "m" * 4_096
-    with refused("OFFSET_METADATA_TOO_LARGE"):
+    with rejected("OFFSET_METADATA_TOO_LARGE"):
         commit(broker, "g", [0], metadata + "m")
-    with refused("INVALID_COMMIT_OFFSET_SIZE"):
+    with rejected("INVALID_COMMIT_OFFSET_SIZE"):
         for first in range(0, 8_200, 100):
             commit(broker, "g", range(first, first + 100), metadata)
     await_usage(cluster, broker.member, "mq.offsets_bytes_max", 31 * MIB)
@@ -154,7 +162,7 @@ def check_offsets_size(cluster):
     await_usage(cluster, broker.member, "mq.offsets_bytes_max", 127 * MIB)
 
 
-def check_pending_offsets(cluster):
+def test_pending_offsets(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"])
 
@@ -167,11 +175,11 @@ def check_pending_offsets(cluster):
 
     for number in range(16):
         send_offset(str(number))
-    with refused("INVALID_COMMIT_OFFSET_SIZE"):
+    with rejected("INVALID_COMMIT_OFFSET_SIZE"):
         send_offset("more")
 
 
-def check_locks_and_dead_letters(cluster):
+def test_locks_and_dead_letters(cluster):
     """A consumer locks the most records, and rejects them at once. Their dead letters need ten log entries."""
     broker = Broker.start(cluster)
     [topic] = broker.create(["t"])
@@ -200,23 +208,23 @@ def check_locks_and_dead_letters(cluster):
     assert broker.call(ListOffsetsRequest[1](-1, [("dead", [(0, -1)])])).topics[0].partitions[0].offset == 10_000
 
 
-def check_share_sessions(cluster):
+def test_share_sessions(cluster):
     broker = Broker.start(cluster)
     topic = broker.create(["t"])
-    with refused("SHARE_SESSION_LIMIT_REACHED"):
+    with rejected("SHARE_SESSION_LIMIT_REACHED"):
         broker.another().call(share_session("g", "unknown", topic, 1 + 101))
     for member in range(4):
         broker.call(share_session("g", member, topic, 1 + 100))
-    with refused("SHARE_SESSION_LIMIT_REACHED"):
+    with rejected("SHARE_SESSION_LIMIT_REACHED"):
         broker.call(share_session("g", "more", topic, 1))
 
     wide = broker.create(FAMILIES[:6], 10_000)
     broker.another().call(share_session("g", "wide", wide[:5], 10_000))
-    with refused("SHARE_SESSION_LIMIT_REACHED"):
+    with rejected("SHARE_SESSION_LIMIT_REACHED"):
         broker.another().call(share_session("g", "wider", wide, 8_334))
 
 
-def check_share_sessions_size(cluster):
+def test_share_sessions_size(cluster):
     broker = Broker.start(cluster)
     topic = broker.create(["t"])
     clients = []

@@ -2,7 +2,7 @@
 
 import os
 
-from cluster import PATIENCE_SECONDS
+import pytest
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.protocol.admin import AlterClientQuotasRequest
 from kafka.protocol.consumer import FetchRequest, OffsetFetchRequest
@@ -12,32 +12,19 @@ from kafka.protocol.producer import (
     AddPartitionsToTxnRequest,
     EndTxnRequest,
     InitProducerIdRequest,
-    ProduceRequest,
 )
-from kafka.record.memory_records import MemoryRecordsBuilder
 
-from . import FAMILIES, KIB, MIB, await_usage, refused, triune
-from .broker import HOUR_MS, Broker, raise_for, raise_for_each
+from limits.broker import HOUR_MS, Broker, batch, produce, raise_for, raise_for_each
+from limits.helpers import FAMILIES, KIB, MIB, await_usage, rejected, triune
+from support.cluster import TIMEOUT_SECONDS
+
+pytestmark = pytest.mark.long
 
 LARGEST_BATCHES = [("max.message.bytes", str(32 * MIB))]
 GZIP = 1
 
 
-def batch(value, compression=0, count=1, **producer):
-    builder = MemoryRecordsBuilder(2, compression, 64 * MIB, **producer)
-    for _ in range(count):
-        builder.append(None, None, value)
-    builder.close()
-    return bytes(builder.buffer())
-
-
-def produce(broker, topic, batches):
-    """Sends one batch to each partition, in one request."""
-    response = broker.call(ProduceRequest[7](None, -1, HOUR_MS, [(topic, list(enumerate(batches)))]))
-    raise_for_each(response.responses[0].partition_responses)
-
-
-def check_batch_size(cluster):
+def test_batch_size(cluster):
     broker = Broker.start(cluster)
     servers = cluster.addresses("kafka")
     for topic, size, settings in ("default", 1_048_588, []), ("largest", 32 * MIB, LARGEST_BATCHES):
@@ -45,45 +32,45 @@ def check_batch_size(cluster):
         # The rest is for the headers of the batch and the record.
         value = os.urandom(size - 74)
         producer = KafkaProducer(bootstrap_servers=servers, max_request_size=64 * MIB)
-        producer.send(topic, value).get(PATIENCE_SECONDS)
+        producer.send(topic, value).get(TIMEOUT_SECONDS)
         producer.close()
         consumer = KafkaConsumer(
-            bootstrap_servers=servers, auto_offset_reset="earliest", consumer_timeout_ms=PATIENCE_SECONDS * 1000
+            bootstrap_servers=servers, auto_offset_reset="earliest", consumer_timeout_ms=TIMEOUT_SECONDS * 1000
         )
         consumer.assign([TopicPartition(topic, 0)])
         assert next(consumer).value == value
         consumer.close()
-        with refused("TOO_LARGE"):
+        with rejected("TOO_LARGE"):
             produce(broker, topic, [batch(value + b"more")])
 
 
-def check_decompressed_size(cluster):
+def test_decompressed_size(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 18)
     largest = batch(bytes(32 * MIB - 74), GZIP)
     produce(broker, "t", [largest] * 16)
     # The batch that crosses the limit is still accepted.
-    with refused("TOO_LARGE"):
+    with rejected("TOO_LARGE"):
         produce(broker, "t", [largest] * 18)
-    with refused("TOO_LARGE"):
+    with rejected("TOO_LARGE"):
         produce(broker, "t", [batch(bytes(32 * MIB), GZIP)])
 
 
-def check_request_size(cluster):
+def test_request_size(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 100)
     produce(broker, "t", [batch(bytes(MIB - 100))] * 100)
 
 
-def check_request_elements(cluster):
+def test_request_elements(cluster):
     broker = Broker.start(cluster)
     response = broker.call(OffsetFetchRequest[5]("g", [("t", list(range(99_999)))]))
     assert len(response.topics[0].partitions) == 99_999
-    with refused("the connection is closed"):
+    with rejected("the connection is closed"):
         broker.call(OffsetFetchRequest[5]("g", [("t", list(range(100_000)))]))
 
 
-def check_fetch_size(cluster):
+def test_fetch_size(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"])
     records = batch(bytes(MIB - KIB))
@@ -93,8 +80,11 @@ def check_fetch_size(cluster):
     assert len(response.responses[0].partitions[0].records) == 16 * len(records)
 
 
-def check_waiting_fetches(cluster):
-    """The limit is lowered to 1 MiB, which each of these fetches fills. They take turns, although each asks to wait for an hour."""
+def test_waiting_fetches(cluster):
+    """The limit is lowered to 1 MiB, which each of these fetches fills.
+
+    They take turns, although each asks to wait for an hour.
+    """
     broker = Broker.start(cluster, "--limit-override=kafka.fetch_requests_bytes_max=1MiB")
     broker.create(["t"], 10_000)
     clients = [broker.another() for _ in range(8)]
@@ -105,39 +95,39 @@ def check_waiting_fetches(cluster):
         raise_for_each(client.receive().responses[0].partitions)
 
 
-def check_partitions(cluster):
+def test_partitions(cluster):
     broker = Broker.start(cluster)
-    with refused("INVALID_PARTITIONS"):
+    with rejected("INVALID_PARTITIONS"):
         broker.create(["t"], 10_001)
     broker.create(FAMILIES, 10_000)
     assert sum(len(topic.partitions) for topic in broker.call(MetadataRequest[4](FAMILIES)).topics) == 100_000
-    with refused("POLICY_VIOLATION"):
+    with rejected("POLICY_VIOLATION"):
         broker.create(["t"])
 
 
-def check_delay_partitions(cluster):
+def test_delay_partitions(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"])
     broker.create(FAMILIES, 100, [("triune.delay.target", "t")])
-    with refused("POLICY_VIOLATION"):
+    with rejected("POLICY_VIOLATION"):
         broker.create(["more"], 1, [("triune.delay.target", "t")])
 
 
-def check_topic_copies(cluster):
+def test_topic_copies(cluster):
     """It also has the most data groups."""
     cluster.start_all()
-    triune(cluster, "group", "add", "256", f"--timeout={PATIENCE_SECONDS}s")
+    triune(cluster, "group", "add", "256", f"--timeout={TIMEOUT_SECONDS}s")
     broker = Broker(cluster, cluster.leader())
     # Together they are 1,945.
     for family, count in zip(FAMILIES, [1_700, 220, 22, 2, 1]):
         # A request waits until every group has its topics, so a large one can time out.
         for first in range(0, count, 50):
             broker.create(f"{family}-{number}" for number in range(first, min(first + 50, count)))
-    with refused("POLICY_VIOLATION"):
+    with rejected("POLICY_VIOLATION"):
         broker.create(["more"])
 
 
-def check_client_quotas(cluster):
+def test_client_quotas(cluster):
     broker = Broker.start(cluster)
 
     def set_quotas(clients):
@@ -145,11 +135,11 @@ def check_client_quotas(cluster):
         raise_for_each(broker.call(AlterClientQuotasRequest[0](entries, False)).entries)
 
     set_quotas(range(10_000))
-    with refused("POLICY_VIOLATION"):
+    with rejected("POLICY_VIOLATION"):
         set_quotas(["more"])
 
 
-def check_producer_states(cluster):
+def test_producer_states(cluster):
     broker = Broker.start(cluster)
     broker.create(FAMILIES, 1_000)
     for _ in range(99):
@@ -160,11 +150,11 @@ def check_producer_states(cluster):
     await_usage(cluster, broker.member, "mq.producer_states_max", 990_000)
 
 
-def check_transactional_ids(cluster):
+def test_transactional_ids(cluster):
     broker = Broker.start(cluster)
-    with refused("INVALID_REQUEST"):
+    with rejected("INVALID_REQUEST"):
         broker.producer("x" * (KIB + 1))
-    with refused("INVALID_TRANSACTION_TIMEOUT"):
+    with rejected("INVALID_TRANSACTION_TIMEOUT"):
         broker.producer("x", HOUR_MS + 1)
     # An id of 1 KiB counts 17 times.
     clients = [(broker.another(), family) for family in FAMILIES * 20]
@@ -175,7 +165,7 @@ def check_transactional_ids(cluster):
     await_usage(cluster, broker.member, "mq.transactional_ids_max", 989_400)
 
 
-def check_transaction_partitions(cluster):
+def test_transaction_partitions(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 10_000)
 
@@ -187,10 +177,10 @@ def check_transaction_partitions(cluster):
         return transaction
 
     first = begin("first", 10_000)
-    with refused("POLICY_VIOLATION"):
+    with rejected("POLICY_VIOLATION"):
         broker.call(AddOffsetsToTxnRequest[1](*first, "g"))
     for name in [*(f"many-{number}" for number in range(14)), *FAMILIES]:
         begin(name, 10_000)
-    with refused("COORDINATOR_LOAD_IN_PROGRESS"):
+    with rejected("COORDINATOR_LOAD_IN_PROGRESS"):
         begin("more", 1)
     broker.call(EndTxnRequest[1](*first, True))

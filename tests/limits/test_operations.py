@@ -5,36 +5,38 @@ from contextlib import closing
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from cluster import HOST, PATIENCE_SECONDS, background
+import pytest
 from kafka.record.memory_records import MemoryRecordsBuilder
 
-from . import FAMILIES, KIB, MIB, redis_client, refused, start
-from .broker import Broker
-from .groups import commit
-from .kafka import batch, produce
+from limits.broker import Broker, batch, commit, produce
+from limits.helpers import FAMILIES, KIB, MIB, redis_client, rejected, start
+from support import HOST
+from support.cluster import TIMEOUT_SECONDS, background
+
+pytestmark = pytest.mark.long
 
 
-def check_global_groups(cluster):
+def test_global_groups(cluster):
     broker = Broker.start(cluster, "--groups=1024")
     cluster.leader(1_023)
     # The queue uses only the first 64.
     broker.create(["t"], 1, [("triune.group", "63")])
     produce(broker, "t", [batch(b"v")])
-    with refused("INVALID_CONFIG"):
+    with rejected("INVALID_CONFIG"):
         broker.create(["more"], 1, [("triune.group", "64")])
 
 
-def check_admin_body(cluster):
+def test_admin_body(cluster):
     address = cluster.addresses("admin")[start(cluster)]
     for size, status in (16 * KIB, 200), (16 * KIB + 1, 413):
-        with closing(HTTPConnection(address, timeout=PATIENCE_SECONDS)) as http:
+        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as http:
             http.request(
                 "POST", "/api/cluster-name", '{"name": "shop"}'.ljust(size), {"Content-Type": "application/json"}
             )
             assert http.getresponse().status == status
 
 
-def check_console_values(cluster):
+def test_console_values(cluster):
     member = start(cluster)
     redis = redis_client(cluster, member)
 
@@ -58,15 +60,15 @@ def check_console_values(cluster):
     assert cluster.page(member, "/cache?key=s").count("stream-field") == 100
 
 
-def check_console_partitions(cluster):
+def test_console_partitions(cluster):
     broker = Broker.start(cluster)
     broker.create(FAMILIES[:2], 10_000)
     assert "too many partitions" not in cluster.page(broker.member, "/topics")
     broker.create(["more"])
-    cluster.until("the list is cut", lambda: "too many partitions" in cluster.page(broker.member, "/topics"))
+    cluster.until("the list is truncated", lambda: "too many partitions" in cluster.page(broker.member, "/topics"))
 
 
-def check_console_offsets(cluster):
+def test_console_offsets(cluster):
     broker = Broker.start(cluster)
     broker.create(["t"], 10_000)
     for group in FAMILIES[:2]:
@@ -74,11 +76,12 @@ def check_console_offsets(cluster):
     assert "too many partitions or offsets" not in cluster.page(broker.member, "/consumer-groups")
     commit(broker, FAMILIES[0], [9_999], "")
     cluster.until(
-        "the list is cut", lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups")
+        "the list is truncated",
+        lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups"),
     )
 
 
-def check_traces_of_a_request(cluster):
+def test_traces_of_a_request(cluster):
     exported = bytearray()
 
     class Collector(BaseHTTPRequestHandler):

@@ -1,30 +1,31 @@
-"""Usage: fixture.py make FOLDER | check FOLDER...
+"""Writes and reads tests/fixtures: for each release, the data directories of three members, a backup and an archive.
 
-A *fixture* is what a release has written: the data directories of three members, a backup and an archive. Every later
-build must read the same contents from each. `scripts/fixtures` runs this, in a network namespace of its own, because the
-directories have the members' addresses.
+The directories contain the members' addresses, so this needs a private network namespace.
 
-The members were killed, so their newest writes are only in their logs. Nothing in a fixture expires before the year 2100.
+The members were killed, so their newest writes are only in their logs. Nothing in a fixture expires before the year
+2100.
 """
 
 import json
-import os
-import shutil
+import re
 import socket
 import struct
 import subprocess
-import sys
 import tarfile
 from difflib import unified_diff
-from pathlib import Path
 
-from cluster import HOST, MEMBERS, PORTS, Cluster
+from support import HOST, ROOT
+from support.binary import triune_binary
+from support.cluster import MEMBERS, PORTS, Cluster
 
 FLAGS = ["--groups=3", "--protocol=raft,1=paxos,2=zab", "--cache-memory-databases=8"]
+FIXTURES = ROOT / "tests/fixtures"
+RELEASES = sorted(FIXTURES.iterdir(), key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)])
 NAMES = [f"m{member}" for member in MEMBERS]
 YEAR_2100_MS = 4_102_444_800_000
 CENTURY_MS = 100 * 365 * 24 * 3_600_000
-# The commands that write a key, and the one that reads it. {} stands for the key. Small and large values have other formats.
+# The commands that write a key, and the one that reads it. {} stands for the key. Small and large values have other
+# formats.
 CACHE = {
     "string": (["SET {} value"], "GET {}"),
     "long-string": (["SETRANGE {} 70000 end"], "GETRANGE {} 69999 -1"),
@@ -67,7 +68,7 @@ def run(*command, text=None):
 
 
 def triune(cluster, line, text=None):
-    return run(os.environ["TRIUNE"], *line.split(), f"--endpoints={cluster.addresses('etcd')[0]}", text=text)
+    return run(triune_binary(), *line.split(), f"--endpoints={cluster.addresses('etcd')[0]}", text=text)
 
 
 def etcdctl(cluster, line):
@@ -185,32 +186,11 @@ def make(fixture):
         cluster.until("the audit log has the last topic", lambda: "logged-compacted" in triune(cluster, "audit"))
         (fixture / "contents.txt").write_text(contents(cluster))
         triune(cluster, f"backup {fixture}/backup")
-        # The archive must have a cut after the last write.
+        # The archive must have a restore point after the last write.
         files = set(archive.rglob("*"))
         cluster.until(
-            "the archive goes on", lambda: etcdctl(cluster, "put tick 1") and len(set(archive.rglob("*")) - files) > 8
+            "the archive continues", lambda: etcdctl(cluster, "put tick 1") and len(set(archive.rglob("*")) - files) > 8
         )
         cluster.stop(*NAMES)
         flags = ["--owner=0", "--group=0", "--sort=name", f"--directory={cluster.directory}"]
         run("tar", "--create", "--xz", f"--file={fixture}/data.tar.xz", *flags, *NAMES, "archive")
-
-
-def check(fixture):
-    with new_cluster() as cluster:
-        unpack(fixture, cluster)
-        cluster.start_all()
-        check_contents(fixture, cluster, "the data directory")
-        # A restored cluster is a new one, and has no name.
-        assert triune(cluster, "cluster-name") == "fixture\n"
-        for what, source in ("the backup", fixture / "backup"), ("the archive", cluster.directory / "archive"):
-            cluster.stop(*NAMES)
-            for name in NAMES:
-                shutil.rmtree(cluster.directory / name)
-                run(cluster.binary, "restore", source, "--exact", f"--data-dir={cluster.directory / name}")
-            cluster.start_all()
-            check_contents(fixture, cluster, what)
-
-
-if __name__ == "__main__":
-    for folder in sys.argv[2:]:
-        {"make": make, "check": check}[sys.argv[1]](Path(folder).resolve())

@@ -106,7 +106,7 @@ func measure(name string, all []*writer, during func()) bool {
 
 func main() {
 	flag.Parse()
-	// By default, go-redis sleeps before it repeats a redirected pipeline.
+	// By default, go-redis sleeps before it retries a redirected pipeline.
 	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: flag.Args()[2:], MinRetryBackoff: -1, MaxRetryBackoff: -1})
 	var all []*writer
 	for id := range writers {

@@ -1,7 +1,4 @@
-"""Usage: console.py [SCREENSHOTS | cost]
-
-Uses the console as an operator would. `scripts/check-console` runs it.
-"""
+"""Uses the web console in headless Chromium, as an operator would."""
 
 import os
 import re
@@ -9,15 +6,19 @@ import shutil
 import signal
 import statistics
 import subprocess
-import sys
 import time
+from functools import partial
 from pathlib import Path
 
-from cluster import MEMBERS, PATIENCE_SECONDS, Cluster
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from playwright.sync_api import expect, sync_playwright
-from postgres import Postgres
+
+from support import install
+from support.cluster import MEMBERS, TIMEOUT_SECONDS
+
+pytestmark = [pytest.mark.long, pytest.mark.timed]
 
 MARKUP = "<script>document.title='ran'</script><b id=stored>"
 TOPICS = 10_000
@@ -26,7 +27,7 @@ expect.set_options(timeout=30_000)
 
 def run(*command, **options):
     return subprocess.run(
-        command, check=True, capture_output=True, text=True, timeout=PATIENCE_SECONDS, **options
+        command, check=True, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, **options
     ).stdout
 
 
@@ -38,18 +39,19 @@ def redis(cluster, program, *words):
     return run(program, "-p", str(cluster.ports[0]["redis"]), *words)
 
 
-class Visitor:
+class Tab:
     """One browser tab. It fails if a page loads anything from elsewhere, or if a script fails."""
 
-    def __init__(self, browser, cluster, member, user=None, scheme="light"):
-        self.origin, self.faults = f"http://{cluster.addresses('admin')[member]}/", []
+    def __init__(self, browser, screenshots, cluster, member, user=None, scheme="light"):
+        self.screenshots = screenshots
+        self.origin, self.errors = f"http://{cluster.addresses('admin')[member]}/", []
         login = user and {"username": user, "password": "secret"}
         self.page = browser.new_page(
             http_credentials=login, color_scheme=scheme, viewport={"width": 1280, "height": 720}
         )
-        self.page.on("request", lambda it: it.url.startswith(self.origin) or self.faults.append(it.url))
-        self.page.on("pageerror", lambda error: self.faults.append(error))
-        self.page.on("console", lambda it: "Content Security Policy" in it.text and self.faults.append(it.text))
+        self.page.on("request", lambda it: it.url.startswith(self.origin) or self.errors.append(it.url))
+        self.page.on("pageerror", lambda error: self.errors.append(error))
+        self.page.on("console", lambda it: "Content Security Policy" in it.text and self.errors.append(it.text))
 
     def open(self, path, *texts, status=200):
         assert self.page.goto(self.origin + path).status == status, self.page.inner_text("body")
@@ -58,7 +60,9 @@ class Visitor:
     def sees(self, *texts):
         for text in texts:
             expect(self.page.locator("body")).to_contain_text(text)
-        assert not self.faults and self.page.title() != "ran" and not self.page.locator("#stored").count(), self.faults
+        assert not self.errors, self.errors
+        assert self.page.title() != "ran", self.errors
+        assert not self.page.locator("#stored").count(), self.errors
 
     def tab_to(self, text):
         """Uses only the keyboard."""
@@ -80,8 +84,19 @@ class Visitor:
         return self.page.locator("#content tr td:first-child").all_inner_texts()
 
     def screenshot(self, name):
-        for folder in sys.argv[1:]:
-            self.page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
+        if self.screenshots:
+            self.page.screenshot(path=self.screenshots / f"{name}.png", full_page=True)
+
+
+@pytest.fixture
+def visit(cluster, pytestconfig):
+    """A function that opens a browser tab for a member, optionally as a user."""
+    install.programs("chromium")
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
+    ):
+        yield partial(Tab, browser, pytestconfig.getoption("screenshots"), cluster)
 
 
 def create_topics(cluster):
@@ -89,7 +104,7 @@ def create_topics(cluster):
     admin, orders = AdminClient(servers), NewTopic("orders", 3, config={"retention.ms": "86400000"})
     topics = [orders, *(NewTopic(f"topic{n}", 1) for n in range(TOPICS))]
     for first in range(0, len(topics), 500):
-        for created in admin.create_topics(topics[first : first + 500], request_timeout=PATIENCE_SECONDS).values():
+        for created in admin.create_topics(topics[first : first + 500], request_timeout=TIMEOUT_SECONDS).values():
             created.result()
     return servers
 
@@ -131,7 +146,7 @@ def add_users(cluster):
         etcdctl(cluster, *line.split())
 
 
-def healthy(root):
+def check_overview(root):
     root.open("", "triune source retry shop", "is the leader in term")
     expect(root.page.locator(".problem strong")).to_have_text(["The source shop has rejected transactions"])
     expect(root.page.locator("#members")).to_contain_text(re.compile(r"(follower.* ms.*GiB.*){2}"))
@@ -143,7 +158,7 @@ def healthy(root):
     root.screenshot("cluster")
 
 
-def queue(root):
+def check_queue(root):
     root.tab_to("Topics")
     root.enter()
     root.sees("1 to 100 of 10,001")
@@ -181,7 +196,7 @@ def queue(root):
     root.open(f"topic?name={MARKUP}", "does not exist", status=404)
 
 
-def other_stores(root):
+def check_other_stores(root):
     root.open("keys?prefix=order/", "100 of 120 keys")
     root.page.get_by_role("link", name="Next").click()
     root.sees("order/100", "20 of 20 keys")
@@ -199,7 +214,7 @@ def other_stores(root):
         root.screenshot(path.split("?")[0])
 
 
-def rights(cluster, visit):
+def check_permissions(cluster, visit):
     for path in "/", "/placement", "/topics", "/keys", "/cache", "/sources", "/search", "/clients", "/slow", "/audit":
         assert cluster.page(0, path) is None, path
     anna, watcher = visit(1, "anna"), visit(2, "watcher")
@@ -219,7 +234,7 @@ def rights(cluster, visit):
         assert anna.first_cells() == expected
     anna.open("topic?name=orders", "order 299")
     anna.open("keys", "order/")
-    anna.screenshot("few-rights")
+    anna.screenshot("few-permissions")
     watcher.open("", "Members")
     watcher.open("topic?name=orders", "may not read this topic", "Next offset")
     for path in "keys?prefix=order/", "cache?key=order:1":
@@ -231,7 +246,7 @@ def rights(cluster, visit):
     watcher.page.close()
 
 
-def faults(cluster, visit, leader):
+def check_faults(cluster, visit, leader):
     """The page is opened once, and follows by itself."""
     survivor, other = (leader + 1) % 3, (leader + 2) % 3
     dark, doomed = visit(survivor, "root", "dark"), visit(leader, "root")
@@ -266,111 +281,96 @@ def faults(cluster, visit, leader):
     cluster.stop(f"m{survivor}")
     cluster.start(survivor)
     cluster.until(
-        "the member answers", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}")
+        "the member responds", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}")
     )
     dark.open("keys?prefix=order/", "cannot check rights", status=503)
 
 
-def check(browser):
-    with Cluster(["--groups=3", "--cache-memory-databases=9", "--etcd-quota=4MiB"], proxied=False) as cluster:
-        with Postgres([next(cluster.free_ports)]) as postgres:
-            postgres.sql(run(cluster.binary, "source", "sql", "postgres"))
-            cluster.flags.append(f"--source=shop={postgres.url}")
-            cluster.start_all()
-            fill(cluster, postgres)
-            leader = cluster.leader()
-            add_users(cluster)
+def test_pages(cluster, postgres, visit):
+    cluster.flags += ["--groups=3", "--cache-memory-databases=9", "--etcd-quota=4MiB"]
+    cluster.add_source(postgres)
+    cluster.start_all()
+    fill(cluster, postgres)
+    leader = cluster.leader()
+    add_users(cluster)
 
-            def visit(*arguments):
-                return Visitor(browser, cluster, *arguments)
-
-            root = visit(0, "root")
-            for part in healthy, queue, other_stores:
-                part(root)
-                print(f"{part.__name__}: ok")
-            root.page.close()
-            rights(cluster, visit)
-            print("rights: ok")
-            faults(cluster, visit, leader)
-            print("faults: ok")
+    root = visit(0, "root")
+    check_overview(root)
+    check_queue(root)
+    check_other_stores(root)
+    root.page.close()
+    check_permissions(cluster, visit)
+    check_faults(cluster, visit, leader)
 
 
-def placement(browser):
-    """A disk is replaced at the slowest pace, and its new member stops halfway."""
-    with Cluster(proxied=False) as cluster:
-        cluster.start_all()
-        endpoint, visitor = f"--endpoints={cluster.addresses('etcd')[0]}", Visitor(browser, cluster, 0)
-        visitor.open("placement", "There are no data groups")
-        for words in "group add 3", "group throttle 1MiB", "topic create large --partitions=1":
-            run(cluster.binary, *words.split(), endpoint)
-        run(cluster.binary, "produce", "large", endpoint, input=("x" * 99_999 + "\n") * 300)
-        visitor.sees("2002", "Nothing is to move", "28 MiB")
+def test_placement(cluster, visit):
+    """A disk is replaced at the lowest throttle rate, and its new member stops halfway."""
+    cluster.start_all()
+    endpoint, tab = f"--endpoints={cluster.addresses('etcd')[0]}", visit(0)
+    tab.open("placement", "There are no data groups")
+    for words in "group add 3", "group throttle 1MiB", "topic create large --partitions=1":
+        run(cluster.binary, *words.split(), endpoint)
+    run(cluster.binary, "produce", "large", endpoint, input=("x" * 99_999 + "\n") * 300)
+    tab.sees("2002", "Nothing is to move", "28 MiB")
 
-        cluster.stop("m2")
-        shutil.rmtree(cluster.directory / "m2")
-        cluster.start(2)
-        visitor.sees(re.compile(r"from m2\(old\) to m2, \d+ MiB left"))
-        expect(visitor.page.get_by_role("progressbar").first).to_be_visible()
-        visitor.screenshot("groups")
-        assert cluster.metric(0, "triune_groups_degraded") and cluster.metric(0, "triune_moves_left_bytes")
-        assert cluster.page(2, "/readyz") is None, "a member is not ready while its groups lack it"
+    cluster.stop("m2")
+    shutil.rmtree(cluster.directory / "m2")
+    cluster.start(2)
+    tab.sees(re.compile(r"from m2\(old\) to m2, \d+ MiB left"))
+    expect(tab.page.get_by_role("progressbar").first).to_be_visible()
+    tab.screenshot("groups")
+    assert cluster.metric(0, "triune_groups_degraded")
+    assert cluster.metric(0, "triune_moves_left_bytes")
+    assert cluster.page(2, "/readyz") is None, "a member is not ready while its groups lack it"
 
-        cluster.stop("m2")
-        visitor.open("", "A group has lost a disk", "waits for m2 to answer")
-        assert cluster.metric(0, "triune_moves_blocked")
-        run(cluster.binary, "group", "throttle", "64MiB", endpoint)
-        cluster.start(2)
-        visitor.sees("No problems")
-        cluster.until("m2 is ready", lambda: cluster.page(2, "/readyz"))
-        print("placement: ok")
-
-
-def cost(browser):
-    """A fixed number of durable writes, in turn with and without the first page open at the leader. Then idle members."""
-    with Cluster(proxied=False) as cluster:
-        cluster.start_all()
-        visitor, port = (
-            Visitor(browser, cluster, cluster.leader(), "root"),
-            str(cluster.ports[cluster.leader()]["redis"]),
-        )
-
-        def cpu_seconds(work):
-            def read():
-                fields = (Path(f"/proc/{cluster.processes[f'm{n}'].pid}/stat").read_text().split() for n in MEMBERS)
-                return [(int(it[13]) + int(it[14])) / os.sysconf("SC_CLK_TCK") for it in fields]
-
-            before = read()
-            work()
-            return [now - then for now, then in zip(read(), before)]
-
-        def closed_and_open(work, path=""):
-            visitor.page.goto("about:blank")
-            closed = cpu_seconds(work)
-            visitor.open(path)
-            return closed, cpu_seconds(work)
-
-        load = ["redis-benchmark", "-q", "-p", port, *"-t set -n 400000 -r 200000 -d 64 -P 16".split()]
-        run(*load)
-        ratios = sorted(
-            sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7))
-        )
-        print(
-            f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-        )
-        assert ratios[0] <= 1.02, "every run with the console open was more expensive"
-
-        def idle(path):
-            time.sleep(15)
-            closed, seen = (max(seconds) / 30 for seconds in closed_and_open(lambda: time.sleep(30), path))
-            print(f"the busiest idle member, /{path}: {closed:.1%} of a core closed, {seen:.1%} open")
-            return seen
-
-        assert idle("") < 0.02
-        create_topics(cluster)
-        add_users(cluster)
-        assert idle("topics") < 0.05
+    cluster.stop("m2")
+    tab.open("", "A group has lost a disk", "waits for m2 to answer")
+    assert cluster.metric(0, "triune_moves_blocked")
+    run(cluster.binary, "group", "throttle", "64MiB", endpoint)
+    cluster.start(2)
+    tab.sees("No problems")
+    cluster.until("m2 is ready", lambda: cluster.page(2, "/readyz"))
 
 
-with sync_playwright() as playwright, playwright.chromium.launch(executable_path=shutil.which("chromium")) as chromium:
-    for part in [cost] if sys.argv[1:] == ["cost"] else [placement, check]:
-        part(chromium)
+def test_cpu_overhead(cluster, visit):
+    """A fixed number of durable writes, in turn with and without the first page open at the leader.
+
+    Then idle members.
+    """
+    cluster.start_all()
+    tab, port = (
+        visit(cluster.leader(), "root"),
+        str(cluster.ports[cluster.leader()]["redis"]),
+    )
+
+    def cpu_seconds(work):
+        def read():
+            fields = (Path(f"/proc/{cluster.processes[f'm{n}'].pid}/stat").read_text().split() for n in MEMBERS)
+            return [(int(it[13]) + int(it[14])) / os.sysconf("SC_CLK_TCK") for it in fields]
+
+        before = read()
+        work()
+        return [now - then for now, then in zip(read(), before)]
+
+    def closed_and_open(work, path=""):
+        tab.page.goto("about:blank")
+        closed = cpu_seconds(work)
+        tab.open(path)
+        return closed, cpu_seconds(work)
+
+    load = ["redis-benchmark", "-q", "-p", port, *"-t set -n 400000 -r 200000 -d 64 -P 16".split()]
+    run(*load)
+    ratios = sorted(sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7)))
+    print(f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+    assert ratios[0] <= 1.02, "every run with the console open was more expensive"
+
+    def idle(path):
+        time.sleep(15)
+        closed, seen = (max(seconds) / 30 for seconds in closed_and_open(lambda: time.sleep(30), path))
+        print(f"the busiest idle member, /{path}: {closed:.1%} of a core closed, {seen:.1%} open")
+        return seen
+
+    assert idle("") < 0.02
+    create_topics(cluster)
+    add_users(cluster)
+    assert idle("topics") < 0.05

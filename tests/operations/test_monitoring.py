@@ -1,7 +1,8 @@
-"""Checks deploy/monitoring against a real Prometheus that scrapes two clusters. `scripts/check-monitoring` runs it.
+"""Checks deploy/monitoring against a real Prometheus that scrapes two clusters.
 
-The job `triune` has default settings, a PostgreSQL source and a light load. The job `triune-shop` is idle, and has three
-groups, TLS, users and an issuer. Its user and its scrape configuration are those that docs/operating/monitoring.md prints.
+The job `triune` has default settings, a PostgreSQL source and a light load. The job `triune-shop` is idle, and has
+three groups, TLS, users and an issuer. Its user and its scrape configuration are those that
+docs/operating/monitoring.md prints.
 
 Most alerts wait for minutes before they fire. So a healthy cluster must not even have a pending alert, and most faults
 end when their alert is pending.
@@ -20,10 +21,13 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from cluster import HOST, MEMBERS, Cluster, background
-from postgres import Postgres
+import pytest
 
-ROOT = Path(__file__).parents[2]
+from support import HOST, ROOT, install
+from support.cluster import MEMBERS, background
+
+pytestmark = pytest.mark.long
+
 FILES = ROOT / "deploy/monitoring"
 PAGE = "docs/operating/monitoring.md"
 SCRAPE_SECONDS = 2
@@ -230,7 +234,8 @@ def check_dashboard(prometheus):
         assert found, f"{title}: {expression} has no data"
         labels = re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))
         legends = {tuple(series["metric"].get(label) for label in labels) for series in found}
-        assert len(legends) == len(found) and all(map(all, legends)), f"{title}: the legend does not fit {found}"
+        assert len(legends) == len(found), f"{title}: the legend does not fit {found}"
+        assert all(map(all, legends)), f"{title}: the legend does not fit {found}"
     print(f"ok: all {len(targets)} queries of the dashboard have data")
 
 
@@ -241,7 +246,7 @@ def check_faults(prometheus, plain, secure, postgres):
     prometheus.scrape_only(MEMBERS)
     prometheus.expect()
 
-    print("a member is cut off, and a certificate is truncated")
+    print("a member is partitioned, and a certificate is truncated")
     victim = (plain.leader() + 1) % len(MEMBERS)
     plain.network.cut([link for other in MEMBERS for link in [(victim, other), (other, victim)]])
     certificate = secure.directory / "member.pem"
@@ -273,27 +278,32 @@ def check_faults(prometheus, plain, secure, postgres):
     prometheus.expect(("TriuneSourceRejections", "triune"), state="firing")
 
 
-def main():
-    with Cluster() as plain, Postgres([next(plain.free_ports)]) as postgres:
-        postgres.sql(run(plain.binary, "source", "sql", "postgres"))
-        plain.flags.append(f"--source=shop={postgres.url}")
-        plain.start_all()
-        # Only now, so that it finds the ports of the first cluster in use.
-        with (
-            Cluster(["--groups=3"], proxied=False) as secure,
-            Cluster(["--groups=3"], proxied=False, size=1) as standby,
-        ):
-            archive = secure.directory / "archive"
-            archive.mkdir()
-            secure.flags.append(f"--archive={archive}")
-            start_secure(secure)
-            standby.start(0, f"--standby={archive}")
-            prometheus = Prometheus(plain, secure)
-            check_health(prometheus, plain, postgres)
-            check_rules(prometheus)
-            check_dashboard(prometheus)
-            check_faults(prometheus, plain, secure, postgres)
-    print("ok: each fault raised its alert, for its own cluster only")
+@pytest.fixture(scope="module", autouse=True)
+def _prometheus():
+    install.programs("prometheus", "promtool")
 
 
-main()
+def test_rules_are_valid():
+    run("promtool", "check", "rules", FILES / "alerts.yml")
+
+
+def test_rules_pass_their_unit_tests():
+    run("promtool", "test", "rules", FILES / "alerts.test.yml")
+
+
+def test_alerts_and_dashboard(new_cluster, postgres):
+    plain = new_cluster()
+    plain.add_source(postgres)
+    plain.start_all()
+    secure = new_cluster(["--groups=3"], proxied=False)
+    standby = new_cluster(["--groups=3"], proxied=False, size=1)
+    archive = secure.directory / "archive"
+    archive.mkdir()
+    secure.flags.append(f"--archive={archive}")
+    start_secure(secure)
+    standby.start(0, f"--standby={archive}")
+    prometheus = Prometheus(plain, secure)
+    check_health(prometheus, plain, postgres)
+    check_rules(prometheus)
+    check_dashboard(prometheus)
+    check_faults(prometheus, plain, secure, postgres)

@@ -1,7 +1,4 @@
-"""Usage: redis_import.py KEYS [redis | valkey | limits | errors]...
-
-Moves a running Redis or Valkey to three members and back, as docs/using/from-redis.md describes. `scripts/redis-import` runs it.
-"""
+"""Migrates a running Redis or Valkey to three members and back, as docs/using/from-redis.md describes."""
 
 import itertools
 import os
@@ -9,17 +6,18 @@ import random
 import re
 import signal
 import subprocess
-import sys
 import threading
 import time
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
-from cluster import HOST, Cluster, background
+import pytest
 from redis import Redis, RedisError
 from rq import Queue
 
-PROGRAMS = Path(__file__).resolve().parent.parent / "clients/redis/frameworks"
+from clients.redis.programs import framework_program
+from support import HOST, install
+from support.cluster import background
+
 DATABASES = 0, 1, 2
 # Of every ten keys, one is of each kind. A third of them expire in a day.
 FILL = """
@@ -61,13 +59,37 @@ redis.call('XDEL', 'large:stream', '3-1', '20000-1')"""
 LIBRARY = "#!lua name=shop\nredis.register_function('total', function(keys) return redis.call('GET', keys[1]) end)"
 # K, L and S stand for keys of one type each, and N for a number.
 CHANGES = [
-    "SET sK N EX 86400", "INCRBYFLOAT sK 0.5", "GETEX sK PERSIST", "GETDEL sK", "SET sK N NX", "RENAME sK sL", "MOVE sK 1",
-    "COPY sK sL DB 1 REPLACE", "MSETEX 2 sK N sL N EX 86400", "LPUSH lK N N", "LMOVE lK lL LEFT RIGHT", "BLPOP lK 0.001",
-    "SADD tK N N N", "SPOP tK 2", "ZINCRBY zK 0.1 N", "ZUNIONSTORE zK 2 zK zL", "ZPOPMIN zK", "HINCRBYFLOAT hK N 0.25",
-    "HSETEX hK EX 86400 FIELDS 1 N N", "HGETEX hK PERSIST FIELDS 1 N", "HGETDEL hK FIELDS 1 N", "HEXPIRE hK 86400 FIELDS 1 N",
-    "EXPIRE hK 86400", "XADD xK MAXLEN ~ 50 * n N", "XGROUP CREATE xK readers 0 MKSTREAM", "XTRIM xK MAXLEN 20",
-    "XREADGROUP GROUP readers cN COUNT 2 STREAMS xK >", "XAUTOCLAIM xK readers cN 0 0 COUNT 1", "PFADD pK N", "PFCOUNT pK",
-]  # fmt: skip
+    "SET sK N EX 86400",
+    "INCRBYFLOAT sK 0.5",
+    "GETEX sK PERSIST",
+    "GETDEL sK",
+    "SET sK N NX",
+    "RENAME sK sL",
+    "MOVE sK 1",
+    "COPY sK sL DB 1 REPLACE",
+    "MSETEX 2 sK N sL N EX 86400",
+    "LPUSH lK N N",
+    "LMOVE lK lL LEFT RIGHT",
+    "BLPOP lK 0.001",
+    "SADD tK N N N",
+    "SPOP tK 2",
+    "ZINCRBY zK 0.1 N",
+    "ZUNIONSTORE zK 2 zK zL",
+    "ZPOPMIN zK",
+    "HINCRBYFLOAT hK N 0.25",
+    "HSETEX hK EX 86400 FIELDS 1 N N",
+    "HGETEX hK PERSIST FIELDS 1 N",
+    "HGETDEL hK FIELDS 1 N",
+    "HEXPIRE hK 86400 FIELDS 1 N",
+    "EXPIRE hK 86400",
+    "XADD xK MAXLEN ~ 50 * n N",
+    "XGROUP CREATE xK readers 0 MKSTREAM",
+    "XTRIM xK MAXLEN 20",
+    "XREADGROUP GROUP readers cN COUNT 2 STREAMS xK >",
+    "XAUTOCLAIM xK readers cN 0 0 COUNT 1",
+    "PFADD pK N",
+    "PFCOUNT pK",
+]
 # RQ lets its workers' keys and its locks for cleaning expire within minutes, which can be during a comparison.
 SHORT_LIVED = b"rq:worker:", b"rq:clean_"
 READS = {
@@ -86,19 +108,20 @@ class Server:
     def __init__(self, cluster, product, name, *flags):
         self.cluster, self.name, self.port = cluster, name, next(cluster.free_ports)
         self.address = f"{HOST}:{self.port}"
-        self.command = [Path(os.environ[f"TRIUNE_{product.upper()}_DIR"]) / f"{product}-server", "--bind", HOST]
+        programs = install.redis() if product == "redis" else install.valkey()
+        self.command = [programs / f"{product}-server", "--bind", HOST]
         self.command += ["--port", str(self.port), "--dir", cluster.directory, "--dbfilename", f"{name}.rdb"]
         self.command += ["--save", "", "--repl-diskless-sync-delay", "0", *flags]
         self.start()
 
     def start(self):
-        def answers():
+        def responds():
             with suppress(RedisError):
                 return self.redis.exists("any") == 0
 
         self.cluster.spawn(self.name, self.command)
         self.redis = connect(self.address)
-        self.cluster.until(f"{self.name} answers", answers)
+        self.cluster.until(f"{self.name} responds", responds)
 
 
 def connect(address, database=0):
@@ -208,12 +231,11 @@ def change(redis):
 
 
 def triune(cluster, line, *expected, status=0, member=0, **options):
-    command = [Path(cluster.binary).resolve(), *line.split(), "--redis-addr", cluster.addresses("redis")[member]]
+    command = [cluster.binary, *line.split(), "--redis-addr", cluster.addresses("redis")[member]]
     done = subprocess.run(command, cwd=cluster.directory, capture_output=True, text=True, timeout=600, **options)
     output = done.stdout + done.stderr
-    assert done.returncode == status and all(text in output for text in expected), (
-        f"{line}: {done.returncode}\n{output}"
-    )
+    assert done.returncode == status, f"{line}: {done.returncode}\n{output}"
+    assert all(text in output for text in expected), f"{line}: {done.returncode}\n{output}"
     return output
 
 
@@ -236,7 +258,8 @@ class Follower:
     def end(self, *expected, status=0):
         self.cluster.processes.pop(self.name).wait(600)
         log = self.cluster.log(self.name)
-        assert self.process.returncode == status and all(text in log for text in expected), log
+        assert self.process.returncode == status, log
+        assert all(text in log for text in expected), log
 
     def switch(self, *expected, status=0):
         self.process.send_signal(signal.SIGINT)
@@ -250,7 +273,30 @@ def timed(seconds, name):
     seconds[name] = time.monotonic() - began
 
 
-def move(cluster, product, keys):
+@pytest.fixture
+def cluster(new_cluster):
+    cluster = new_cluster(["--listeners=redis,admin"], proxied=False)
+    cluster.start_all()
+    return cluster
+
+
+@pytest.fixture
+def address(cluster):
+    return cluster.addresses("redis")[0]
+
+
+@pytest.fixture
+def source(cluster):
+    source = Server(cluster, "redis", "source")
+    # `compare` calls this function on this key.
+    call_all(source.redis, [["FUNCTION", "LOAD", LIBRARY], ["SET", "key:10", 10]])
+    return source
+
+
+@pytest.mark.case("gate", product="valkey", keys=2000)
+@pytest.mark.case("long", product="redis", keys=1_000_000)
+@pytest.mark.case("long", product="valkey", keys=1_000_000)
+def test_live_migration(cluster, product, keys):
     source, seconds = Server(cluster, product, "source"), {}
     fill(source, keys)
     replica = Server(cluster, product, "replica")
@@ -267,10 +313,13 @@ def move(cluster, product, keys):
 
     def work(address):
         env = {"REDIS_URL": f"redis://{address}", "DONE": done}
-        return cluster.spawn("worker", [sys.executable, "-B", PROGRAMS / "jobs_rq.py", "work"], env=os.environ | env)
+        return cluster.spawn("worker", [*framework_program("rq", "jobs"), "work"], env=os.environ | env)
 
     def stop_worker():
-        """Waits for all jobs first. RQ 3.1.0 abandons a job that it has taken but not begun (`BaseWorker._shutdown`)."""
+        """Waits for all jobs first.
+
+        RQ 3.1.0 abandons a job that it has taken but not begun (`BaseWorker._shutdown`).
+        """
         while missing := set(queued) - set(done.read_text().split()):
             cluster.until(f"one of {len(missing)} jobs runs", lambda: missing & set(done.read_text().split()))
         cluster.processes["worker"].terminate()
@@ -297,7 +346,7 @@ def move(cluster, product, keys):
         source.redis.execute_command("CLIENT", "KILL", "TYPE", "replica")
         follower.await_line("reconnecting: ")
         cluster.inject("kill", [cluster.leader()], 1)
-        cluster.await_service()
+        cluster.await_ready()
         time.sleep(1)
     call_all(source.redis, [["PERSIST", "session"], ["HPERSIST", "sessions", "FIELDS", 1, "a"]])
     stop_worker()
@@ -320,7 +369,8 @@ def move(cluster, product, keys):
     print(f"{product}: the export is equal;", ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items()))
 
 
-def busy_databases(cluster, source, address):
+@pytest.mark.long
+def test_busy_databases(cluster, source, address):
     """The source sends a SELECT before nearly every write. That must not cost Triune one."""
     target, seconds = connect(address), {}
     clients = [connect(source.address, database) for database in DATABASES]
@@ -347,8 +397,9 @@ def busy_databases(cluster, source, address):
     print(f"the switch after 9000 writes to three databases took {seconds['switch']:.1f} s", flush=True)
 
 
-def slow_target(cluster, source, address):
-    """While Triune does not answer, the log shows the lag, and the source keeps the link but counts no write as replicated."""
+@pytest.mark.long
+def test_slow_target(cluster, source, address):
+    """While Triune is paused, the import logs its lag and stays connected, but acknowledges no write."""
     target = connect(address)
     follower = Follower(cluster, source.address, "--replace")
     # Redis closes the link after five seconds without an acknowledgement.
@@ -364,7 +415,8 @@ def slow_target(cluster, source, address):
     compare(source.address, address)
 
 
-def large_commands(cluster, source, address):
+@pytest.mark.long
+def test_large_commands(cluster, source, address):
     """Each is above the limit on work or on the size of a request, and later commands depend on it."""
     follower = Follower(cluster, source.address, "--replace")
     for first, end in (0, 100000), (100000, 250000):
@@ -377,7 +429,8 @@ def large_commands(cluster, source, address):
     source.redis.delete("scores", "sum", "pages")
 
 
-def large_elements(cluster, source, address):
+@pytest.mark.long
+def test_large_elements(cluster, source, address):
     """A list with an element that cannot be stored is named and left out, and so is a key that is made from it."""
     element = b"x" * (65 << 20)
     source.redis.execute_command("RPUSH", "early", "first", element, "last")
@@ -390,16 +443,7 @@ def large_elements(cluster, source, address):
     compare(source.address, address)
 
 
-def limits(cluster):
-    source = Server(cluster, "redis", "source")
-    # `compare` calls this function on this key.
-    call_all(source.redis, [["FUNCTION", "LOAD", LIBRARY], ["SET", "key:10", 10]])
-    for check in busy_databases, slow_target, large_commands, large_elements:
-        check(cluster, source, cluster.addresses("redis")[0])
-        print(f"{check.__name__}: ok", flush=True)
-
-
-def bad_files(cluster, source, target):
+def check_bad_files(cluster, source, target):
     source.redis.eval(FILL, 0, 0, 1000)
     source.redis.save()
     whole = (cluster.directory / "source.rdb").read_bytes()
@@ -421,7 +465,7 @@ def bad_files(cluster, source, target):
     assert target.dbsize() == 1000
 
 
-def bad_keys(cluster, source, target):
+def check_bad_keys(cluster, source, target):
     connect(source.address, 9).set("cached", 1)
     source.redis.save()
     triune(cluster, "import redis source.rdb --replace", "no durable database 9", status=1)
@@ -439,7 +483,7 @@ def bad_keys(cluster, source, target):
     source.redis.delete(*names)
 
 
-def bad_sources(cluster, source, target):
+def check_bad_sources(cluster, source, target):
     triune(cluster, f"import redis --replace --follow {HOST}:{next(cluster.free_ports)}", "refused", status=1)
     triune(cluster, f"import redis --replace --follow {cluster.addresses('admin')[0]}", "check the port", status=1)
     source.redis.execute_command("ACL", "SETUSER", "mover", "on", ">secret", "+psync", "+replconf", "+ping", "+info")
@@ -468,7 +512,7 @@ def bad_sources(cluster, source, target):
     assert 0 < target.ttl("key:3") <= 86403
 
 
-def full_target(cluster, source, target):
+def check_full_target(cluster, source, target):
     target.execute_command("CONFIG", "SET", "maxmemory", "64mb")
     call_all(source.redis, (["SET", f"wide{n}", os.urandom(1 << 20)] for n in range(80)))
     triune(cluster, f"import redis --replace --follow {source.address}", 'refused "wide', "OOM", "incomplete", status=1)
@@ -480,20 +524,14 @@ def full_target(cluster, source, target):
     triune(cluster, "import redis --database 0=9 --replace source.rdb", "has evicted keys", status=1)
 
 
-def errors(cluster):
+@pytest.mark.long
+def test_errors(new_cluster):
+    """Each step uses the data that the previous one leaves."""
+    flags = ["--listeners=redis,admin", "--cache-memory-databases=9", "--maxmemory-policy=allkeys-lru"]
+    cluster = new_cluster(flags, proxied=False)
+    cluster.start_all()
     source, target = Server(cluster, "redis", "source"), connect(cluster.addresses("redis")[0])
-    for check in bad_files, bad_keys, bad_sources, full_target:
-        check(cluster, source, target)
-        print(f"{check.__name__}: ok", flush=True)
-
-
-for part in sys.argv[2:] or ["redis", "valkey", "limits", "errors"]:
-    flags = ["--cache-memory-databases=9", "--maxmemory-policy=allkeys-lru"] if part == "errors" else []
-    with Cluster(["--listeners=redis,admin", *flags], proxied=False) as cluster:
-        cluster.start_all()
-        if part == "limits":
-            limits(cluster)
-        elif part == "errors":
-            errors(cluster)
-        else:
-            move(cluster, part, int(sys.argv[1]))
+    check_bad_files(cluster, source, target)
+    check_bad_keys(cluster, source, target)
+    check_bad_sources(cluster, source, target)
+    check_full_target(cluster, source, target)

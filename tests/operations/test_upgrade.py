@@ -1,42 +1,41 @@
-"""Usage: upgrade.py GROUPS | FIXTURE
+"""Rolling upgrades and rollbacks.
 
 Replaces the binary of one member at a time, under load: from TRIUNE_EARLIER to TRIUNE, back, and forward again. Then it
-raises the cluster version. `scripts/upgrade` runs it.
+raises the cluster version.
 
-1. No call fails. Each member has an etcd client and a Redis client, which never repeat a call. As behind a load
+1. No call fails. Each member has an etcd client and a Redis client, which never retry a call. As behind a load
    balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
 2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
-3. `triune cluster-name` is refused until the version is raised, and that needs all members. Then the load goes on in a
-   topic on new data groups.
-4. From then on, the earlier build refuses the data and the cluster.
-
-With the folder of a fixture, the cluster starts from the data directories of that release, and must keep their contents.
-Only 1 and 2 are checked then, because the two builds may have the same cluster version.
+3. `triune cluster-name` is rejected until the version is raised, and that needs all members. Then the load continues in
+   a topic on new data groups.
+4. From then on, the earlier build rejects the data and the cluster.
 """
 
 import base64
 import http.client
 import json
 import os
+import shlex
 import shutil
 import subprocess
-import sys
 import threading
 import time
 import traceback
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
-from pathlib import Path
 
+import pytest
 import redis
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-import fixture
-from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster, background
+from operations import released_data
+from support import HOST, install
+from support.binary import build
+from support.cluster import MEMBERS, TIMEOUT_SECONDS, background
+from support.isolation import PRIVATE_NETWORK
 
-EARLIER, LATER = os.environ["TRIUNE_EARLIER"], os.environ["TRIUNE"]
 OLD_TOPIC, NEW_TOPIC, PARTITIONS = "records", "placed", 3
 DATA_GROUPS = 3
 MEMORY_DATABASE = 8
@@ -44,7 +43,7 @@ TOO_OLD = "upgrade this member"
 
 
 class Client:
-    """Calls `step` with rising numbers. Holding `lock` pauses it."""
+    """Calls `step` with increasing numbers. Holding `lock` pauses it."""
 
     def __init__(self, cluster, member, name):
         self.cluster, self.member, self.name = cluster, member, name
@@ -70,7 +69,7 @@ class Client:
 
 class EtcdClient(Client):
     def connect(self):
-        self.http = http.client.HTTPConnection(HOST, self.cluster.ports[self.member]["etcd"], PATIENCE_SECONDS)
+        self.http = http.client.HTTPConnection(HOST, self.cluster.ports[self.member]["etcd"], TIMEOUT_SECONDS)
 
     def step(self, number):
         """One commit across the three stores. It succeeds only if the key has had exactly the earlier writes."""
@@ -86,7 +85,7 @@ class RedisClient(Client):
     def connect(self):
         port, options = self.cluster.ports[self.member]["redis"], {"retry": Retry(NoBackoff(), 0)}
         self.databases = [
-            redis.Redis(HOST, port, db, socket_timeout=PATIENCE_SECONDS, **options) for db in (0, MEMORY_DATABASE)
+            redis.Redis(HOST, port, db, socket_timeout=TIMEOUT_SECONDS, **options) for db in (0, MEMORY_DATABASE)
         ]
 
     def step(self, number):
@@ -107,14 +106,14 @@ class KafkaClient(Client):
         self.producer.produce(
             self.topic, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error)
         )
-        self.producer.flush(PATIENCE_SECONDS)
+        self.producer.flush(TIMEOUT_SECONDS)
         assert errors == [None], errors
 
 
 class Upgrade:
-    def __init__(self, cluster):
-        self.cluster = cluster
-        cluster.binary = EARLIER
+    def __init__(self, cluster, earlier, later):
+        self.cluster, self.earlier, self.later = cluster, earlier, later
+        cluster.binary = self.earlier
         cluster.start_all()
         self.create_topic(OLD_TOPIC)
         self.clients = [KafkaClient(cluster, None, "kafka")]
@@ -126,20 +125,20 @@ class Upgrade:
         self.await_progress()
 
     def run(self):
-        self.restart(0, LATER)
+        self.restart(0, self.later)
         before = self.status()["cluster_version"]
         assert self.status()["behind"] == ["m1", "m2"], self.status()
-        self.refused("m1 understands only", "upgrade", "finish")
+        self.rejected("m1 understands only", "upgrade", "finish")
         for member in 1, 2:
-            self.refused("needs cluster version", "cluster-name", "shop")
-            self.restart(member, LATER)
-        self.refused("needs cluster version", "cluster-name", "shop")
+            self.rejected("needs cluster version", "cluster-name", "shop")
+            self.restart(member, self.later)
+        self.rejected("needs cluster version", "cluster-name", "shop")
         for member in 2, 1:
-            self.restart(member, EARLIER)
-        self.refused("m2 understands only", "upgrade", "finish")
-        self.restart(0, EARLIER)
+            self.restart(member, self.earlier)
+        self.rejected("m2 understands only", "upgrade", "finish")
+        self.restart(0, self.earlier)
         for member in MEMBERS:
-            self.restart(member, LATER)
+            self.restart(member, self.later)
 
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
@@ -154,18 +153,18 @@ class Upgrade:
         self.cluster.until(
             "each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS
         )
-        self.check_the_earlier_build_is_refused()
+        self.check_the_earlier_build_is_rejected()
         self.check_records()
         print("no call failed:", {client.name: client.done for client in self.clients})
 
-    def run_from(self, folder):
+    def run_from(self, directory):
         self.create_topic(NEW_TOPIC)
-        for binary in LATER, EARLIER, LATER:
+        for binary in self.later, self.earlier, self.later:
             for member in MEMBERS:
                 self.restart(member, binary)
         print(self.command("upgrade", "finish").stdout)
         self.check_records()
-        fixture.check_contents(folder, self.cluster, "the upgraded cluster")
+        released_data.check_contents(directory, self.cluster, "the upgraded cluster")
         print("no call failed:", {client.name: client.done for client in self.clients})
 
     def create_topic(self, name):
@@ -188,7 +187,7 @@ class Upgrade:
             process = self.cluster.processes.pop(f"m{member}")
             process.terminate()
             try:
-                assert process.wait(PATIENCE_SECONDS) == 0, self.cluster.log(f"m{member}")[-3000:]
+                assert process.wait(TIMEOUT_SECONDS) == 0, self.cluster.log(f"m{member}")[-3000:]
             finally:
                 process.kill()
             self.await_progress([client for client in self.clients if client.member not in (member, None)])
@@ -226,18 +225,19 @@ class Upgrade:
             pages = self.cluster.until("all members have applied the same entries", at_equal_positions)
         assert len({tuple(group["digest"] for group in page) for page in pages}) == 1, pages
 
-    def check_the_earlier_build_is_refused(self):
+    def check_the_earlier_build_is_rejected(self):
         cluster = self.cluster
         for has_data in True, False:
             with self.stopped(2):
                 if not has_data:
                     shutil.rmtree(cluster.directory / "m2")
-                cluster.binary = EARLIER
+                cluster.binary = self.earlier
                 cluster.start(2)
-                code, last_line = cluster.processes["m2"].wait(PATIENCE_SECONDS), cluster.log("m2").splitlines()[-1]
+                code, last_line = cluster.processes["m2"].wait(TIMEOUT_SECONDS), cluster.log("m2").splitlines()[-1]
                 print(last_line)
-                assert code == 1 and TOO_OLD in last_line
-                cluster.binary = LATER
+                assert code == 1
+                assert TOO_OLD in last_line
+                cluster.binary = self.later
                 cluster.start(2)
 
     def check_records(self):
@@ -263,11 +263,11 @@ class Upgrade:
 
         self.cluster.until("the topics are read", has_read_all)
         consumer.close()
-        assert found == expected, f"lost: {expected - found}, repeated: {found - expected}"
+        assert found == expected, f"lost: {expected - found}, duplicated: {found - expected}"
 
     def command(self, *words, member=0, check=True):
         endpoint = f"--endpoints={self.cluster.addresses('etcd')[member]}"
-        result = subprocess.run([LATER, *words, endpoint, "--timeout=60s"], capture_output=True, text=True)
+        result = subprocess.run([self.later, *words, endpoint, "--timeout=60s"], capture_output=True, text=True)
         assert result.returncode == 0 or not check, result
         return result
 
@@ -277,10 +277,11 @@ class Upgrade:
     def groups(self):
         return json.loads(self.command("group", "list", "--json").stdout)["groups"]
 
-    def refused(self, reason, *words):
+    def rejected(self, reason, *words):
         result = self.command(*words, check=False)
         print(result.stderr, end="")
-        assert result.returncode == 1 and reason in result.stderr, result
+        assert result.returncode == 1, result
+        assert reason in result.stderr, result
 
 
 @contextmanager
@@ -295,12 +296,34 @@ def encode(text):
     return base64.b64encode(text.encode()).decode()
 
 
-if __name__ == "__main__":
-    if sys.argv[1].isdigit():
-        flags = [f"--groups={sys.argv[1]}", f"--cache-memory-databases={MEMORY_DATABASE}"]
-        with Cluster(flags, proxied=False) as cluster:
-            Upgrade(cluster).run()
-    else:
-        with fixture.new_cluster() as cluster:
-            fixture.unpack(Path(sys.argv[1]), cluster)
-            Upgrade(cluster).run_from(Path(sys.argv[1]))
+@pytest.fixture(scope="module")
+def oldest_binary(tmp_path_factory):
+    """TRIUNE_EARLIER, or else a debug build that acts as if it supported only the oldest cluster version."""
+    if path := os.getenv("TRIUNE_EARLIER"):
+        return path
+    wrapper = tmp_path_factory.mktemp("oldest") / "triune"
+    install.write_script(wrapper, f'TRIUNE_TEST_OLDEST_VERSION=1 exec {shlex.quote(str(build("dev")))} "$@"')
+    return wrapper
+
+
+@pytest.fixture
+def released_binary(binary):
+    """TRIUNE_EARLIER, which should be the binary of the last release, or else this build."""
+    return os.path.abspath(os.getenv("TRIUNE_EARLIER") or binary)
+
+
+@pytest.mark.case("long", groups=1)
+@pytest.mark.case("long", groups=3)
+def test_from_older_cluster_version(cluster, oldest_binary, binary, groups):
+    cluster.flags += [f"--groups={groups}", f"--cache-memory-databases={MEMORY_DATABASE}"]
+    Upgrade(cluster, oldest_binary, binary).run()
+
+
+@pytest.mark.long
+@pytest.mark.isolated(*PRIVATE_NETWORK)
+def test_from_last_release(released_binary, binary):
+    """The release's data must survive. Only 1 and 2 apply, because both builds may have the same cluster version."""
+    fixture = released_data.RELEASES[-1]
+    with released_data.new_cluster() as cluster:
+        released_data.unpack(fixture, cluster)
+        Upgrade(cluster, released_binary, binary).run_from(fixture)

@@ -1,17 +1,13 @@
-"""Usage: large_operations.py COUNT [SCENARIO…]
+"""Operations on a million keys or elements do not block other clients for longer than WAIT_SECONDS_MAX.
 
-Runs operations on COUNT keys or elements against three members, and prints how long they make others wait. The others are
-*bystanders*: clients that send one small write after another to the key-value store, to each class of the cache, and to the
-queue. They use the same member as the large operation. `scripts/large-operations` runs it.
-
-Each scenario has a cluster of its own. The run fails if a bystander waits for longer than WAIT_SECONDS_MAX.
+Latency probes send one small write after another to the key-value store, to a durable and a memory database, and to
+the queue. They use the same member as the large operation.
 """
 
 import itertools
 import json
 import multiprocessing
 import socket
-import sys
 import time
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
@@ -19,11 +15,15 @@ from contextlib import contextmanager
 from http.client import HTTPConnection
 from subprocess import DEVNULL, run
 
-from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster, background
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-COUNT = int(sys.argv[1])
+from support import HOST
+from support.cluster import MEMBERS, TIMEOUT_SECONDS, background
+
+pytestmark = [pytest.mark.case("long", keys=1_000_000), pytest.mark.timed]
+
 WAIT_SECONDS_MAX = 0.5
 DURABLE, MEMORY = 0, 8
 CLASSES = {"durable": DURABLE, "memory": MEMORY}
@@ -33,8 +33,8 @@ AFTERMATH_SECONDS = 2.5
 # The member that falls behind. It never leads.
 FOLLOWER = 2
 FLAGS = ["--groups=2", f"--cache-memory-databases={MEMORY}-15", "--consensus-snapshot-entries=500"]
-# The bystanders' keys are in other databases than those of the scenarios, which flush theirs.
-BYSTANDER_DATABASES = {"durable": DURABLE + 1, "memory": MEMORY + 1}
+# The probes' keys are in other databases than those of the scenarios, which flush theirs.
+PROBE_DATABASES = {"durable": DURABLE + 1, "memory": MEMORY + 1}
 PROCESSES = multiprocessing.get_context("spawn")
 
 
@@ -42,7 +42,7 @@ class Etcd:
     """A connection to the JSON gateway."""
 
     def __init__(self, port):
-        self.connection = HTTPConnection(HOST, port, timeout=PATIENCE_SECONDS)
+        self.connection = HTTPConnection(HOST, port, timeout=TIMEOUT_SECONDS)
 
     def call(self, path, **request):
         self.connection.request("POST", f"/v3/{path}", json.dumps(request))
@@ -54,7 +54,7 @@ class Etcd:
 
 class Redis:
     def __init__(self, port, database):
-        self.socket = socket.create_connection((HOST, port), PATIENCE_SECONDS)
+        self.socket = socket.create_connection((HOST, port), TIMEOUT_SECONDS)
         self.lines = self.socket.makefile("rb")
         self.call("SELECT", database)
 
@@ -66,17 +66,18 @@ class Redis:
 
     def read(self):
         line = self.lines.readline()
-        assert line and not line.startswith(b"-"), line
+        assert line, line
+        assert not line.startswith(b"-"), line
         if line.startswith(b"$") and int(line[1:]) >= 0:
             self.lines.read(int(line[1:]) + 2)
         for _ in range(int(line[1:]) if line.startswith(b"*") else 0):
             self.read()
         return line.strip()
 
-    def fill(self, command, item):
-        """Sends `command` with the words `item(n)` for COUNT numbers, a thousand at a time."""
-        for first in range(0, COUNT, 1000):
-            self.call(*command, *(word for n in range(first, min(first + 1000, COUNT)) for word in item(n)))
+    def fill(self, count, command, item):
+        """Sends `command` with the words `item(n)` for `count` numbers, a thousand at a time."""
+        for first in range(0, count, 1000):
+            self.call(*command, *(word for n in range(first, min(first + 1000, count)) for word in item(n)))
 
 
 def text(word):
@@ -84,68 +85,72 @@ def text(word):
 
 
 def connect(name, ports):
-    """Returns the function that sends one request of this bystander."""
+    """Returns the function that sends one request of this probe."""
     if name == "etcd":
         etcd = Etcd(ports["etcd"])
-        return lambda: etcd.call("kv/put", key=text("bystander"))
-    if name in BYSTANDER_DATABASES:
-        redis = Redis(ports["redis"], BYSTANDER_DATABASES[name])
-        return lambda: redis.call("INCR", "bystander")
+        return lambda: etcd.call("kv/put", key=text("probe"))
+    if name in PROBE_DATABASES:
+        redis = Redis(ports["redis"], PROBE_DATABASES[name])
+        return lambda: redis.call("INCR", "probe")
     producer = Producer({"bootstrap.servers": f"{HOST}:{ports['kafka']}", "linger.ms": 0, "log_level": 0})
 
     def check(error, _):
         assert not error, error
 
     def produce():
-        producer.produce("bystander", b"x", partition=0, on_delivery=check)
-        assert producer.flush(PATIENCE_SECONDS) == 0
+        producer.produce("probe", b"x", partition=0, on_delivery=check)
+        assert producer.flush(TIMEOUT_SECONDS) == 0
 
     return produce
 
 
-def stand_by(name, ports, longest, answers):
-    """Runs in a process of its own, so that the work of this script does not count as waiting."""
+def run_probe(name, ports, longest, responses):
+    """Runs in a process of its own, so that the work of the test does not count as waiting."""
     request = connect(name, ports)
     while True:
         start = time.monotonic()
         request()
         with longest.get_lock():
             longest.value = max(longest.value, time.monotonic() - start)
-        answers.value += 1
+        responses.value += 1
         time.sleep(0.02)
 
 
-class Bystander:
+class Probe:
     def __init__(self, name, ports):
-        self.longest, self.answers = PROCESSES.Value("d"), PROCESSES.Value("q")
-        self.process = PROCESSES.Process(target=stand_by, args=(name, ports, self.longest, self.answers), daemon=True)
+        self.longest, self.responses = PROCESSES.Value("d"), PROCESSES.Value("q")
+        self.process = PROCESSES.Process(
+            target=run_probe, args=(name, ports, self.longest, self.responses), daemon=True
+        )
         self.process.start()
 
     def take_longest(self, cluster):
         """Returns the longest wait since the last call, including that of the request in progress."""
-        answers = self.answers.value
-        cluster.until("a bystander is answered", lambda: self.answers.value > answers or not self.process.is_alive())
-        assert self.process.is_alive(), "a bystander has failed"
+        responses = self.responses.value
+        cluster.until(
+            "a probe gets a response", lambda: self.responses.value > responses or not self.process.is_alive()
+        )
+        assert self.process.is_alive(), "a probe has failed"
         with self.longest.get_lock():
             longest, self.longest.value = self.longest.value, 0
         return longest
 
 
 class Bench:
-    """A cluster with its bystanders."""
+    """A cluster with its probes."""
 
-    def __init__(self, cluster):
-        self.cluster, self.too_long = cluster, []
+    def __init__(self, cluster, keys):
+        self.cluster, self.keys = cluster, keys
         for member in MEMBERS:
             self.start(member)
-        cluster.await_service()
+        cluster.await_ready()
         self.ports = cluster.ports[0]
         self.endpoint = f"--endpoints={cluster.addresses('etcd')[0]}"
         self.servers = {"bootstrap.servers": cluster.addresses("kafka")[0], "log_level": 0}
         self.admin = AdminClient(self.servers)
-        self.create_topic("bystander", 1)
+        self.create_topic("probe", 1)
         self.triune("slots", "move", "0-16383", "--to=0")
-        self.bystanders = {name: Bystander(name, self.ports) for name in ("etcd", *CLASSES, "kafka")}
+        self.probes = {name: Probe(name, self.ports) for name in ("etcd", *CLASSES, "kafka")}
 
     def start(self, member):
         self.cluster.start(member, f"--consensus-priority={0 if member == FOLLOWER else 255}")
@@ -153,25 +158,24 @@ class Bench:
     @contextmanager
     def measuring(self, what):
         time.sleep(AFTERMATH_SECONDS)
-        for bystander in self.bystanders.values():
-            bystander.take_longest(self.cluster)
+        for probe in self.probes.values():
+            probe.take_longest(self.cluster)
         start = time.monotonic()
         yield
         seconds = time.monotonic() - start
         time.sleep(AFTERMATH_SECONDS)
-        waits = {name: bystander.take_longest(self.cluster) for name, bystander in self.bystanders.items()}
+        waits = {name: probe.take_longest(self.cluster) for name, probe in self.probes.items()}
         print(
             f"{what:<52}{seconds:6.2f} s   longest wait in ms:",
             *(f"{name} {wait * 1000:4.0f}" for name, wait in waits.items()),
         )
-        if max(waits.values()) > WAIT_SECONDS_MAX:
-            self.too_long.append(what)
+        assert max(waits.values()) <= WAIT_SECONDS_MAX, f"{what} blocked other clients"
 
     def triune(self, *words):
         run([self.cluster.binary, *words, self.endpoint], check=True, stdout=DEVNULL)
 
     def etcdctl(self, *words):
-        run(["etcdctl", self.endpoint, f"--command-timeout={PATIENCE_SECONDS}s", *words], check=True, stdout=DEVNULL)
+        run(["etcdctl", self.endpoint, f"--command-timeout={TIMEOUT_SECONDS}s", *words], check=True, stdout=DEVNULL)
 
     def etcd(self, path, **request):
         return Etcd(self.ports["etcd"]).call(path, **request)
@@ -180,13 +184,13 @@ class Bench:
         return Redis(self.ports["redis"], database)
 
     def create_topic(self, name, partitions):
-        self.admin.create_topics([NewTopic(name, partitions)], request_timeout=PATIENCE_SECONDS)[name].result()
+        self.admin.create_topics([NewTopic(name, partitions)], request_timeout=TIMEOUT_SECONDS)[name].result()
 
     def put_keys(self, lease=0):
-        """Writes COUNT keys in no particular order, so that neither memory nor disk has them sorted."""
+        """Writes the keys in no particular order, so that neither memory nor disk has them sorted."""
 
         def put(first):
-            numbers = range(first, min(first + 128, COUNT))
+            numbers = range(first, min(first + 128, self.keys))
             pairs = (
                 {"key": text(f"k/{n * 2654435761 % 2**32:010}"), "value": text("v" * 20), "lease": lease}
                 for n in numbers
@@ -196,16 +200,25 @@ class Bench:
         if lease:
             self.etcd("lease/grant", ID=lease, TTL=3600)
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(put, range(0, COUNT, 128)))
+            list(pool.map(put, range(0, self.keys, 128)))
 
     def revision(self):
         return json.loads(self.etcd("kv/range", key=text("none")))["header"]["revision"]
 
 
+@pytest.fixture
+def bench(cluster, etcd_bin, keys):
+    cluster.flags += FLAGS
+    bench = Bench(cluster, keys)
+    yield bench
+    for probe in bench.probes.values():
+        probe.process.kill()
+
+
 ALL_KEYS = {"key": text("k/"), "range_end": text("k0")}
 
 
-def ranges(bench):
+def test_ranges(bench):
     bench.put_keys()
     with bench.measuring("Range"):
         bench.etcdctl("get", "--prefix", "k/", "--keys-only")
@@ -214,29 +227,29 @@ def ranges(bench):
     with bench.measuring("HashKV"):
         bench.etcdctl("endpoint", "hashkv")
     with bench.measuring("DeleteRange"):
-        assert json.loads(bench.etcd("kv/deleterange", **ALL_KEYS))["deleted"] == str(COUNT)
+        assert json.loads(bench.etcd("kv/deleterange", **ALL_KEYS))["deleted"] == str(bench.keys)
     with bench.measuring("Compact"):
         bench.etcdctl("compact", "--physical", bench.revision())
     with bench.measuring("Defragment"):
         bench.etcdctl("defrag")
 
 
-def watches(bench):
+def test_watches(bench):
     bench.put_keys()
-    watch = HTTPConnection(HOST, bench.ports["etcd"], timeout=PATIENCE_SECONDS)
+    watch = HTTPConnection(HOST, bench.ports["etcd"], timeout=TIMEOUT_SECONDS)
     with bench.measuring("Watch from the first revision"):
         watch.request(
             "POST", "/v3/watch", json.dumps({"create_request": ALL_KEYS | {"start_revision": 1, "prev_kv": True}})
         )
         responses, events = watch.getresponse(), 0
-        while events < COUNT:
+        while events < bench.keys:
             events += responses.readline().count(b'"kv"')
     with bench.measuring("DeleteRange with prev_kv and a watch"):
-        assert bench.etcd("kv/deleterange", **ALL_KEYS, prev_kv=True).count(b'"key"') == COUNT
-        assert responses.readline().count(b'"prev_kv"') == COUNT
+        assert bench.etcd("kv/deleterange", **ALL_KEYS, prev_kv=True).count(b'"key"') == bench.keys
+        assert responses.readline().count(b'"prev_kv"') == bench.keys
 
 
-def leases(bench):
+def test_leases(bench):
     bench.put_keys(LEASE)
     with bench.measuring("LeaseTimeToLive with its keys"):
         bench.etcd("lease/timetolive", ID=LEASE, keys=True)
@@ -247,35 +260,35 @@ def leases(bench):
         bench.etcd("kv/deleterange", **ALL_KEYS)
 
 
-def collections(bench):
+def test_collections(bench):
     for name, database in CLASSES.items():
         redis = bench.redis(database)
-        redis.fill(["HSET", "hash"], lambda n: (n, "v"))
-        redis.fill(["ZADD", "zset"], lambda n: (n, n))
-        redis.fill(["SADD", "set"], lambda n: [n])
-        redis.fill(["RPUSH", "list"], lambda n: [n])
+        redis.fill(bench.keys, ["HSET", "hash"], lambda n: (n, "v"))
+        redis.fill(bench.keys, ["ZADD", "zset"], lambda n: (n, n))
+        redis.fill(bench.keys, ["SADD", "set"], lambda n: [n])
+        redis.fill(bench.keys, ["RPUSH", "list"], lambda n: [n])
         for command in ("HGETALL hash", "DEL hash", "ZREMRANGEBYRANK zset 0 -10", "PEXPIRE set 1", "LTRIM list 0 10"):
             with bench.measuring(f"{command}, {name}"):
                 redis.call(*command.split())
 
 
-def databases(bench):
+def test_databases(bench):
     for name, database in CLASSES.items():
         redis = bench.redis(database)
-        redis.fill(["MSET"], lambda n: (n, "v"))
+        redis.fill(bench.keys, ["MSET"], lambda n: (n, "v"))
         for command in ("KEYS *", "FLUSHDB"):
             with bench.measuring(f"{command}, {name}"):
                 redis.call(*command.split())
     for database in CLASSES.values():
-        bench.redis(database).fill(["MSET"], lambda n: (n, "v"))
+        bench.redis(database).fill(bench.keys, ["MSET"], lambda n: (n, "v"))
     with bench.measuring("FLUSHALL"):
         bench.redis(DURABLE).call("FLUSHALL")
 
 
-def moves(bench):
+def test_moves(bench):
     for name, database in CLASSES.items():
         redis, key, written = bench.redis(database), f"{{{name}}}", itertools.count()
-        redis.fill(["HSET", key], lambda n: (n, "v" * 16))
+        redis.fill(bench.keys, ["HSET", key], lambda n: (n, "v" * 16))
         is_moving = True
 
         def write():
@@ -287,18 +300,18 @@ def moves(bench):
             bench.triune("slots", "move", key, "--to=1")
         is_moving = False
         writer.join()
-        assert redis.call("HLEN", key) == b":%d" % (COUNT + next(written))
+        assert redis.call("HLEN", key) == b":%d" % (bench.keys + next(written))
 
 
-def topics(bench):
-    partitions = min(COUNT // 100, 10_000)
+def test_topics(bench):
+    partitions = min(bench.keys // 100, 10_000)
     with bench.measuring(f"creating a topic with {partitions} partitions"):
         bench.create_topic("large", partitions)
     producer = Producer(bench.servers | {"enable.idempotence": True})
     with bench.measuring("producing to each of them"):
         for partition in range(partitions):
             producer.produce("large", b"x" * 100, partition=partition)
-        assert producer.flush(PATIENCE_SECONDS) == 0
+        assert producer.flush(TIMEOUT_SECONDS) == 0
     for group in range(20):
         consumer = Consumer(bench.servers | {"group.id": f"readers-{group}"})
         consumer.commit(
@@ -306,32 +319,15 @@ def topics(bench):
         )
         consumer.close()
     with bench.measuring("deleting it, with the offsets of 20 consumer groups"):
-        bench.admin.delete_topics(["large"], request_timeout=PATIENCE_SECONDS)["large"].result()
+        bench.admin.delete_topics(["large"], request_timeout=TIMEOUT_SECONDS)["large"].result()
 
 
-def snapshots(bench):
+def test_snapshots(bench):
     bench.cluster.stop(f"m{FOLLOWER}")
     bench.put_keys()
-    bench.redis(DURABLE).fill(["MSET"], lambda n: (n, "v"))
+    bench.redis(DURABLE).fill(bench.keys, ["MSET"], lambda n: (n, "v"))
     with bench.measuring("a snapshot for a member that is behind"):
         bench.start(FOLLOWER)
-        bench.cluster.await_service()
+        bench.cluster.await_ready()
     with bench.measuring("a backup"):
         bench.triune("backup", str(bench.cluster.directory / "backup"))
-
-
-def main():
-    scenarios = {it.__name__: it for it in (ranges, watches, leases, collections, databases, moves, topics, snapshots)}
-    too_long = []
-    for name in sys.argv[2:] or scenarios:
-        with Cluster(FLAGS, proxied=False) as cluster:
-            bench = Bench(cluster)
-            scenarios[name](bench)
-            too_long += bench.too_long
-            for bystander in bench.bystanders.values():
-                bystander.process.kill()
-    assert not too_long, f"a bystander has waited for over {WAIT_SECONDS_MAX} s during: {'; '.join(too_long)}"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,18 +1,13 @@
-"""Usage: memory_budget.py BUDGET_MIB defaults|unlimited [LOAD…]
+"""Members stay within their memory budget.
 
 Three members are filled through each port in turn, with small and with large items. When they are full, a follower
 restarts, and then catches up by a snapshot. Finally all is deleted, and writes must be accepted again. No process may
-ever have more than its budget resident. `scripts/memory-budget` runs it.
-
-With `defaults`, the loads add up in one cluster. With `unlimited`, the quota and --maxmemory are lifted, so that only
-the budget stops a load. Each load then has a cluster of its own, in which one follower has less memory than the others.
-It may drop behind, so it gets their budget when it restarts.
+ever have more than its budget resident.
 """
 
 import json
 import re
 import socket
-import sys
 import time
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
@@ -21,31 +16,33 @@ from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import run
 
-from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster
+import pytest
+
+from support import HOST
+from support.cluster import MEMBERS, TIMEOUT_SECONDS
 
 MIB = 1 << 20
-BUDGET = int(sys.argv[1]) * MIB
-IS_UNLIMITED = {"defaults": False, "unlimited": True}[sys.argv[2]]
 SMALL, LARGE = 10, 900_000
 DURABLE, MEMORY = 0, 8
 CLIENTS = 4
 # The member that restarts. It has the lowest priority in elections.
 FOLLOWER = 2
 SNAPSHOT_ENTRIES = 50
-# Records and large values stay on disk, so nothing may refuse them. A load ends after this much.
-LOAD_BYTES_MAX = 2 * BUDGET
-# Errors after which a client tries again. All others must be one of REFUSALS.
+# Records and large values stay on disk, so nothing may reject them. A load ends after this many budgets.
+LOAD_BUDGETS_MAX = 2
+# Errors after which a client retries. All others must be one of REJECTIONS.
 TRANSIENT = ("TRYAGAIN", "LOADING", "too many requests", "timed out", "leader", "outcome unknown")
-REFUSALS = ("memory budget", "maxmemory", "database space exceeded", "Disk error")
+REJECTIONS = ("memory budget", "maxmemory", "database space exceeded", "Disk error")
 
 
 class Members:
-    def __init__(self, cluster):
-        self.cluster = cluster
-        self.budgets = [BUDGET * 3 // 2 if IS_UNLIMITED and member != FOLLOWER else BUDGET for member in MEMBERS]
+    def __init__(self, cluster, budgets):
+        self.cluster, self.budgets = cluster, budgets
+        cluster.flags += [f"--cache-memory-databases={MEMORY}", f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
         for member in MEMBERS:
             self.start(member)
-        cluster.await_service()
+        cluster.await_ready()
+        self.check_peaks("start")
 
     def start(self, member):
         priority = 0 if member == FOLLOWER else 255
@@ -53,21 +50,24 @@ class Members:
 
     def check_peaks(self, after):
         """Reads the kernel's high-water marks, so that no short peak is missed."""
-        peaks, figures = [], []
+        peaks, stats = [], []
         for member in MEMBERS:
             status = Path(f"/proc/{self.cluster.processes[f'm{member}'].pid}/status").read_text()
             peak, resident = (int(re.search(rf"{name}:\s*(\d+)", status)[1]) << 10 for name in ("VmHWM", "VmRSS"))
             allocated = int(self.cluster.metric(member, "triune_memory_allocated_bytes") or 0)
             peaks.append(peak)
-            figures.append(f"{allocated // MIB}/{resident // MIB}/{peak // MIB}")
-        print(f"{time.strftime('%T')} {after}: MiB allocated/resident/peak {' '.join(figures)}")
+            stats.append(f"{allocated // MIB}/{resident // MIB}/{peak // MIB}")
+        print(f"{time.strftime('%T')} {after}: MiB allocated/resident/peak {' '.join(stats)}")
         assert all(peak <= budget for peak, budget in zip(peaks, self.budgets)), "a member has exceeded its budget"
 
     def redis(self, database, commands, member=0):
         """Sends a pipeline of commands whose replies have one line each. Returns the first error, if there is one."""
         commands = [(b"SELECT", b"%d" % database), *commands]
-        encode = lambda words: b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words)
-        with socket.create_connection((HOST, self.cluster.ports[member]["redis"]), PATIENCE_SECONDS) as connection:
+
+        def encode(words):
+            return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words)
+
+        with socket.create_connection((HOST, self.cluster.ports[member]["redis"]), TIMEOUT_SECONDS) as connection:
             connection.sendall(b"".join(map(encode, commands)))
             with connection.makefile("rb") as lines:
                 replies = [lines.readline() for _ in commands]
@@ -77,7 +77,7 @@ class Members:
         return next((reply.decode().strip() for reply in replies if reply.startswith(b"-")), None)
 
     def etcd(self, path, request, member=0):
-        with closing(HTTPConnection(HOST, self.cluster.ports[member]["etcd"], timeout=PATIENCE_SECONDS)) as connection:
+        with closing(HTTPConnection(HOST, self.cluster.ports[member]["etcd"], timeout=TIMEOUT_SECONDS)) as connection:
             connection.request("POST", f"/v3/{path}", json.dumps(request))
             return json.load(connection.getresponse())
 
@@ -134,17 +134,17 @@ def fill(members, load):
     def client(batch):
         items, accepted_at = 0, time.monotonic()
         # An item is counted with about what the stores add to it.
-        while items * (size + 50) * CLIENTS < LOAD_BYTES_MAX:
+        while items * (size + 50) * CLIENTS < LOAD_BUDGETS_MAX * members.budgets[FOLLOWER]:
             count, error = write(members, size, batch)
             batch += CLIENTS
             if not error:
                 items, accepted_at = items + count, time.monotonic()
-            elif any(refusal in error for refusal in REFUSALS):
+            elif any(rejection in error for rejection in REJECTIONS):
                 return items, error
             else:
                 assert any(word in error for word in TRANSIENT), error
-                assert time.monotonic() < accepted_at + PATIENCE_SECONDS, error
-        return items, "not refused"
+                assert time.monotonic() < accepted_at + TIMEOUT_SECONDS, error
+        return items, "not rejected"
 
     with ThreadPoolExecutor(CLIENTS) as pool:
         items, ends = zip(*pool.map(client, range(CLIENTS)))
@@ -156,7 +156,7 @@ def restart_and_catch_up(members):
     cluster.stop(name)
     members.budgets[FOLLOWER] = max(members.budgets)
     members.start(FOLLOWER)
-    cluster.await_service()
+    cluster.await_ready()
     members.check_peaks("restart")
 
     # Deletions are logged even while the members are full. The others drop their log once they have flushed them.
@@ -167,7 +167,7 @@ def restart_and_catch_up(members):
             members.await_etcd("kv/deleterange", {"key": text(b"absent")})
         time.sleep(1)
     members.start(FOLLOWER)
-    cluster.await_service()
+    cluster.await_ready()
     assert cluster.log(name).count("stored a snapshot") > snapshots, "the follower has needed no snapshot"
     members.check_peaks("snapshot")
 
@@ -186,24 +186,23 @@ def delete_all(members):
     members.check_peaks("deletion")
 
 
-def check(loads):
-    flags = [f"--cache-memory-databases={MEMORY}", f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
-    flags += ["--maxmemory=0", "--etcd-quota=1024GiB"] if IS_UNLIMITED else []
-    with Cluster(flags, proxied=False) as cluster:
-        members = Members(cluster)
-        members.check_peaks("start")
-        for load in loads:
-            fill(members, load)
-        restart_and_catch_up(members)
-        delete_all(members)
-
-
-def main():
+@pytest.mark.case("long", mib=1024)
+def test_default_limits(cluster, mib):
+    """The loads add up in one cluster."""
+    members = Members(cluster, [mib * MIB for _ in MEMBERS])
     # The queue comes first, so that the other stores have not used up the budget yet.
-    loads = sys.argv[3:] or sorted(LOADS, key=lambda load: not load.startswith("kafka"))
-    for part in [[load] for load in loads] if IS_UNLIMITED else [loads]:
-        check(part)
-    print("no member has exceeded its budget")
+    for load in sorted(LOADS, key=lambda load: not load.startswith("kafka")):
+        fill(members, load)
+    restart_and_catch_up(members)
+    delete_all(members)
 
 
-main()
+@pytest.mark.case("long", mib=1024)
+@pytest.mark.parametrize("load", LOADS)
+def test_budget_alone(cluster, mib, load):
+    """Only the budget stops the load. One follower has less memory and may lag, so it gets more when it restarts."""
+    cluster.flags += ["--maxmemory=0", "--etcd-quota=1024GiB"]
+    members = Members(cluster, [mib * MIB if member == FOLLOWER else mib * MIB * 3 // 2 for member in MEMBERS])
+    fill(members, load)
+    restart_and_catch_up(members)
+    delete_all(members)

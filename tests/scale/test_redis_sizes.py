@@ -1,40 +1,30 @@
-"""Usage: redis_sizes.py backlogs JOBS FRAMEWORK=DIRECTORY... | limits [NAME]...
+"""Large Redis requests: frameworks with a backlog, and each documented limit just below its value.
 
-Sends large requests to a follower of three members with default settings. Meanwhile other clients of every member must
-get no error and lose no write, and there must be no election. `scripts/redis-frameworks` runs it.
-
-backlogs  Each framework handles JOBS jobs in one script, beside 4 kB of other data for each job.
-limits    Each documented limit on a request to the cache is tried just below its value.
-
-If REDIS_SERVER names a binary of Redis, that takes the place of the members.
+They go to a follower of three members with default settings. Meanwhile other clients of every member must get no error
+and lose no write, and there must be no election. With `--reference`, Redis replaces the members.
 """
 
 import os
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
-from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster
-from redis import Redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
+import pytest
 
-PROGRAMS = Path(__file__).resolve().parent.parent / "clients/redis/frameworks"
-INTERPRETERS = {".js": ["node"], ".py": [sys.executable, "-B"], ".php": ["php", "-d", "zend.assertions=1"]}
-REDIS_SERVER = os.environ.get("REDIS_SERVER")
+from clients.redis.programs import framework_program
+from support import HOST, install
+from support.cluster import MEMBERS
+from support.redis_client import connect
+from support.servers import start_standalone_redis
+
+pytestmark = [pytest.mark.long, pytest.mark.timed]
+
 KIB = 1 << 10
 MIB = 1 << 20
 # Lua for a string of ARGV[1] KiB.
 STRING = "('x'):rep(1024):rep(ARGV[1])"
-
-
-def connect(url):
-    """A client that hides no error by a retry."""
-    return Redis.from_url(url, retry=Retry(NoBackoff(), 0), socket_timeout=PATIENCE_SECONDS)
 
 
 def count_until(ended, url, key, command):
@@ -53,7 +43,7 @@ def count_until(ended, url, key, command):
 
 
 @contextmanager
-def other_clients(name, urls):
+def other_clients(urls):
     commands = [["INCR"], ["EVAL", "return redis.call('incr', KEYS[1])", 1]]
     ended = threading.Event()
     began = time.monotonic()
@@ -66,78 +56,106 @@ def other_clients(name, urls):
         finally:
             ended.set()
     longest = max(client.result() for client in clients)
-    print(f"{name}: ok, {time.monotonic() - began:.0f} s; other clients waited up to {longest:.2f} s", flush=True)
+    print(f"{time.monotonic() - began:.0f} s; other clients waited up to {longest:.2f} s", flush=True)
 
 
-def backlogs(urls, jobs, *frameworks):
-    redis = connect(urls[0])
-    for number in range(int(jobs) // 25):
+@contextmanager
+def without_election(cluster):
+    def leader_changes():
+        return [int(cluster.metric(member, "etcd_server_leader_changes_seen_total")) for member in MEMBERS]
+
+    before = leader_changes()
+    yield
+    assert leader_changes() == before, "there was an election"
+
+
+@pytest.fixture
+def urls(enter, cluster, pytestconfig):
+    """The URL of each server. The leader's is last."""
+    if pytestconfig.getoption("reference"):
+        return [f"redis://{HOST}:{start_standalone_redis(cluster, install.redis() / 'redis-server')}"]
+    cluster.start_all()
+    urls = [f"redis://{address}" for address in cluster.addresses("redis")]
+    urls.append(urls.pop(cluster.leader()))
+    enter(without_election(cluster))
+    return urls
+
+
+@pytest.fixture
+def redis(enter, urls):
+    """A client of a follower. The other clients run until the test ends."""
+    enter(other_clients(urls))
+    return connect(urls[0])
+
+
+@pytest.mark.case("long", jobs=50_000)
+@pytest.mark.parametrize("framework", ["bullmq", "rq", "dramatiq", "laravel", "symfony"])
+def test_backlog(urls, framework, jobs):
+    """The framework handles all jobs in one script. The database has 4 kB of other data for each job."""
+    program, redis = framework_program(framework, "backlog"), connect(urls[0])
+    for number in range(jobs // 25):
         redis.set(f"other:{number}", os.urandom(100_000))
-    for framework in frameworks:
-        name, home = framework.split("=", 1)
-        [program] = PROGRAMS.glob(f"backlog_{name}.*")
-        env = os.environ | {"PYTHONPATH": home, "NODE_PATH": f"{home}/node_modules"}
-        with other_clients(f"{name} with a backlog of {jobs}", urls):
-            subprocess.run([*INTERPRETERS[program.suffix], program, urls[0], jobs], env=env, check=True, timeout=900)
+    with other_clients(urls):
+        subprocess.run([*program, urls[0], str(jobs)], check=True, timeout=900)
 
 
-def command_size(redis):
+def test_command_size(redis):
     value = os.urandom(64 * MIB - 100)
     redis.set("k", value)
     assert redis.get("k") == value
 
 
-def multi_size(redis):
+def test_multi_size(redis):
     transaction = redis.pipeline()
     for number in range(1024):
         transaction.set(number, bytes(64 * KIB - 40))
     assert transaction.execute() == [True] * 1024
 
 
-def script_writes(redis):
+def test_script_writes(redis):
     redis.eval(f"local s = {STRING}:sub(41) for i = 1, 1024 do redis.call('set', i, s) end", 0, 64)
     assert redis.exists(*range(1, 1025)) == 1024
 
 
-def script_changes(redis):
+def test_script_changes(redis):
     redis.set("k", bytes(MIB))
     assert redis.eval("for _ = 1, 500 do redis.call('copy', 'k', 'copy', 'replace') end return 1", 0) == 1
 
 
-def string_changed_in_place(redis):
+def test_string_changed_in_place(redis):
     assert redis.setrange("k", 64 * MIB - 1, "x") == 64 * MIB
 
 
-def multi_work(redis):
+def test_multi_work(redis):
     transaction = redis.pipeline()
     for number in range(100_000):
         transaction.set(number, 1)
     assert all(transaction.execute())
 
 
-def zadd_work(redis):
+def test_zadd_work(redis):
     assert redis.zadd("k", {number: number for number in range(75_000)}) == 75_000
 
 
-def sort_work(redis):
+def test_sort_work(redis):
     for first in range(0, 400_000, 10_000):
         redis.rpush("k", *range(first, first + 10_000))
     assert redis.sort("k", store="sorted") == 400_000
 
 
-def sort_patterns(redis):
+def test_sort_patterns(redis):
     assert redis.sort("k", by="*".ljust(4 * KIB - 32, "x")) == []
 
 
-def repeated_keys(redis):
+def test_repeated_keys(redis):
     assert not redis.sinter(["k"] * 17)
 
 
-def script_source(redis):
+def test_script_source(redis):
     assert redis.eval("return 1".ljust(4 * MIB), 0) == 1
 
 
-def libraries(redis):
+def test_libraries(redis):
     for name in "ab":
         source = (
             f"#!lua name={name}\nfor i = 1, 2048 do redis.register_function('{name}' .. i, function() return i end) end"
@@ -147,73 +165,17 @@ def libraries(redis):
     redis.function_flush()
 
 
-def script_heap(redis):
+def test_script_heap(redis):
     assert redis.eval(f"local s, t = {STRING}, {{}} for i = 1, 240 do t[i] = s .. i end return #t", 0, 1024) == 240
 
 
-def script_arguments(redis):
+def test_script_arguments(redis):
     assert redis.eval("return redis.call('rpush', 'k', unpack(ARGV))", 0, *range(7_900)) == 7_900
 
 
-def script_nesting(redis):
+def test_script_nesting(redis):
     assert redis.eval("return #cjson.encode(cjson.decode(ARGV[1]))", 0, "[" * 999 + "1" + "]" * 999) == 1999
 
 
-def script_messages(redis):
+def test_script_messages(redis):
     assert redis.eval(f"local s = {STRING} for _ = 1, 32 do redis.call('publish', 'c', s) end return 1", 0, 1023) == 1
-
-
-LIMITS = [
-    command_size,
-    multi_size,
-    script_writes,
-    script_changes,
-    string_changed_in_place,
-    multi_work,
-    zadd_work,
-    sort_work,
-    sort_patterns,
-    repeated_keys,
-    script_source,
-    libraries,
-    script_heap,
-    script_arguments,
-    script_nesting,
-    script_messages,
-]
-
-
-def limits(urls, *names):
-    checks = {check.__name__: check for check in LIMITS}
-    redis = connect(urls[0])
-    for name in names or checks:
-        with other_clients(name, urls):
-            checks[name](redis)
-        redis.flushall()
-
-
-def on_redis(cluster, part, arguments):
-    port = next(cluster.free_ports)
-    cluster.spawn(
-        "redis", [REDIS_SERVER, "--bind", HOST, "--port", str(port), "--save", "", "--logfile", "/dev/stderr"]
-    )
-    cluster.until("Redis serves", lambda: "Ready to accept" in cluster.log("redis"))
-    part([f"redis://{HOST}:{port}"], *arguments)
-
-
-def on_members(cluster, part, arguments):
-    def leader_changes():
-        return [int(cluster.metric(member, "etcd_server_leader_changes_seen_total")) for member in MEMBERS]
-
-    cluster.start_all()
-    urls = [f"redis://{address}" for address in cluster.addresses("redis")]
-    urls.append(urls.pop(cluster.leader()))
-    before = leader_changes()
-    part(urls, *arguments)
-    assert leader_changes() == before, "there was an election"
-
-
-if __name__ == "__main__":
-    with Cluster(proxied=False) as cluster:
-        run = on_redis if REDIS_SERVER else on_members
-        run(cluster, {"backlogs": backlogs, "limits": limits}[sys.argv[1]], sys.argv[2:])

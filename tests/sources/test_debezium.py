@@ -1,19 +1,19 @@
-"""Usage: tracking_debezium.py STATEMENTS DEBEZIUM_FOLDER
+"""Change data capture produces the same records as Debezium.
 
 One connection runs the statements of tracking.py. Triune and Debezium publish the same tables, both to Triune's queue.
 For each key, the records must be equal, but for the allowed differences below. That includes the snapshot, a table
-with the common types, and that table's schemas. `scripts/faults-tracking debezium` runs it.
+with the common types, and that table's schemas.
 """
 
 import itertools
 import json
-import sys
 from bisect import bisect_right
 from collections import Counter, defaultdict, namedtuple
-from pathlib import Path
 
-from cluster import HOST
-from tracking import KEYS, PARTITIONS, Generator, run_transaction, servers
+import pytest
+
+from sources.tracking import KEYS, PARTITIONS, Generator, run_transaction
+from support import HOST
 
 # Two values of each type. A type that needs more is here under several names.
 TYPES = {
@@ -76,13 +76,15 @@ TABLES = [*KEYS, "typed"]
 # The rows are JSON texts in one form, or None.
 Change = namedtuple("Change", "op before after has_tombstone")
 
-# The allowed differences. There are no others in keys, `op`, `before`, `after`, tombstones, or the schemas of keys and rows.
+# The allowed differences. There are no others in keys, `op`, `before`, `after`, tombstones, or the schemas of keys and
+# rows.
 #
 # 1. An update that changes no published column has no record.
 # 2. Changes of one key that cancel out within one command may have no records. If the row returns to an earlier
-#    version, they may also be in another order. Each `before` still equals the previous `after`, and the end is the same.
-# 3. If the table has a deferrable constraint, 2 applies to the whole transaction. And if a row takes a key before another
-#    leaves it, the delete comes first. Debezium ends with the tombstone of a key that exists.
+#    version, they may also be in another order. Each `before` still equals the previous `after`, and the end is the
+#    same.
+# 3. If the table has a deferrable constraint, 2 applies to the whole transaction. And if a row takes a key before
+#    another leaves it, the delete comes first. Debezium ends with the tombstone of a key that exists.
 DEFERRABLE_TABLES = ["shifted"]
 # 4. These types are published as PostgreSQL's text, with the schema of a string.
 TEXT_TYPES = ["interval", "bit(1)", "bit(10)", "point"]
@@ -93,7 +95,10 @@ ENUM_TYPES = ["mood", "mood[]"]
 
 
 def how_allowed(theirs, ours, is_deferrable):
-    """Takes the changes of one key in one command. Returns the name of their difference, or None if it is not allowed."""
+    """Takes the changes of one key in one command.
+
+    Returns the name of their difference, or None if it is not allowed.
+    """
     if ours == theirs:
         return "equal"
     theirs = [change for change in theirs if change.before != change.after]
@@ -137,7 +142,7 @@ def create_tables(running, sql):
     sql.execute("CREATE PUBLICATION schemas FOR TABLE typed")
 
 
-def start_debezium(running, folder):
+def start_debezium(running, directory):
     """Starts Kafka Connect with two connectors. Their topics start with `plain` and `schemas`."""
     cluster, converter = running.cluster, "org.apache.kafka.connect.json.JsonConverter"
 
@@ -150,7 +155,7 @@ def start_debezium(running, folder):
         properties(
             "worker",
             f"""bootstrap.servers={running.broker} listeners=http://{HOST}:{next(cluster.free_ports)}
-        {converters} plugin.path={folder}/plugins plugin.discovery=service_load
+        {converters} plugin.path={directory}/plugins plugin.discovery=service_load
         offset.storage.file.filename={cluster.directory}/offsets""",
         )
     ]
@@ -159,7 +164,8 @@ def start_debezium(running, folder):
             properties(
                 name,
                 f"""name={name} connector.class=io.debezium.connector.postgresql.PostgresConnector
-            database.hostname={HOST} database.port={running.postgres.ports[0]} database.user=postgres database.dbname=postgres
+            database.hostname={HOST} database.port={running.postgres.ports[0]}
+            database.user=postgres database.dbname=postgres
             plugin.name=pgoutput slot.name={name} publication.name={name} publication.autocreate.mode=disabled
             topic.prefix={name} table.include.list={",".join(f"public.{table}" for table in tables)}
             decimal.handling.mode=string {converters}
@@ -176,7 +182,7 @@ def start_debezium(running, folder):
         "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
     ]
     cluster.spawn(
-        "connect", [*java, "-cp", f"{folder}/connect/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files]
+        "connect", [*java, "-cp", f"{directory}/connect/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files]
     )
     streams = "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"
     cluster.until("Debezium streams", lambda: len(running.postgres.sql(streams)) == 2)
@@ -187,7 +193,8 @@ def start_tracking(running, sql):
     for table, topic, form in tracks:
         running.create_topic(topic)
         sql.execute(
-            f"SELECT triune.track('{table}', topic => '{topic}', format => '{form}', backfill => true, name => '{form}')"
+            f"SELECT triune.track('{table}', topic => '{topic}', format => '{form}', "
+            f"backfill => true, name => '{form}')"
         )
     running.await_backfills()
 
@@ -301,10 +308,12 @@ def compare_schemas(running):
     return field_differences(schemas("schemas.public.typed"), schemas("schemas"))
 
 
-def run(statements, folder):
-    with servers("wal_level = logical") as running, running.connect() as sql:
+@pytest.mark.case("long", statements=100_000)
+def test_records_match_debezium(debezium, start_servers, statements):
+    running = start_servers("wal_level = logical")
+    with running.connect() as sql:
         create_tables(running, sql)
-        start_debezium(running, folder)
+        start_debezium(running, debezium)
         start_tracking(running, sql)
         ends, counts = write(running, sql, statements), Counter()
         await_records(running, sql)
@@ -314,7 +323,3 @@ def run(statements, folder):
         differences += compare_schemas(running)
         assert not differences, "\n".join(differences)
         print(f"ok: {statements} statements; commands by key:", ", ".join(f"{n} {name}" for name, n in counts.items()))
-
-
-if __name__ == "__main__":
-    run(int(sys.argv[1]), Path(sys.argv[2]))

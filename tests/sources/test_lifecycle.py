@@ -1,30 +1,29 @@
-"""Usage: source_life.py TRANSACTIONS [SCENARIO...]
+"""A source through the lifecycle of its database: dumps, replication, backlogs, clones, restores and upgrades.
 
-Takes a source through what happens to a database and a cluster over the years. Each scenario starts its own PostgreSQL
-and a cluster of one member. `scripts/source-life` runs it. TRANSACTIONS is the size of a backlog.
-
-Most scenarios commit numbered *steps*. A step inserts a row into the tracked table `orders`, publishes its number to the
-topic `steps`, and increments the cache key `steps`. So a step that is lost, repeated or overtaken shows in three places.
+Most tests commit numbered steps. A step inserts a row into the tracked table `orders`, publishes its number to the
+topic `steps`, and increments the cache key `steps`. So a step that is lost, duplicated or reordered shows in three
+places.
 """
 
 import json
-import os
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
-import traceback
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 import psycopg
+import pytest
 import redis
 
-from cluster import HOST, Cluster, background, free_ports
-from postgres import USER, Postgres
+from support import HOST, install
+from support.cluster import Cluster, background
+from support.postgres import Postgres, migration
+
+NEWEST_POSTGRES = "18"
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("postgres_version", ["system", NEWEST_POSTGRES])]
 
 # A commit whose migration is version 1 of the schema.
 VERSION_1 = "76d9363a"
@@ -41,22 +40,16 @@ CREATE PROCEDURE steps(first int, last int) LANGUAGE plpgsql AS $$ BEGIN
 END $$;
 SELECT triune.track('orders', topic => 'orders', invalidate => 'order:{id}', database => 0);
 """
-# Triune refuses this until the topic has a second partition.
-REFUSED = "SELECT triune.publish('narrow', 'key', 'value', partition => 1)"
+# Triune rejects this until the topic has a second partition.
+REJECTED = "SELECT triune.publish('narrow', 'key', 'value', partition => 1)"
 
 
 class Database(Postgres):
-    """One server, with a connection that commits each statement. `programs` is the folder of its version."""
+    """One server, with a connection that commits each statement. `programs` is the directory of its version."""
 
-    def __init__(self, *settings, programs=None):
-        super().__init__([next(free_ports())], ["fsync = off", "client_min_messages = warning", *settings])
-        self.programs, self.connection, self.last_step = programs or os.environ["TRIUNE_POSTGRES_DIR"], None, 0
-
-    def run(self, program, *arguments, **options):
-        options = {"check": True, "stdout": subprocess.PIPE, "text": True} | options
-        return subprocess.run(
-            [f"{self.programs}/{program}", *arguments], user=USER, cwd=self.directory, **options
-        ).stdout
+    def __init__(self, port, settings, programs):
+        super().__init__([port], ["fsync = off", "client_min_messages = warning", *settings], programs)
+        self.connection, self.last_step = None, 0
 
     def url_of(self, role):
         return self.url.replace("postgres@", f"{role}@")
@@ -103,7 +96,7 @@ class Member(Cluster):
         """Starts the member, after killing it if it runs. Without a URL, it has no source."""
         self.stop(*self.processes)
         self.start(0, *flags, *([f"--source=shop={url}"] if url else []))
-        self.await_service()
+        self.await_ready()
         return self
 
     def create_topics(self):
@@ -131,7 +124,8 @@ class Member(Cluster):
             try:
                 return self.redis.execute_command("SOURCE.WAIT", "shop", 30_000)
             except redis.ResponseError as error:
-                assert "TIMEOUT" in str(error) and self.source()["applied"] > before, f"{error}: {self.source()}"
+                assert "TIMEOUT" in str(error), f"{error}: {self.source()}"
+                assert self.source()["applied"] > before, f"{error}: {self.source()}"
 
     def records(self, topic, layout="%k"):
         kcat = ["kcat", "-C", "-b", self.addresses("kafka")[0], "-t", topic, "-e", "-q", "-f", f"{layout}\n"]
@@ -155,18 +149,17 @@ class Member(Cluster):
         assert database.reasons() == [], database.reasons()
 
 
-class World(ExitStack):
-    """Ends the processes of a scenario."""
+class Servers:
+    """Starts the databases and members of a test."""
 
-    def __init__(self, size):
-        super().__init__()
-        self.size = size
+    def __init__(self, enter, ports, postgres_bin):
+        self.enter, self.ports, self.postgres_bin = enter, ports, postgres_bin
 
-    def database(self, *settings, **options):
-        return self.enter_context(Database(*settings, **options))
+    def database(self, *settings, programs=None):
+        return self.enter(Database(next(self.ports), settings, programs or self.postgres_bin))
 
     def member(self):
-        return self.enter_context(Member())
+        return self.enter(Member())
 
     def running(self, *flags, settings=()):
         """Returns a database with the tables, and a member that reads it."""
@@ -183,10 +176,9 @@ class World(ExitStack):
         return member
 
 
-def migration():
-    if path := os.environ.get("TRIUNE_SQL"):
-        return Path(path).read_text()
-    return subprocess.check_output([os.environ["TRIUNE"], "source", "sql", "postgres"], text=True)
+@pytest.fixture
+def servers(ports, enter, postgres_bin):
+    return Servers(enter, ports, postgres_bin)
 
 
 def first_migration():
@@ -194,31 +186,20 @@ def first_migration():
     return subprocess.check_output(show, text=True)
 
 
-SCENARIOS = {}
-
-
-def scenario(function):
-    """A scenario may return some figures to print."""
-    SCENARIOS[function.__name__] = function
-    return function
-
-
-@scenario
-def schema_only_dump(world):
+def test_schema_only_dump(servers):
     """Test databases are made from a dump without rows."""
-    database = world.database()
-    database.copy_schema(world.database().install())
+    database = servers.database()
+    database.copy_schema(servers.database().install())
     database.steps(10)
-    member = world.member().create_topics().serve(database.url)
+    member = servers.member().create_topics().serve(database.url)
     database.steps(10)
     member.has_all(database)
 
 
-@scenario
-def logical_replication(world):
+def test_logical_replication(servers):
     """The database moves to the newest PostgreSQL through a publication of all tables, while calls wait."""
-    old, member = world.running(settings=["wal_level = logical"])
-    new = world.database(programs=os.environ["TRIUNE_POSTGRES_NEWEST_DIR"])
+    old, member = servers.running(settings=["wal_level = logical"])
+    new = servers.database(programs=install.postgres(NEWEST_POSTGRES))
     old.steps(50)
     new.copy_schema(old)
     old.value("CREATE PUBLICATION everything FOR ALL TABLES")
@@ -243,10 +224,9 @@ def logical_replication(world):
     member.has_all(new)
 
 
-@scenario
-def serializable_default(world):
+def test_serializable_default(servers):
     """A serializable reader would close a chain of conflicts, in which the application's transaction is the middle."""
-    database, member = world.running(settings=["default_transaction_isolation = serializable"])
+    database, member = servers.running(settings=["default_transaction_isolation = serializable"])
     database.sql("CREATE TABLE busy AS SELECT 0 AS n")
     with database.connect() as first, database.connect() as second:
         for _ in range(100):
@@ -262,16 +242,16 @@ def serializable_default(world):
                     connection.execute(f"INSERT INTO orders VALUES ({id}, 'new')")
                     connection.execute("SELECT triune.redis(0, 'INCR', 'writes')")
     member.catch_up()
-    assert (member.redis.mget("reads", "writes"), len(member.records("orders"))) == (["100", "400"], 400)
+    assert member.redis.mget("reads", "writes") == ["100", "400"]
+    assert len(member.records("orders")) == 400
 
 
-@scenario
-def failed_command(world):
+def test_failed_command(servers):
     """A command that fails while it runs is kept, and a retry repeats only that one."""
-    database, member = world.running()
+    database, member = servers.running()
     member.redis.set("jobs", "a string")
     database.sql("SELECT triune.redis(0, 'INCR', 'others'); SELECT triune.redis(0, 'RPUSH', 'jobs', 'first')")
-    database.sql(f"{REFUSED}; SELECT triune.redis(0, 'RPUSH', 'jobs', 'second')")
+    database.sql(f"{REJECTED}; SELECT triune.redis(0, 'RPUSH', 'jobs', 'second')")
     member.until("both are kept", lambda: member.source()["rejected"] == 2)
     command = database.value("SELECT args FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'")
     assert command == [b"RPUSH", b"jobs", b"first"], command
@@ -282,17 +262,18 @@ def failed_command(world):
     member.triune("topic", "alter", "narrow", "--partitions=2")
     member.triune("source", "retry", "shop")
     member.catch_up()
-    assert (member.redis.lrange("jobs", 0, -1), member.redis.get("others")) == (["first", "second"], "1")
+    assert member.redis.lrange("jobs", 0, -1) == ["first", "second"]
+    assert member.redis.get("others") == "1"
     assert member.records("narrow") == ["key"]
     member.until("nothing is rejected", lambda: database.reasons() == [])
 
 
-@scenario
-def space_returns(world):
+@pytest.mark.case("long", txns=500_000)
+def test_space_is_reclaimed(servers, txns):
     """After a backlog, the schema shrinks to its history and a few MiB, whatever the size of the backlog."""
-    database, member = world.running()
+    database, member = servers.running()
     member.serve(None)
-    database.steps(world.size)
+    database.steps(txns)
     began = time.monotonic()
     member.serve(database.url, "--source-retention-size=1MiB").catch_up()
     peak, seconds = database.schema_bytes(), time.monotonic() - began
@@ -306,13 +287,13 @@ def space_returns(world):
 
     member.until("the space has returned", has_shrunk)
     member.has_all(database)
-    return f"{peak / MIB:.1f} MiB, then {database.schema_bytes() / MIB:.1f} MiB; applied in {seconds:.0f} s"
+    print(f"{peak / MIB:.1f} MiB, then {database.schema_bytes() / MIB:.1f} MiB; applied in {seconds:.0f} s")
 
 
-@scenario
-def wal_with_a_backlog(world):
+@pytest.mark.case("long", txns=500_000)
+def test_wal_with_a_backlog(servers, txns):
     """After a checkpoint, the first change of each page logs all of it. So calls must keep to a few pages."""
-    database = world.database("autovacuum = off").install()
+    database = servers.database("autovacuum = off").install()
 
     def publish(count):
         call = "PERFORM triune.publish('steps', id::text, repeat('x', 200))"
@@ -327,18 +308,18 @@ def wal_with_a_backlog(world):
     # So that the first measure, too, begins with pages that hold something.
     publish(100)
     without = bytes_per_call()
-    publish(world.size)
+    publish(txns)
     behind = bytes_per_call()
-    figures = f"{without} bytes for a call, and {behind} behind {world.size} transactions"
-    assert behind < 1.25 * without, figures
-    return figures
+    stats = f"{without} bytes for a call, and {behind} behind {txns} transactions"
+    assert behind < 1.25 * without, stats
+    print(stats)
 
 
-def start_a_copy(world, is_loaded):
-    database, original = world.running()
+def check_clone(servers, is_loaded):
+    database, original = servers.running()
     database.steps(20)
     original.has_all(database)
-    copy = world.member()
+    copy = servers.member()
     original.processes["m0"].send_signal(signal.SIGSTOP)
     shutil.copytree(original.data, copy.data)
     done = threading.Event()
@@ -360,25 +341,24 @@ def start_a_copy(world, is_loaded):
     database.steps(20)
     original.has_all(database)
     copy.has_steps(range(1, 21))
-    assert (original.source()["state"], copy.source()["state"]) == ("running", "stopped")
-    return copy.source()["reason"]
+    assert original.source()["state"] == "running"
+    assert copy.source()["state"] == "stopped"
+    print(copy.source()["reason"])
 
 
-@scenario
-def idle_copy(world):
-    """A second cluster from a copy of the disk stops and takes nothing, and the original goes on."""
-    return start_a_copy(world, is_loaded=False)
+def test_idle_clone(servers):
+    """A second cluster from a copy of the disk stops and takes nothing, and the original continues."""
+    check_clone(servers, is_loaded=False)
 
 
-@scenario
-def loaded_copy(world):
+def test_loaded_clone(servers):
     """The same while the application writes."""
-    return start_a_copy(world, is_loaded=True)
+    check_clone(servers, is_loaded=True)
 
 
-def back_up(world, later_steps, *flags):
+def back_up(servers, later_steps, *flags):
     """Returns a database, a backup with its first 100 steps, and the member, which has applied the later ones too."""
-    database, member = world.running(*flags)
+    database, member = servers.running(*flags)
     database.steps(100)
     member.catch_up()
     member.triune("backup", backup := member.directory / "backup")
@@ -387,13 +367,12 @@ def back_up(world, later_steps, *flags):
     return database, backup, member
 
 
-@scenario
-def restore(world):
+def test_restore(servers):
     """A restored cluster gets what it lacks from the database's history, with the same timestamps."""
-    database, backup, lost = back_up(world, 200)
+    database, backup, lost = back_up(servers, 200)
     records = lost.records("orders", "%T %k %h %s")
     lost.stop("m0")
-    member = world.restore(backup, database)
+    member = servers.restore(backup, database)
     member.has_steps(range(1, 101))
     member.triune("source", "resume", "shop")
     member.has_all(database)
@@ -404,18 +383,18 @@ def restore(world):
     member.has_all(database)
     member.stop("m0")
     database.steps(50)
-    member = world.restore(backup, database)
+    member = servers.restore(backup, database)
     member.triune("source", "resume", "shop")
     member.has_all(database)
 
 
-@scenario
-def restore_with_kills(world):
-    """Kills during the replay lose and repeat nothing, and new calls stay behind it."""
-    database, backup, lost = back_up(world, max(world.size // 4, 5_000))
+@pytest.mark.case("long", txns=500_000)
+def test_restore_with_kills(servers, txns):
+    """Kills during the replay lose and duplicate nothing, and new calls stay behind it."""
+    database, backup, lost = back_up(servers, max(txns // 4, 5_000))
     lost.stop("m0")
     replayed = database.last_step
-    member = world.restore(backup, database)
+    member = servers.restore(backup, database)
     # Slow settlements keep the replay going until the kills, and put them between a batch and its cleanup.
     database.sql("""
         CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.5); RETURN NULL; END';
@@ -432,30 +411,29 @@ def restore_with_kills(world):
     assert kills[-1] < replayed, "the replay was over before the last kill"
     database.sql("DROP TRIGGER pause ON triune.applied")
     member.has_all(database)
-    return f"killed at {kills} of {replayed} steps"
+    print(f"killed at {kills} of {replayed} steps")
 
 
-@scenario
-def restore_without_history(world):
-    """If the history has expired, a notice says what is missing, and the source goes on."""
-    database, backup, lost = back_up(world, 200, "--source-retention=1s")
+def test_restore_without_history(servers):
+    """If the history has expired, a notice says what is missing, and the source continues."""
+    database, backup, lost = back_up(servers, 200, "--source-retention=1s")
     lost.until("the history expires", lambda: database.value("SELECT NOT EXISTS (SELECT FROM triune.applied)"))
     lost.stop("m0")
     database.steps(10)
-    member = world.restore(backup, database)
+    member = servers.restore(backup, database)
     member.triune("source", "resume", "shop")
     member.catch_up()
     member.has_steps([*range(1, 101), *range(301, 311)])
     [notice] = database.reasons()
     member.triune("source", "retry", "shop")
-    assert "batch" in notice and database.reasons() == [notice], database.reasons()
-    return notice
+    assert "batch" in notice, database.reasons()
+    assert database.reasons() == [notice], database.reasons()
+    print(notice)
 
 
-@scenario
-def full_queue(world):
+def test_full_queue(servers):
     """While the queue is full, invalidations go ahead, and nothing else does."""
-    database, member = world.running("--mq-quota=256KiB")
+    database, member = servers.running("--mq-quota=256KiB")
 
     def is_stuck():
         database.steps(200)
@@ -480,17 +458,17 @@ def full_queue(world):
     assert member.redis.mget(*stale, "deleted", "written") == [None, None, None, "yes"]
 
 
-@scenario
-def status(world):
+def test_status(servers):
     """`triune status` tells of a source that rejects transactions, and of one whose database is down."""
-    database, member = world.running()
+    database, member = servers.running()
 
     def line(word):
         lines = member.triune("status", check=False).splitlines()
         return next((line.strip() for line in lines if "shop" in line and word in line.lower()), None)
 
-    assert not line("reject") and not line("waiting")
-    database.sql(REFUSED)
+    assert not line("reject")
+    assert not line("waiting")
+    database.sql(REJECTED)
     rejecting = member.until("the status shows the rejection", lambda: line("reject"))
     database.sql("DELETE FROM triune.rejected")
     member.until("the rejection is gone", lambda: not line("reject"))
@@ -498,13 +476,12 @@ def status(world):
     down = member.until("the status shows the outage", lambda: line("waiting"))
     database.start(database.ports[0])
     member.until("the outage is over", lambda: not line("waiting"))
-    return f"{rejecting} | {down}"
+    print(f"{rejecting} | {down}")
 
 
-@scenario
-def upgrade(world):
-    """The migration upgrades version 1 in place: waiting and rejected calls, rights and tracked tables stay."""
-    database, member = world.database(), world.member()
+def test_upgrade(servers):
+    """The migration upgrades version 1 in place: waiting and rejected calls, privileges and tracked tables stay."""
+    database, member = servers.database(), servers.member()
     database.sql(first_migration())
     database.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN; GRANT CREATE ON SCHEMA public TO app")
     database.sql("SELECT triune.grant_calls('app'), triune.grant_source('reader')")
@@ -513,7 +490,7 @@ def upgrade(world):
     database.connection, url = database.connect("app"), database.url_of("reader")
 
     member.create_topics()
-    database.value(REFUSED)
+    database.value(REJECTED)
     database.steps(100)
     # Version 1 stored this transaction in several parts.
     database.value("SELECT count(triune.redis(0, 'RPUSH', 'large', n::text)) FROM generate_series(1, 2500) AS n")
@@ -531,25 +508,22 @@ def upgrade(world):
     member.redis.set("order:1", "stale")
     database.value("UPDATE orders SET state = 'paid' WHERE id = 1")
     member.catch_up()
-    assert (member.records("narrow"), member.redis.get("order:1")) == (["key"], None)
+    assert member.records("narrow") == ["key"]
+    assert member.redis.get("order:1") is None
     assert json.loads(member.records("orders", "%s")[-1]) == {"id": 1, "state": "paid"}
     assert database.sql("SELECT triune.version(), relation, topic FROM triune.tracked") == [["2", "orders", "orders"]]
-    # The rights of version 1 included tracking.
+    # The privileges of version 1 included tracking.
     database.value("CREATE TABLE items (id int PRIMARY KEY)")
     database.value("SELECT triune.track('items', topic => 'steps')")
 
 
-@scenario
-def upgrade_while_writing(world):
+def test_upgrade_while_writing(servers):
     """Writes to a tracked table wait for the migration, and none fails. It drops no object of the application."""
-    database, member = world.database(), world.member().create_topics()
+    database, member = servers.database(), servers.member().create_topics()
     database.sql(first_migration() + TABLES)
     database.sql("CREATE VIEW reasons AS SELECT reason FROM triune.rejected")
-    try:
+    with pytest.raises(psycopg.errors.DependentObjectsStillExist, match="view reasons"):
         database.value(migration())
-        raise AssertionError("the migration has dropped a view")
-    except psycopg.errors.DependentObjectsStillExist as error:
-        assert "view reasons" in str(error), error
     database.sql("DROP VIEW reasons")
     done = threading.Event()
 
@@ -570,23 +544,3 @@ def upgrade_while_writing(world):
         done.set()
         thread.join()
     member.serve(database.url).has_all(database)
-
-
-def main(size, names):
-    failed = []
-    for name in names or SCENARIOS:
-        began = time.monotonic()
-        try:
-            with World(size) as world:
-                figures = SCENARIOS[name](world)
-            print(
-                f"ok: {name} in {time.monotonic() - began:.0f} s", *([figures] if figures else []), sep=": ", flush=True
-            )
-        except Exception:
-            traceback.print_exc()
-            failed.append(name)
-    sys.exit(f"failed: {' '.join(failed)}" if failed else 0)
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[2:])

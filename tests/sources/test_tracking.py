@@ -1,20 +1,19 @@
-"""Usage: tracking_faults.py STATEMENTS [basic]
+"""Change data capture keeps topics and the cache consistent with their tables, through crashes.
 
 Several connections run the statements of tracking.py on tracked tables, and a reader fills the cache, while Triune and
-PostgreSQL are killed. `scripts/faults-tracking` runs it. A later change would hide a wrong record, so the work is cut
+PostgreSQL are killed. A later change would hide a wrong record, so the work is cut
 into rounds. After each round:
 
 1. The last record of each key equals its row.
-2. In Debezium's format, each `before` equals the previous `after`. So no change is lost, repeated or out of order.
+2. In Debezium's format, each `before` equals the previous `after`. So no change is lost, duplicated or out of order.
 3. No cached row is stale, and nothing is rejected.
 
-SEED repeats the statements and the faults, but not their timing. `basic` uses only a topic and cache keys, starts with
+SEED replays the statements and the faults, but not their timing. `basic` uses only a topic and cache keys, starts with
 empty tables and changes no columns.
 """
 
 import itertools
 import json
-import sys
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -22,9 +21,10 @@ from contextlib import suppress
 from random import Random
 
 import psycopg
+import pytest
 import redis
 
-from tracking import CACHE_DATABASE, KEYS, Generator, run_transaction, servers
+from sources.tracking import CACHE_DATABASE, KEYS, Generator, run_transaction
 
 CONNECTIONS = 3
 ROUND_STATEMENTS = 600
@@ -134,7 +134,7 @@ class Workload:
         self.counts[f"kills of {victim}"] += 1
         if victim == "Triune":
             self.cluster.inject("kill", [0], 0)
-            self.cluster.await_service()
+            self.cluster.await_ready()
         else:
             self.servers.postgres.crash()
 
@@ -189,19 +189,18 @@ class Workload:
                     self.counts["cached rows checked"] += cached is not None
 
 
-def run(statements, is_basic):
-    with servers() as running:
-        workload = Workload(running, is_basic)
-        for number in itertools.count():
-            workload.run_round(number, min(ROUND_STATEMENTS, statements - workload.counts["statements"]))
-            workload.check()
-            if number % 20 == 19:
-                print(f"{time.strftime('%T', time.gmtime())} {workload.counts['statements']} statements", flush=True)
-            if workload.counts["statements"] >= statements:
-                break
-        workload.counts["records"] = sum(track.offset for track in workload.tracks.values())
-        print("ok:", ", ".join(f"{count} {name}" for name, count in workload.counts.items()))
-
-
-if __name__ == "__main__":
-    run(int(sys.argv[1]), sys.argv[2:] == ["basic"])
+@pytest.mark.case("gate", postgres_version="system", statements=600, features="all")
+@pytest.mark.case("long", postgres_version="system", statements=100_000, features="all")
+@pytest.mark.case("long", postgres_version="18", statements=100_000, features="all")
+@pytest.mark.case("long", postgres_version="system", statements=6000, features="basic")
+def test_random_statements(start_servers, statements, features):
+    workload = Workload(start_servers(), is_basic=features == "basic")
+    for number in itertools.count():
+        workload.run_round(number, min(ROUND_STATEMENTS, statements - workload.counts["statements"]))
+        workload.check()
+        if number % 20 == 19:
+            print(f"{time.strftime('%T', time.gmtime())} {workload.counts['statements']} statements", flush=True)
+        if workload.counts["statements"] >= statements:
+            break
+    workload.counts["records"] = sum(track.offset for track in workload.tracks.values())
+    print(", ".join(f"{count} {name}" for name, count in workload.counts.items()))

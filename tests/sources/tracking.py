@@ -1,4 +1,4 @@
-"""Tables, random statements on them, and one member with a source. tracking_faults.py and tracking_debezium.py share them.
+"""Tables, random statements on them, and one member with a source, for the tests of change data capture.
 
     table      what is special
     plain      nothing
@@ -10,11 +10,8 @@
 Most tables have few keys, so that statements meet. Many statements fail, as they would in an application.
 """
 
-import os
 import subprocess
 from collections import Counter
-from contextlib import contextmanager
-from pathlib import Path
 
 import psycopg
 import redis
@@ -22,8 +19,7 @@ from psycopg import errors
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from cluster import HOST, Cluster
-from postgres import Postgres
+from support import HOST
 
 KEYS = {"plain": 40, "shifted": 40, "triggered": 40, "parted": 40, "large": 2500}
 PARTITIONS = ["parted_low", "parted_high"]
@@ -68,8 +64,8 @@ TRIGGERS = [
     ),
     ('TRIGGER "A_sweep" AFTER UPDATE', "FOR EACH STATEMENT", "UPDATE %I SET n = n + 1 WHERE n %% 16 = 15"),
 ]
-# What the statements themselves can cause. From a function of Triune, these are mistakes too.
-REFUSALS = (
+# What the statements themselves can cause. From a function of Triune, these are bugs too.
+REJECTIONS = (
     errors.UniqueViolation,
     errors.CheckViolation,
     errors.CardinalityViolation,
@@ -146,7 +142,8 @@ class Generator:
         keys, low = KEYS[table], self.key(table)
         if table == "shifted" and self.chance(0.7):
             shift = f"UPDATE shifted SET id = (id + 1) % {keys}"
-            swap = f"UPDATE shifted SET id = {2 * low + 3} - id WHERE id BETWEEN {low} AND {low + 3} AND {low + 3} < {keys}"
+            swap = f"UPDATE shifted SET id = {2 * low + 3} - id"
+            swap += f" WHERE id BETWEEN {low} AND {low + 3} AND {low + 3} < {keys}"
             return shift if self.chance(0.1) else swap
         moved = f"(id + {self.key(table)}) % {keys}"
         is_free = f"{moved} NOT IN (SELECT id FROM {table})" if table != "large" else "true"
@@ -177,7 +174,8 @@ class Generator:
             f"RENAME {column} TO {self.extra_column()}",
             f"ADD COLUMN {column} {kind} DEFAULT '{self.number()}'; ALTER TABLE {table} ALTER {column} DROP DEFAULT",
             f"DROP COLUMN {column}",
-            f"ALTER {column} DROP DEFAULT, ALTER {column} TYPE {kind} USING ({column}::numeric + {self.pick(0, 1)})::{kind}",
+            f"ALTER {column} DROP DEFAULT, "
+            f"ALTER {column} TYPE {kind} USING ({column}::numeric + {self.pick(0, 1)})::{kind}",
         )
         return f"ALTER TABLE {table} {change}"
 
@@ -214,13 +212,16 @@ class Generator:
 
 
 def run_transaction(execute, statements):
-    """Returns how many statements ran and how many failed. After a failure it returns to the savepoint, or else gives up."""
+    """Returns how many statements ran and how many failed.
+
+    After a failure it returns to the savepoint, or else gives up.
+    """
     counts = Counter()
     for number, statement in enumerate(statements):
         counts["statements"] += not statement.startswith(("BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT"))
         try:
             execute(statement)
-        except REFUSALS + CONFLICTS as error:
+        except REJECTIONS + CONFLICTS as error:
             is_ours = "triune" in (error.diag.context or "")
             assert isinstance(error, CONFLICTS) or not is_ours, f"tracking made a statement fail: {statement}\n{error}"
             counts["failed"] += 1
@@ -236,10 +237,7 @@ class Servers:
 
     def __init__(self, cluster, postgres):
         self.cluster, self.postgres, self.broker = cluster, postgres, cluster.addresses("kafka")[0]
-        if path := os.getenv("TRIUNE_SQL"):
-            postgres.sql(Path(path).read_text())
-        else:
-            postgres.sql(subprocess.check_output([cluster.binary, "source", "sql", "postgres"], text=True))
+        cluster.add_source(postgres)
         triggers = [
             f"CREATE {event} ON {table} {level} EXECUTE FUNCTION meddle('{action}', '{table}', '{number}');"
             for table in ("triggered", "parted")
@@ -248,7 +246,6 @@ class Servers:
         # Triune's triggers run as the owner, so it is not a superuser.
         owners = [f"ALTER TABLE {table} OWNER TO shop;" for table in [*KEYS, *PARTITIONS]]
         postgres.sql("\n".join([TABLES, *triggers, "CREATE ROLE shop;", *owners]))
-        cluster.flags.append(f"--source=shop={postgres.url}")
         cluster.start_all()
 
     def fill_tables(self):
@@ -306,14 +303,3 @@ class Servers:
             "-f%k\t%h\t%s\n",
         ]
         return [line.split("\t") for line in subprocess.check_output(kcat, text=True).split("\n")[:-1]]
-
-
-@contextmanager
-def servers(*settings):
-    """`settings` are lines of postgresql.conf. It needs no sync, because only processes are killed."""
-    flags = ["--listeners=redis,kafka,admin", f"--cache-memory-databases={CACHE_DATABASE}"]
-    with Cluster(flags, proxied=False, size=1) as cluster:
-        print(f"SEED={cluster.seed}", flush=True)
-        settings = ["fsync = off", "deadlock_timeout = 20ms", "timezone = 'UTC'", *settings]
-        with Postgres([next(cluster.free_ports)], settings) as postgres:
-            yield Servers(cluster, postgres)

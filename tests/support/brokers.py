@@ -1,4 +1,4 @@
-"""Apache Kafka's brokers, and topics under the load of kafka.c on any server that implements Kafka's protocol."""
+"""Apache Kafka's brokers, and topics under the load of bench/kafka.c on any Kafka-compatible server."""
 
 import itertools
 import json
@@ -8,7 +8,9 @@ from collections import namedtuple
 from functools import cached_property
 from subprocess import DEVNULL, run
 
-from common import HOST, ROOT, install, output, triune_binary, until
+from support import HOST, ROOT, install
+from support.binary import triune_binary
+from support.processes import output, until
 
 Load = namedtuple("Load", "in_flight linger_ms")
 SMALL, LARGE, BULK = Load(64, 0), Load(1024, 5), Load(20000, 20)
@@ -24,7 +26,7 @@ def java(jars, *arguments, classes=None):
 def install_load():
     """Installs kcat, and what kafka.c needs, if they are missing."""
     if not shutil.which("kcat") or run(["cc", "-E", ROOT / "bench/kafka.c"], capture_output=True).returncode:
-        output(ROOT / "scripts/install-debian", "kcat", "librdkafka-dev")
+        install.debian(["kcat", "librdkafka-dev"])
 
 
 def kafka_broker(directory, number, ports, settings=TOPIC_SETTINGS):
@@ -45,7 +47,7 @@ min.insync.replicas={min(len(ports), 2)}
 """
         + "\n".join(settings)
     )
-    jars = install("kafka")
+    jars = install.kafka()
     formatter = ["-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "-t", "dHJpdW5lLWJlbmNobWFyaw"]
     output(*java(jars, *formatter, "-c", properties))
     return java(jars, "-Xms1g", "-XX:+UseG1GC", "kafka.Kafka", properties)

@@ -1,14 +1,15 @@
-"""Real S3 servers for the tests. `scripts/with-buckets` installs them."""
+"""Real S3 servers for the tests."""
 
 import io
 import os
 from contextlib import suppress
 from subprocess import run
 
-from cluster import HOST
 from minio import Minio
 from minio.error import MinioException
 from urllib3.exceptions import HTTPError
+
+from support import HOST
 
 BUCKET, REGION = "records", "local"
 KEY, SECRET = "GK" + "5ca1ab1e" * 3, "c0ffee42" * 8
@@ -18,7 +19,7 @@ class Server:
     """MinIO, Garage, SeaweedFS or rclone, with one bucket."""
 
     def __init__(self, cluster, kind):
-        self.cluster, self.kind, self.folder = cluster, kind, cluster.directory / kind
+        self.cluster, self.kind, self.directory = cluster, kind, cluster.directory / kind
         self.address, self.other_address = (f"{HOST}:{next(cluster.free_ports)}" for _ in range(2))
         self.client = Minio(self.address, access_key=KEY, secret_key=SECRET, secure=False, region=REGION)
         ports = (
@@ -37,10 +38,10 @@ class Server:
             "-volume.max=100",
             "-master.telemetry=false",
         ]
-        self.folder.mkdir()
-        (self.folder / "garage.toml").write_text(f"""
-            metadata_dir = "{self.folder}/meta"
-            data_dir = "{self.folder}/data"
+        self.directory.mkdir()
+        (self.directory / "garage.toml").write_text(f"""
+            metadata_dir = "{self.directory}/meta"
+            data_dir = "{self.directory}/data"
             replication_factor = 1
             compression_level = "none"
             rpc_bind_addr = "{self.other_address}"
@@ -61,7 +62,7 @@ class Server:
 
     def start(self, wrapper=()):
         host, port = self.address.split(":")
-        (self.folder / "data").mkdir(exist_ok=True)
+        (self.directory / "data").mkdir(exist_ok=True)
         commands = {
             "minio": [
                 "minio",
@@ -69,14 +70,14 @@ class Server:
                 "--address",
                 self.address,
                 "--certs-dir",
-                self.folder / "certs",
-                self.folder / "data",
+                self.directory / "certs",
+                self.directory / "data",
             ],
-            "garage": ["garage", "-c", self.folder / "garage.toml", "server"],
+            "garage": ["garage", "-c", self.directory / "garage.toml", "server"],
             "seaweedfs": [
                 "weed",
                 "server",
-                f"-dir={self.folder}/data",
+                f"-dir={self.directory}/data",
                 f"-ip={host}",
                 "-s3",
                 f"-s3.port={port}",
@@ -90,7 +91,7 @@ class Server:
                 self.address,
                 "--auth-key",
                 f"{KEY},{SECRET}",
-                self.folder / "data",
+                self.directory / "data",
             ],
         }
         env = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_REGION": REGION, "RUST_LOG": "warn"}
@@ -105,11 +106,11 @@ class Server:
     def restart(self, wrapper=()):
         self.cluster.stop("bucket")
         self.start(wrapper)
-        self.cluster.until("the bucket answers", lambda: self.tries(self.keys))
+        self.cluster.until("the bucket responds", lambda: self.tries(self.keys))
 
     def garage(self, *words, check=True):
         return run(
-            ["garage", "-c", self.folder / "garage.toml", *words], capture_output=True, text=True, check=check
+            ["garage", "-c", self.directory / "garage.toml", *words], capture_output=True, text=True, check=check
         ).stdout
 
     def tries(self, function, *arguments):

@@ -6,8 +6,8 @@
             cluster.until("the clients make progress", ...)
 
 The members reach each other through proxies in this process. Clients connect directly, so they still reach a member
-that is cut off from the others. TRIUNE names the binary, and SEED repeats the choice of faults. After a failure, the
-data and the logs are kept. Every Python test starts its members with this class, and so ends with `check_disks`.
+that is partitioned from the others. TRIUNE names the binary, and SEED replays the choice of faults. After a failure,
+the data and the logs are kept. Otherwise the cluster ends with `check_disks`.
 """
 
 import json
@@ -26,12 +26,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen, run
 
-HOST = "127.0.0.1"
-MEMBERS = range(3)
+from support import HOST
+from support.binary import triune_binary
+from support.postgres import migration
+
+SIZE = 3
+MEMBERS = range(SIZE)
 PORTS = ("peer", "etcd", "redis", "redis-cluster", "kafka", "admin")
 # Linux gives outgoing connections the ports from 32,768 on. They would take the port of a member that is down.
 PORT_RANGE = range(10_000, 32_000)
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 # A short run takes the first few.
 FAULTS = [
     ("kill", "leader"),
@@ -42,10 +46,12 @@ FAULTS = [
     ("cut one link of", "leader"),
     ("pause", "any"),
     ("isolate", "any"),
-    ("deafen", "leader"),
+    ("block traffic to", "leader"),
 ]
 # Shorter and longer than an election timeout.
 FAULT_SECONDS = (0.3, 3.0)
+# The client threads of a failed test may still run, so its ports stay reserved.
+ABANDONED_PORTS = []
 
 
 class Cluster:
@@ -54,26 +60,26 @@ class Cluster:
     `size` members form the cluster. `faults` needs the default of three.
     """
 
-    def __init__(self, flags=(), proxied=True, size=len(MEMBERS)):
-        self.binary = os.environ["TRIUNE"]
+    def __init__(self, flags=(), proxied=True, size=SIZE):
+        self.binary = triune_binary()
         self.flags = list(flags)
-        self.founders = range(size)
+        self.initial_members = range(size)
         self.seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
         self.random = random.Random(self.seed)
         self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
         self.free_ports = free = free_ports()
-        self.ports = [{name: next(free) for name in PORTS} for _ in self.founders]
+        self.ports = [{name: next(free) for name in PORTS} for _ in self.initial_members]
         self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
-        self.members = list(self.founders)
+        self.members = list(self.initial_members)
         self.network = Network()
-        for member in self.founders if proxied else ():
+        for member in self.initial_members if proxied else ():
             self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
         self.processes = {}
         self.replaced = set()
         self.env = {}
 
     def __enter__(self):
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         return self
 
     def __exit__(self, failure, *_):
@@ -87,11 +93,21 @@ class Cluster:
             self.network.close()
             if has_passed:
                 shutil.rmtree(self.directory)
+                self.free_ports.close()
             else:
+                ABANDONED_PORTS.append(self.free_ports)
                 print(f"SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
 
     def addresses(self, port):
         return [f"{HOST}:{ports[port]}" for ports in self.ports]
+
+    def data_dir(self, member):
+        return self.directory / f"m{member}"
+
+    def add_source(self, postgres):
+        """Installs Triune's schema in the database. Members that start later read it as the source `shop`."""
+        postgres.sql(migration())
+        self.flags.append(f"--source=shop={postgres.url}")
 
     def spawn(self, name, command, **options):
         """Starts a process that writes NAME.out and NAME.log. If it exits with an error, `until` fails."""
@@ -100,7 +116,7 @@ class Cluster:
         return self.processes[name]
 
     def stop(self, *names):
-        """Kills all of them before it waits, so that none can react to another's death."""
+        """Kills all of them before it waits, so that none can react to another's crash."""
         for name in names:
             self.processes[name].kill()
         for name in names:
@@ -110,47 +126,49 @@ class Cluster:
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def start(self, member, *own_flags, **options):
-        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(self.founders, self.advertised))
-        others = ",".join(f"{HOST}:{port}" for n, port in zip(self.founders, self.advertised) if n != member)
+        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(self.initial_members, self.advertised))
+        others = ",".join(f"{HOST}:{port}" for n, port in zip(self.initial_members, self.advertised) if n != member)
         origin = f"--join={others}" if member in self.replaced else f"--initial-cluster={peers}"
-        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin, *own_flags]
+        flags = [f"--name=m{member}", f"--data-dir={self.data_dir(member)}", origin, *own_flags]
         flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
         flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
         self.spawn(f"m{member}", [self.binary, "start", *flags], env=self.env, **options)
 
     def start_all(self, **options):
         """Starts the members that form the cluster, and returns when they are ready."""
-        for member in self.founders:
+        for member in self.initial_members:
             self.start(member, **options)
-        self.await_service()
+        self.await_ready()
 
     def page(self, member, path):
-        """A page of the admin port, or None if the member does not answer."""
+        """A page of the admin port, or None if the member does not respond."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with suppress(OSError), opener.open(f"http://{self.addresses('admin')[member]}{path}", timeout=10) as page:
             return page.read().decode()
 
     def metric(self, member, name):
-        """The value of a metric, or None if the member does not answer. The name includes any labels."""
+        """The value of a metric, or None if the member does not respond. The name includes any labels."""
         lines = (self.page(member, "/metrics") or "").splitlines()
         return next((float(line.split()[-1]) for line in lines if line.startswith(f"{name} ")), None)
 
     def check_disks(self):
         """Waits until the data directory of each running member agrees with what the member reports."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         for member in range(len(self.ports)):
             while f"m{member}" in self.processes and (difference := self.disk_difference(member)):
                 assert time.monotonic() < deadline, f"m{member}: {difference}"
                 time.sleep(0.2)
 
     def disk_difference(self, member):
-        """Describes how a member's disk differs from what it reports, or returns None. Both change under load, so ask again.
+        """Describes how a member's disk differs from what it reports, or returns None.
 
-        The member's measurement must agree with `du`. That alone would not show a leak, because the member measures leaked
-        files too. So the queue's files must also be no larger than the records that the queue knows of.
+        Both change under load, so ask again.
+
+        The member's measurement must agree with `du`. That alone would not show a leak, because the member measures
+        leaked files too. So the queue's files must also be no larger than the records that the queue knows of.
         node/tests/harness/disk.rs does the same.
         """
-        page, directory = self.page(member, "/metrics") or "", self.directory / f"m{member}"
+        page, directory = self.page(member, "/metrics") or "", self.data_dir(member)
 
         def total(name):
             values = re.findall(rf"^{name}(?:{{.*}})? (\d+)$", page, re.MULTILINE)
@@ -159,7 +177,7 @@ class Cluster:
         def exceeds(size, other):
             return size > 1.2 * other + (128 << 10)
 
-        # The member is down, wants TLS or a login, or has not found its cluster yet.
+        # The member is down, requires TLS or authentication, or has not found its cluster yet.
         if (reported := total("triune_disk_used_bytes")) is None:
             return None
         measured = du(directory)
@@ -168,10 +186,10 @@ class Cluster:
         # Only a member with the Kafka port reports the size of its topics.
         stored, dead = total("triune_mq_stored_bytes"), total("triune_disk_dead_record_bytes")
         in_files = 0
-        for folder, _, names in os.walk(directory / "mq"):
+        for parent, _, names in os.walk(directory / "mq"):
             for name in names:
                 with suppress(FileNotFoundError):
-                    in_files += os.path.getsize(f"{folder}/{name}")
+                    in_files += os.path.getsize(f"{parent}/{name}")
         # Each partition may begin in the middle of a chunk, whose earlier records count as neither stored nor dead.
         uncounted = (total("triune_mq_partitions") or 0) * (128 << 10)
         if stored is not None and exceeds(in_files - uncounted, stored + dead):
@@ -184,17 +202,17 @@ class Cluster:
             return any((found["group"], found["role"]) == (group, "leader") for found in groups)
 
         def sole_leader():
-            leaders = list(filter(leads, self.founders))
+            leaders = list(filter(leads, self.initial_members))
             return len(leaders) == 1 and leaders
 
         return self.until("there is one leader", sole_leader)[0]
 
-    def await_service(self):
+    def await_ready(self):
         self.until("all members are ready", lambda: all(self.page(member, "/readyz") for member in self.members))
 
     def until(self, what, condition):
-        """Calls `condition` until its result is true, and returns that. Fails at once if a process has failed."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        """Calls `condition` until its result is true, and returns that. Fails immediately if a process has failed."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             for name, process in list(self.processes.items()):
                 assert not process.poll(), f"{name} exited with {process.returncode}:\n{self.log(name)[-3000:]}"
@@ -217,7 +235,7 @@ class Cluster:
             now = time.strftime("%T", time.gmtime())
             print(f"{now} fault {number + 1} of {count}: {action} {target} {victims} for {seconds:.1f} s", flush=True)
             self.inject(action, victims, seconds)
-            self.await_service()
+            self.await_ready()
             yield action, target
 
     def inject(self, action, victims, seconds):
@@ -236,8 +254,12 @@ class Cluster:
         else:
             others = self.random.sample([member for member in MEMBERS if member != victim], 2)
             inward, outward = [(other, victim) for other in others], [(victim, other) for other in others]
-            links = {"isolate": inward + outward, "deafen": inward, "cut one link of": [inward[0], outward[0]]}
-            self.network.cut((links | {"mute": outward})[action])
+            links = {
+                "isolate": inward + outward,
+                "block traffic to": inward,
+                "cut one link of": [inward[0], outward[0]],
+            }
+            self.network.cut((links | {"block traffic from": outward})[action])
             time.sleep(seconds)
             self.network.heal(reset=self.random.random() < 0.5)
 
@@ -259,6 +281,37 @@ class Cluster:
         self.replaced.add(member)
         self.start(member)
         self.until(f"{name} votes", lambda: command("list").stdout.count("voter") == len(MEMBERS))
+
+
+class DevCluster(Cluster):
+    """`triune dev`, which runs all members in one process."""
+
+    def __init__(self, flags, size=SIZE):
+        super().__init__([f"--members={size}", *flags], size=0)
+        self.size, self.reservations = size, ExitStack()
+        ports = [port + 100 * n for port in (2379, 2380, 8379) for n in range(size)]
+        ports += [port + n for port in (6379, 7000, 9092) for n in range(size)]
+        self.offset = next(it for it in shuffled_ports() if reserve([port + it for port in ports], self.reservations))
+
+    def __exit__(self, *failure):
+        with self.reservations:
+            super().__exit__(*failure)
+
+    def start_all(self):
+        flags = [f"--data-dir={self.directory}/dev", f"--port-offset={self.offset}", *self.flags]
+        self.spawn("dev", [self.binary, "dev", *flags], env=self.env)
+        self.until("`triune dev` is ready", (self.directory / "dev.out").read_text)
+
+    def start_redis(self):
+        """Starts the members, and returns their Redis ports once each serves requests."""
+
+        def serves(port):
+            return run(["redis-cli", "-p", str(port), "dbsize"], capture_output=True).stdout == b"0\n"
+
+        self.start_all()
+        ports = [6379 + self.offset + n for n in range(self.size)]
+        self.until("all members serve", lambda: all(map(serves, ports)))
+        return ports
 
 
 class Network:
@@ -316,7 +369,10 @@ class Network:
 
 
 def du(directory):
-    """Returns the bytes that a directory takes. `du` fails if a file is removed while it runs, but still prints the total."""
+    """Returns the bytes that a directory takes.
+
+    `du` fails if a file is removed while it runs, but still prints the total.
+    """
     return int(run(["du", "-sk", f"{directory}/."], capture_output=True, text=True).stdout.split()[0]) << 10
 
 
@@ -327,38 +383,28 @@ def background(function, *arguments):
 
 
 def free_ports():
-    """Yields ports that no other test takes while this process lives."""
-    return (port for port in shuffled_ports() if claim([port]))
-
-
-def free_offset():
-    """Claims all ports of a `triune dev` with three members, and returns its `--port-offset`."""
-    ports = [port + 100 * n for port in (2379, 2380, 8379) for n in MEMBERS]
-    ports += [port + n for port in (6379, 7000, 9092) for n in MEMBERS]
-    return next(offset for offset in shuffled_ports() if claim([port + offset for port in ports]))
+    """Yields ports that no other test takes until the generator is closed or dropped."""
+    with ExitStack() as reservations:
+        yield from (port for port in shuffled_ports() if reserve([port], reservations))
 
 
 def shuffled_ports():
     return random.SystemRandom().sample(PORT_RANGE, len(PORT_RANGE))
 
 
-def claim(ports):
-    """Claims all of these TCP ports or none, by binding the same UDP ports. node/tests/harness/ports.rs does the same."""
+def reserve(ports, reservations):
+    """Reserves all of these TCP ports or none, by binding the same UDP ports, as node/tests/harness/ports.rs does."""
     if not all(port in PORT_RANGE for port in ports):
         return False
-    with ExitStack() as claims:
+    with ExitStack() as sockets:
         for port in ports:
             try:
-                claims.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
+                sockets.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
             except OSError:
                 return False
             # Only now, because the probe would disturb the server of another test.
             with socket.socket() as probe:
                 if probe.connect_ex((HOST, port)) == 0:
                     return False
-        CLAIMS.append(claims.pop_all())
+        reservations.enter_context(sockets.pop_all())
     return True
-
-
-# Keeps the sockets of `claim` open.
-CLAIMS = []

@@ -1,4 +1,4 @@
-"""Starts a real kube-apiserver. `scripts/install-kubernetes` prints the folder of the program."""
+"""Starts a real kube-apiserver. The fixture `kubernetes_bin` installs it."""
 
 import json
 import ssl
@@ -6,13 +6,13 @@ import urllib.request
 from contextlib import suppress
 from subprocess import run
 
-from cluster import HOST
+from support import HOST
 
 TOKEN = "admin"
 
 
 def prepare(directory, etcd_addresses, port):
-    """Writes the server's files, and returns the command that starts it in `directory`. `TOKEN` has all rights."""
+    """Writes the server's files, and returns the command that starts it in `directory`. `TOKEN` has all permissions."""
     (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
     run(["openssl", "genrsa", "-out", directory / "accounts.pem", "2048"], check=True, capture_output=True)
     servers = ",".join(f"http://{address}" for address in etcd_addresses)

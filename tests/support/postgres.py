@@ -1,6 +1,6 @@
 """A PostgreSQL primary on loopback, with or without a synchronous standby, and its crashes and failovers.
 
-TRIUNE_POSTGRES_DIR names the folder of its programs. Under root they run as the user `postgres`.
+Under root, the servers run as the user `postgres`.
 """
 
 import os
@@ -9,13 +9,24 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from support import install
+from support.binary import triune_binary
+
 USER = "postgres" if os.geteuid() == 0 else None
+
+
+def migration():
+    """The SQL that installs Triune's schema. TRIUNE_SQL names a file that replaces what the binary prints."""
+    if path := os.getenv("TRIUNE_SQL"):
+        return Path(path).read_text()
+    return subprocess.check_output([triune_binary(), "source", "sql", "postgres"], text=True)
 
 
 class Postgres:
     """One server for each port. The first starts as the primary. `settings` are lines of postgresql.conf."""
 
-    def __init__(self, ports, settings=()):
+    def __init__(self, ports, settings=(), programs=None):
+        self.programs = programs or install.postgres()
         self.ports, self.settings = list(ports), ["unix_socket_directories = ''", *settings]
         hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
         self.url = f"postgres://postgres@{hosts}/postgres?target_session_attrs=read-write"
@@ -39,7 +50,7 @@ class Postgres:
         shutil.rmtree(self.directory)
 
     def run(self, program, *arguments, **options):
-        command = [f"{os.environ['TRIUNE_POSTGRES_DIR']}/{program}", *arguments]
+        command = [self.programs / program, *arguments]
         options = {"check": True, "stdout": subprocess.PIPE, "text": True} | options
         return subprocess.run(command, user=USER, cwd=self.directory, **options).stdout
 

@@ -1,18 +1,14 @@
-"""What the benchmarks in Python share. Importing it also makes the modules of tests/faults available."""
+"""Runs commands, and measures the CPU time and disk usage of processes."""
 
 import os
 import sys
 import time
 from collections import namedtuple
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, CalledProcessError, run
 
-ROOT = Path(__file__).resolve().parent.parent
-HOST = "127.0.0.1"
 BEGAN = time.monotonic()
-sys.path.append(str(ROOT / "tests/faults"))
 
 Usage = namedtuple("Usage", "cpu_seconds written_bytes")
 
@@ -33,22 +29,8 @@ def until(what, condition, interval_seconds=0.1):
             if result := condition():
                 return result
         if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting until {what}")
+            raise TimeoutError(f"timed out waiting until {what}")
         time.sleep(interval_seconds)
-
-
-@cache
-def install(name):
-    """Returns the folder that scripts/install-NAME prints."""
-    return Path(output(ROOT / f"scripts/install-{name}"))
-
-
-def triune_binary():
-    """Returns TRIUNE, which it first sets to a release build if necessary."""
-    if not os.getenv("TRIUNE"):
-        output("cargo", "build", "--release", "--quiet", "--workspace", "--bin=triune", cwd=ROOT)
-        os.environ["TRIUNE"] = str(ROOT / os.getenv("CARGO_TARGET_DIR", "target") / "release/triune")
-    return os.environ["TRIUNE"]
 
 
 def in_turn(sides, rounds):
@@ -73,7 +55,8 @@ def usage(pids):
     def family():
         return pids + [child for pid in pids for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
-    # A child's figures move to its parent when it is reaped. A reading across that moment misses them or has them twice.
+    # A child's stats move to its parent when it is reaped. A reading across that moment misses them or has them
+    # twice.
     while True:
         processes = family()
         with suppress(OSError):

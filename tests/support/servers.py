@@ -1,4 +1,4 @@
-"""What the benchmarks do with the Redis and etcd servers that they compare."""
+"""Starts and queries the reference Redis and etcd servers."""
 
 import http.client
 import json
@@ -7,7 +7,8 @@ import time
 from contextlib import closing, suppress
 from subprocess import DEVNULL
 
-from common import HOST, install, log, output, until, usage
+from support import HOST, install
+from support.processes import log, output, until, usage
 
 
 def pids_of(cluster):
@@ -31,17 +32,29 @@ def settle(pids):
 
 
 def redis_cli(port, *arguments, **options):
-    return output(install("redis") / "redis-cli", "-p", port, *arguments, **options)
+    return output(install.redis() / "redis-cli", "-p", port, *arguments, **options)
 
 
 def redis_benchmark(port, command, keys, value_bytes, clients=50, pipeline=1):
     flags = ["-p", port, "-t", command, "-P", pipeline, "-r", keys, "-d", value_bytes, "-c", clients, "--csv"]
-    return [install("redis") / "redis-benchmark", *map(str, flags)]
+    return [install.redis() / "redis-benchmark", *map(str, flags)]
+
+
+def start_standalone_redis(host, server):
+    """Starts the program `server` without persistence, as a process of the cluster `host`. Returns the port."""
+    port = next(host.free_ports)
+    command = [server, "--bind", HOST, "--port", str(port), "--save", "", "--logfile", "/dev/stderr"]
+    host.spawn("redis", command, cwd=host.directory)
+    host.until("Redis serves", lambda: "Ready to accept" in host.log("redis"))
+    return port
 
 
 def start_redis(host):
-    """Starts a Redis that syncs every write, with two replicas. `host` is a Cluster without members. Returns the port."""
-    server, ports = install("redis") / "redis-server", [ports["redis"] for ports in host.ports]
+    """Starts a Redis that syncs every write, with two replicas.
+
+    `host` is a Cluster without members. Returns the port.
+    """
+    server, ports = install.redis() / "redis-server", [ports["redis"] for ports in host.ports]
     for number, port in enumerate(ports):
         (directory := host.directory / f"redis{number}").mkdir()
         # The append-only file has all data, and snapshots on a timer would also run in Triune's turn.
@@ -59,7 +72,7 @@ def start_etcd(host, member):
     flags = [f"--name=e{member}", f"--data-dir={host.directory}/e{member}", f"--initial-cluster={members}"]
     flags += [f"--{role}-client-urls=http://{client}" for role in ("listen", "advertise")]
     flags += [f"--{role}-peer-urls=http://{peers[member]}" for role in ("listen", "initial-advertise")]
-    host.spawn(f"m{member}", [install("etcd") / "etcd", *flags])
+    host.spawn(f"m{member}", [install.etcd() / "etcd", *flags])
 
 
 def etcd_leader(host):

@@ -1,4 +1,4 @@
-//! The outbox against real MariaDB servers, which `scripts/install-mariadb` installs. Each test starts its own.
+//! The outbox against real MariaDB servers, which `scripts/install mariadb` installs. Each test starts its own.
 //!
 //! `cargo test -p triune-txn --features mariadb --test mariadb`
 

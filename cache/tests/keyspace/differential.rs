@@ -424,7 +424,7 @@ impl Redis {
 
 /// Returns the path of the server of `redis` or `valkey`.
 fn installed(product: &str) -> String {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/install-redis");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/install");
     let output = process::Command::new(script).arg(product).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "{product} could not be installed");
     format!("{}/{product}-server", String::from_utf8(output.stdout).unwrap().trim())

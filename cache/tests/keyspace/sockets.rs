@@ -1,7 +1,7 @@
 //! The differential fuzzer: sends the same random pipelines, cut at random bytes, to a cluster and to `redis-server`.
 //!
 //! It compares replies and keyspace notifications. From time to time the servers exchange all values through `DUMP`
-//! and `RESTORE`. The seed selects the protocol, the class and the member. `scripts/redis-fuzz` runs it.
+//! and `RESTORE`. The seed selects the protocol, the class and the member. `tests/clients/redis/test_fuzz.py` runs it.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use crate::grammar::Grammar;
 use crate::{request, slices};
 
 #[test]
-#[ignore = "needs the cluster of scripts/redis-fuzz"]
+#[ignore = "needs the cluster of tests/clients/redis/test_fuzz.py"]
 fn random_pipelines_over_sockets() {
     let setting = |name| std::env::var(name).expect(name).parse::<u64>().unwrap();
     let (redis, end) = (Redis::start("sockets"), Instant::now() + Duration::from_secs(setting("FUZZ_SECONDS")));

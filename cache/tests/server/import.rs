@@ -1,4 +1,5 @@
-//! A live import into a real member, from a scripted source. `scripts/redis-import` does the same with Redis and Valkey.
+//! A live import into a real member, from a scripted source.
+//! `tests/operations/test_redis_import.py` does the same with Redis and Valkey.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -109,7 +109,7 @@ pub(super) fn member_config(
 
 /// The newest cluster version that this member announces and accepts.
 fn version_max() -> ClusterVersion {
-    // `scripts/upgrade` needs a binary that lacks the newest version, even if no earlier release exists.
+    // The upgrade test needs a binary that lacks the newest version, even if no earlier release exists.
     if cfg!(debug_assertions) && std::env::var_os("TRIUNE_TEST_OLDEST_VERSION").is_some() {
         return ClusterVersion::OLDEST;
     }

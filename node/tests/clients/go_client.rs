@@ -1,6 +1,6 @@
 //! etcd's Go client gets the same answers from Triune as from the current etcd. The cases are in `go_client.go`.
 //!
-//! These tests need `go` in `PATH` and `TRIUNE_ETCD_DIR` (see `scripts/install-etcd`).
+//! These tests need `go` in `PATH` and `TRIUNE_ETCD_DIR` (see `scripts/install etcd`).
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -145,7 +145,7 @@ fn revision(json: &str) -> i64 {
 }
 
 fn tool(name: &str) -> PathBuf {
-    let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install-etcd");
+    let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install etcd");
     Path::new(&dir).join(name)
 }
 

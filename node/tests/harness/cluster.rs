@@ -89,10 +89,10 @@ impl Cluster {
         cluster
     }
 
-    /// Starts three members of the etcd release that `scripts/install-etcd` builds.
+    /// Starts three members of the etcd release that `scripts/install etcd` builds.
     pub fn start_current_etcd() -> Self {
         let dir =
-            std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install-etcd");
+            std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install etcd");
         let mut cluster = Self::prepare(Server::Etcd);
         cluster.etcd_binary = Path::new(&dir).join("etcd");
         cluster.start_founders();

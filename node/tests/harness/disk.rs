@@ -1,4 +1,4 @@
-//! Compares a member's data directory with what the member reports. `tests/faults/cluster.py` does the same.
+//! Compares a member's data directory with what the member reports. `tests/support/cluster.py` does the same.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -31,8 +31,9 @@ fn history_is_compacted_automatically_and_health_is_served_over_http() {
         let nothing = http_get(&endpoints[0], "/v3/nothing").await;
         assert!(nothing.starts_with("HTTP/1.1 404"), "{nothing}");
         let version = http_get(&endpoints[0], "/version").await;
-        let installer = include_str!("../../../scripts/install-etcd");
-        let reference = installer.lines().find_map(|line| line.strip_prefix("version=")).unwrap();
+        let installer = include_str!("../../../tests/support/install.py");
+        let reference =
+            installer.lines().find_map(|line| line.strip_prefix("ETCD_VERSION = ")).unwrap().trim_matches('"');
         assert!(version.contains(&format!(r#""etcdserver":"{reference}""#)), "{version}");
         assert!(version.contains("\"etcdcluster\":\"3."), "{version}");
 

@@ -1,4 +1,5 @@
-//! A real member that reaches its budget for memory. `scripts/memory-budget` measures its peak under full load.
+//! A real member that reaches its budget for memory.
+//! `tests/scale/test_memory_budget.py` measures its peak under full load.
 
 use tonic::Code;
 

@@ -1,4 +1,4 @@
-//! Tokens of an OpenID Connect issuer on every port. `scripts/single-sign-on` adds stock clients, TLS and Kubernetes.
+//! Tokens of an OpenID Connect issuer on every port. `tests/clients/sso` adds stock clients, TLS and Kubernetes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

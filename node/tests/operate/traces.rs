@@ -1,5 +1,5 @@
 //! Traces: the context on its way from a transaction to its records, and the spans that reach a collector.
-//! `scripts/traces` does the same with instrumented clients and a real collector.
+//! `tests/clients/traces` does the same with instrumented clients and a real collector.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -1,6 +1,6 @@
 """Usage: gateway.py HOST:PORT
 
-Calls the JSON gateway of a new cluster and prints the answers, without what differs between any two clusters.
+Calls the JSON gateway of a new cluster and prints the responses, without what differs between any two clusters.
 `../gateway.rs` compares the output for Triune with that for etcd.
 """
 
@@ -188,7 +188,7 @@ def users():
         call("lock/lock", {"name": b64(key), "lease": 20}, **headers)
         call("election/leader", {"name": b64(key)}, **headers)
         call("lock/unlock", {"key": b64(f"{key}/14")}, **headers)
-        # Unlike etcd, Triune does not reveal the revision when it refuses a watch.
+        # Unlike etcd, Triune does not reveal the revision when it rejects a watch.
         follow("watch", {"create_request": {"key": b64(key)}}, hide=["header"], **headers)
         call("lease/keepalive", {"ID": 20}, **headers)
     call("kv/range", span, **{"Grpc-Metadata-Token": as_user["Authorization"]})

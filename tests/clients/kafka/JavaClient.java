@@ -9,7 +9,7 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.serialization.*;
 
-/** Apache Kafka's client as a producer or a group consumer. scenario.py describes the interface. */
+/** Apache Kafka's client as a producer or a group consumer. test_clients.py describes the interface. */
 public class JavaClient {
     public static void main(String[] args) throws Exception {
         if (args[0].equals("produce")) {
@@ -53,7 +53,7 @@ public class JavaClient {
         }
     }
 
-    /** Has the default settings, and so commits by itself. ../rewind.py uses it. */
+    /** Has the default settings, and so commits by itself. ../test_restore.py uses it. */
     static void follow(String brokers, String topic, String protocol) {
         Map<String, Object> settings = Map.of("bootstrap.servers", brokers, "group.id", topic, "group.protocol", protocol);
         var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());

@@ -1,4 +1,4 @@
-// franz-go as a producer or a group consumer. scenario.py describes the interface.
+// franz-go as a producer or a group consumer. test_clients.py describes the interface.
 package main
 
 import (
@@ -54,7 +54,7 @@ func consume(brokers kgo.Opt, topic string) {
 	}
 }
 
-// follow has the default settings, and so commits by itself. ../rewind.py uses it.
+// follow has the default settings, and so commits by itself. ../test_restore.py uses it.
 func follow(brokers kgo.Opt, topic string) {
 	client, err := kgo.NewClient(brokers, kgo.ConsumerGroup(topic), kgo.ConsumeTopics(topic))
 	check(err)

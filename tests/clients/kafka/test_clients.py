@@ -1,6 +1,4 @@
-"""Runs Kafka clients against three members, or five with data groups. `scripts/clients-kafka` installs them and calls this.
-
-Usage: scenario.py CLIENT=DIRECTORY...
+"""Stock Kafka clients run concurrently through a leader failover, a restart and compaction.
 
 Each client is a program with the arguments `produce|consume BROKERS TOPIC`. A producer sends each line of its input.
 A consumer joins the group named like the topic, prints each value, and logs "assigned:" after each rebalance. Both
@@ -11,17 +9,18 @@ Some clients also have the role `copy`: they copy the topic to TOPIC-copy in tra
 TOPIC-copy. They write each batch twice, and abort the first attempt. They use `group.protocol=consumer` if they can.
 """
 
-import os
 import subprocess
-import sys
 import time
-from pathlib import Path
 
-from cluster import PATIENCE_SECONDS, Cluster
+import pytest
 
-TRIUNE = os.environ["TRIUNE"]
-HERE = Path(__file__).parent
-DATA_GROUPS = int(os.environ.get("CLUSTER_DATA_GROUPS", 0))
+from clients.kafka.programs import client_program
+from support.cluster import TIMEOUT_SECONDS, Cluster
+
+CLIENTS = {
+    "basic": ["kcat", "kafka-python"],
+    "all": ["kcat", "kafka-python", "confluent-kafka", "kafkajs", "franz-go", "java"],
+}
 # The others store a record twice if the connection breaks before its response.
 IDEMPOTENT = {"kafka-python", "franz-go", "java"}
 # These join their group again by themselves when a connection breaks.
@@ -32,23 +31,23 @@ COPYING_THROUGH_ELECTION = COPYING - {"kafka-python"}
 
 
 def run(*command, stdin=""):
-    options = {"text": True, "timeout": PATIENCE_SECONDS, "stdout": subprocess.PIPE, "check": True}
+    options = {"text": True, "timeout": TIMEOUT_SECONDS, "stdout": subprocess.PIPE, "check": True}
     return subprocess.run(command, input=stdin, **options).stdout
 
 
 class Brokers(Cluster):
-    """The cluster as Kafka's tools see it."""
+    """The cluster as Kafka's tools see it. With data groups it has five members, so each lacks some partitions."""
 
-    def __init__(self):
-        flags = ["--listeners=etcd,kafka,admin" if DATA_GROUPS else "--listeners=kafka,admin"]
-        flags += ["--mq-cleanup-interval=200ms", f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
-        super().__init__(flags, proxied=False, size=5 if DATA_GROUPS else 3)
+    def __init__(self, groups, data_groups):
+        flags = ["--listeners=etcd,kafka,admin" if data_groups else "--listeners=kafka,admin"]
+        flags += ["--mq-cleanup-interval=200ms", f"--groups={groups}"]
+        super().__init__(flags, proxied=False, size=5 if data_groups else 3)
         self.brokers = ",".join(self.addresses("kafka"))
 
-    def add_data_groups(self):
+    def add_data_groups(self, data_groups):
         endpoint = f"--endpoints={self.addresses('etcd')[0]}"
-        run(TRIUNE, "group", "add", str(DATA_GROUPS), endpoint)
-        probe = [TRIUNE, "topic", "create", "probe", f"--set=triune.group={1999 + DATA_GROUPS}", endpoint]
+        run(self.binary, "group", "add", str(data_groups), endpoint)
+        probe = [self.binary, "topic", "create", "probe", f"--set=triune.group={1999 + data_groups}", endpoint]
         self.until("new topics use the data groups", lambda: subprocess.run(probe, capture_output=True).returncode == 0)
 
     def kcat(self, *arguments, stdin=""):
@@ -61,33 +60,26 @@ class Brokers(Cluster):
 class Client:
     """A producer and a consumer on the topic that has the client's name. Values are numbered from 0."""
 
-    def __init__(self, name, home, cluster):
+    def __init__(self, name, program, cluster):
         self.name = name
-        self.home = home
+        self.program = program
         self.cluster = cluster
         self.brokers = cluster.brokers
         self.sent = 0
-        run(TRIUNE, "topic", "create", name, "--partitions=2", "--brokers", self.brokers)
+        run(cluster.binary, "topic", "create", name, "--partitions=2", "--brokers", self.brokers)
         self.producer, self.consumer = self.start("produce"), self.start("consume")
         if name in COPYING:
-            run(TRIUNE, "topic", "create", f"{name}-copy", "--partitions=2", "--brokers", self.brokers)
+            run(cluster.binary, "topic", "create", f"{name}-copy", "--partitions=2", "--brokers", self.brokers)
         self.copier = self.start("copy") if name in COPYING_THROUGH_ELECTION else None
 
     def start(self, role):
-        arguments = [role, self.brokers, self.name]
-        kcat = ["-P", "-t"] if role == "produce" else ["-u", "-X", "auto.offset.reset=earliest", "-G", self.name]
-        command = {
-            "kcat": ["kcat", "-b", self.brokers, *kcat, self.name],
-            "kafka-python": [sys.executable, HERE / "with_kafka_python.py", *arguments],
-            "confluent-kafka": [sys.executable, HERE / "with_confluent_kafka.py", *arguments],
-            "kafkajs": ["node", HERE / "with_kafkajs.js", *arguments],
-            "franz-go": [f"{self.home}/client", *arguments],
-            "java": ["java", "-ea", "-XX:TieredStopAtLevel=1", "JavaClient", *arguments],
-        }[self.name]
-        home = self.home
-        paths = {"PYTHONPATH": home, "NODE_PATH": f"{home}/node_modules", "CLASSPATH": f"{home}:{home}/*"}
+        if self.name == "kcat":
+            flags = ["-P", "-t"] if role == "produce" else ["-u", "-X", "auto.offset.reset=earliest", "-G", self.name]
+            command = [*self.program, "-b", self.brokers, *flags, self.name]
+        else:
+            command = [*self.program, role, self.brokers, self.name]
         (self.cluster.directory / f"{self.name}-{role}.out").unlink(missing_ok=True)
-        return self.cluster.spawn(f"{self.name}-{role}", command, env=os.environ | paths)
+        return self.cluster.spawn(f"{self.name}-{role}", command)
 
     def send(self):
         # kcat reads its input in blocks, which short lines would take long to fill.
@@ -130,7 +122,7 @@ def stop_consumers(cluster, clients):
     cluster.until("the consumers have left", lambda: all(client.consumer.poll() == 0 for client in clients))
 
 
-def no_call_fails_when_the_leader_dies(cluster, clients):
+def no_call_fails_during_failover(cluster, clients):
     keep_sending(cluster, clients, "every client has sent and received")
     for name in COPYING_THROUGH_ELECTION & {client.name for client in clients}:
         cluster.until(f"{name} has committed a transaction", lambda: cluster.read(f"{name}-copy"))
@@ -166,7 +158,7 @@ def records_and_offsets_survive_a_restart(cluster, clients):
         assert set(stored) == set(range(client.sent)), f"records of {client.name} are missing"
         assert client.name not in IDEMPOTENT or len(stored) == client.sent, f"{client.name} stored duplicates"
         # One new record in each partition: the group must get these and nothing older.
-        run(TRIUNE, "produce", client.name, "--brokers", cluster.brokers, stdin="-1\n-1\n")
+        run(cluster.binary, "produce", client.name, "--brokers", cluster.brokers, stdin="-1\n-1\n")
         client.consumer = client.start("consume")
     cluster.until("every group has resumed", lambda: all(client.received().count(-1) == 2 for client in clients))
     stop_consumers(cluster, clients)
@@ -178,7 +170,7 @@ def consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients):
     """Each group's offset lies in a gap, and one batch has lost its last records."""
 
     def triune(*arguments, stdin=""):
-        return run(TRIUNE, *arguments, "--brokers", cluster.brokers, stdin=stdin)
+        return run(cluster.binary, *arguments, "--brokers", cluster.brokers, stdin=stdin)
 
     settings = ["cleanup.policy=compact", "segment.ms=1", "min.cleanable.dirty.ratio=0", "delete.retention.ms=0"]
     for client in clients:
@@ -207,18 +199,28 @@ def compressed_batches_pass_through(cluster):
         cluster.kcat("-P", "-t", codec, "-X", f"compression.codec={codec}", stdin=value)
         # A client that doubts the broker's versions silently sends uncompressed batches. Its log tells.
         reader = ["kcat", "-b", cluster.brokers, "-C", "-c1", "-t", codec, "-d", "fetch"]
-        read = subprocess.run(reader, capture_output=True, text=True, timeout=PATIENCE_SECONDS)
-        assert read.stdout == value and f", {codec})" in read.stderr, read.stderr
+        read = subprocess.run(reader, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+        assert read.stdout == value, read.stderr
+        assert f", {codec})" in read.stderr, read.stderr
 
 
-with Brokers() as cluster:
+@pytest.fixture
+def programs(selection):
+    return {name: ["kcat"] if name == "kcat" else client_program(name) for name in CLIENTS[selection]}
+
+
+@pytest.mark.case("gate", selection="basic", groups=1, data_groups=0)
+@pytest.mark.case("long", selection="all", groups=1, data_groups=0)
+@pytest.mark.case("long", selection="all", groups=3, data_groups=0)
+@pytest.mark.case("long", selection="all", groups=1, data_groups=5)
+def test_clients(enter, programs, groups, data_groups):
+    cluster = enter(Brokers(groups, data_groups))
     cluster.start_all()
-    if DATA_GROUPS:
-        cluster.add_data_groups()
-    clients = [Client(*argument.split("=", 1), cluster) for argument in sys.argv[1:]]
-    no_call_fails_when_the_leader_dies(cluster, clients)
+    if data_groups:
+        cluster.add_data_groups(data_groups)
+    clients = [Client(name, program, cluster) for name, program in programs.items()]
+    no_call_fails_during_failover(cluster, clients)
     transactions_copy_each_record_exactly_once(cluster, clients)
     records_and_offsets_survive_a_restart(cluster, clients)
     consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients)
     compressed_batches_pass_through(cluster)
-    print("passed:", *(client.name for client in clients))

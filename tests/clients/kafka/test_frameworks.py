@@ -1,7 +1,6 @@
-"""Kafka Streams, Kafka Connect and Flink process each record exactly once while leaders die. `suites.py` calls these checks."""
+"""Kafka Streams, Kafka Connect and Flink process each record exactly once through leader failovers."""
 
 import json
-import os
 import threading
 import urllib.request
 from collections import Counter
@@ -9,9 +8,22 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from cluster import HOST
-from tools import output_of, triune
+from clients.kafka.tools import GROUP_CASES, install_libs, output_of, triune
+from support import HOST, install
 
+pytestmark = GROUP_CASES
+
+# The directory in the cache, and the Maven artifacts.
+LIBRARIES = {
+    "streams": [f"streams-{install.KAFKA_VERSION}", f"org.apache.kafka:kafka-streams:{install.KAFKA_VERSION}"],
+    "connect": ["connect-4.3.1", "org.apache.kafka:connect-file:4.3.1", "org.apache.kafka:connect-runtime:4.3.1"],
+    "flink": [
+        "flink-2.2.1-5.0.0-2.2",
+        "org.apache.flink:flink-clients:2.2.1",
+        "org.apache.flink:flink-connector-base:2.2.1",
+        "org.apache.flink:flink-connector-kafka:5.0.0-2.2",
+    ],
+}
 KILLS = 3
 BATCH = 100
 # It is written after the kills. The jobs fail there once, and must recover from what they have committed.
@@ -19,7 +31,7 @@ POISON = "10000000"
 
 
 def class_path(cluster, name):
-    return "-cp", f"{os.environ[f'{name.upper()}_PATH']}/libs/*:{cluster.directory}"
+    return "-cp", f"{install_libs(*LIBRARIES[name])}:{cluster.directory}"
 
 
 def start(cluster, name, *arguments):
@@ -46,7 +58,10 @@ def read(cluster, isolation="read_committed"):
 
 
 def through_kills(cluster, write, fail):
-    """Passes new numbers to `write` while it kills leaders and then calls `fail`. Each must be in "output" exactly once."""
+    """Passes new numbers to `write` while it kills leaders and then calls `fail`.
+
+    Each must be in "output" exactly once.
+    """
     numbers, done = [], threading.Event()
 
     def feed():
@@ -78,7 +93,7 @@ def through_kills(cluster, write, fail):
     numbers.append(POISON)
     cluster.until("all records are committed", lambda: set(committed()) >= set(numbers))
     surplus = Counter(committed()) - Counter(numbers)
-    assert not surplus, f"{surplus.total()} records are repeated: {surplus.most_common(10)}"
+    assert not surplus, f"{surplus.total()} records are duplicated: {surplus.most_common(10)}"
     print(f"{len(numbers)} records are committed, {len(read(cluster, 'read_uncommitted')) - len(numbers)} aborted")
     return numbers
 
@@ -87,7 +102,7 @@ def await_failure(cluster, name):
     cluster.until("the job fails", lambda: "planned failure" in cluster.log(name))
 
 
-def streams(cluster):
+def test_streams(cluster):
     start_job(cluster, "streams", "StreamsJob", cluster.directory / "state", POISON)
     through_kills(cluster, produce, lambda: await_failure(cluster, "streams"))
     counts = Counter()
@@ -97,12 +112,12 @@ def streams(cluster):
     triune(cluster, "topic list", r"counter-\S+-repartition", r"counter-\S+-changelog")
 
 
-def flink(cluster):
+def test_flink(cluster):
     start_job(cluster, "flink", "FlinkJob", POISON)
     through_kills(cluster, produce, lambda: await_failure(cluster, "flink"))
 
 
-def connect(cluster):
+def test_connect(cluster):
     """A distributed worker copies a file to "output" exactly once, and from there to another file at least once."""
     source, sink, settings = (cluster.directory / name for name in ("source.txt", "sink.txt", "connect.properties"))
     url = f"http://{HOST}:{next(cluster.free_ports)}"

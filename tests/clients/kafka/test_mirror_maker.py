@@ -6,15 +6,19 @@ import random
 import subprocess
 from types import SimpleNamespace
 
-from cluster import HOST
-from tools import command, output_of, tool, triune
+import pytest
+
+from clients.kafka.tools import GROUP_CASES, command, install_libs, output_of, started, tool, triune
+from support import HOST
+
+pytestmark = [*GROUP_CASES, pytest.mark.usefixtures("kafka_tools")]
 
 TOPICS = {
     "orders": "--partitions 3 --set retention.ms=5000000 --set segment.jitter.ms=1000",
     "table": "--set cleanup.policy=compact --set compression.type=lz4 --set min.compaction.lag.ms=3600000",
     "large": "--set max.message.bytes=10000000",
 }
-# These defaults describe Triune, which syncs every record and removes files at once.
+# These defaults describe Triune, which syncs every record and removes files immediately.
 OWN_DEFAULTS = {"flush.messages", "flush.ms", "file.delete.delay.ms"}
 
 
@@ -73,7 +77,8 @@ def start_mirror(cluster, name, source, target, topics):
         refresh.topics.interval.seconds = 3
         offset.flush.interval.ms = 1000
     """)
-    java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{os.environ['MIRROR_PATH']}/libs/*"]
+    jars = install_libs("mirror-4.1.0", *(f"org.apache.kafka:connect-{it}:4.1.0" for it in ("mirror", "runtime")))
+    java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", jars]
     cluster.spawn(name, [*java, "org.apache.kafka.connect.mirror.MirrorMaker", settings, "--clusters", "target"])
 
 
@@ -100,7 +105,8 @@ def bill(side, count):
     return output_of(command(side, f"ConsoleConsumer {options}")).split()
 
 
-def move(cluster):
+def test_migration(enter, groups):
+    cluster = enter(started(groups, "--mq-auto-create-topics=false"))
     kafka, numbers, orders = start_kafka(cluster), itertools.count(), []
 
     def order(side, count):
@@ -126,13 +132,16 @@ def move(cluster):
     await_equal("the settings", settings_of)
     billed += bill(kafka, 500)
     await_equal("the records", records_of)
-    ends = lambda side: [line.split()[:3] for line in triune(side, "consumer-group describe billing").splitlines()]
+
+    def ends(side):
+        return [line.split()[:3] for line in triune(side, "consumer-group describe billing").splitlines()]
+
     cluster.until("the group exists", lambda: "billing" in triune(cluster, "consumer-group list"))
     cluster.until("its offsets arrive", lambda: ends(cluster) == ends(kafka))
     cluster.stop("there")
 
     order(cluster, 100)
-    assert sorted(billed + bill(cluster, 100)) == sorted(orders), "the consumer group has missed or repeated records"
+    assert sorted(billed + bill(cluster, 100)) == sorted(orders), "the consumer group has missed or duplicated records"
     assert tool(cluster, "ConsoleConsumer --topic large --from-beginning --max-messages 1").strip() == large
     codecs = subprocess.run(["kcat", "-Ceb", cluster.brokers, "-ttable", "-dfetch"], capture_output=True, text=True)
     assert "lz4" in codecs.stderr, codecs.stderr

@@ -1,4 +1,4 @@
-"""Share groups with Apache Kafka's Java client and tools. `suites.py` calls these checks."""
+"""Share groups with Apache Kafka's Java client and tools."""
 
 import os
 import re
@@ -6,15 +6,19 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from cluster import MEMBERS
-from tools import fill, tool, triune
+import pytest
+
+from clients.kafka.tools import GROUP_CASES, fill, tool, triune
+from support.cluster import MEMBERS
+
+pytestmark = [*GROUP_CASES, pytest.mark.usefixtures("kafka_tools")]
 
 
 def configure(cluster, group, *settings):
     tool(cluster, f"ConfigCommand --entity-type groups --entity-name {group} --alter --add-config {','.join(settings)}")
 
 
-def console_and_tools(cluster):
+def test_console_and_tools(cluster):
     """The console consumer acknowledges implicitly."""
     lines = fill(cluster, "jobs", 100, partitions=3)
     configure(cluster, "workers", "share.auto.offset.reset=earliest")
@@ -52,7 +56,7 @@ def stop_consumer(cluster, name):
     assert cluster.processes.pop(name).wait(60) == 0
 
 
-def renewals(cluster):
+def test_renewals(cluster):
     fill(cluster, "slow", 50)
     configure(cluster, "slow", "share.auto.offset.reset=by_duration:PT1H", "share.record.lock.duration.ms=600000")
     start_consumer(cluster, "slow", "slow", "batch_optimized", "renew")
@@ -61,7 +65,7 @@ def renewals(cluster):
     stop_consumer(cluster, "slow")
 
 
-def dead_letters_through_a_leaders_death(cluster):
+def test_dead_letters_through_failover(cluster):
     """Each record ends accepted or as one dead letter. ShareClient.java says which."""
     count, modes = 3000, ("record_limit", "batch_optimized")
 
@@ -103,7 +107,8 @@ def dead_letters_through_a_leaders_death(cluster):
         stop_consumer(cluster, mode)
     accepted = printed("accepted")
     print(f"{len(accepted)} accepted, {len(dead)} dead letters, {count + 1000 - len(accepted + dead)} unconfirmed")
-    assert set((accepted + dead).values()) == {1} and len(accepted) > count / 2
+    assert set((accepted + dead).values()) == {1}
+    assert len(accepted) > count / 2
     assert all(number in dead for number in range(count + 1000) if number % 10 < 2)
     options = "--from-beginning --max-messages 1 --formatter-property print.headers=true"
     tool(cluster, f"ConsoleConsumer --topic dlq.tasks {options}", "__dlq.errors.topic:tasks,__dlq.errors.partition:")
@@ -123,8 +128,5 @@ def empty_polls_are_not_logged(cluster):
         polls, entries = (new - old for old, new in zip(before, counts()))
         return polls > 10 and entries < polls / 2
 
-    cluster.await_service()
+    cluster.await_ready()
     cluster.until("polls outnumber the log entries", is_quiet)
-
-
-CHECKS = [console_and_tools, renewals, dead_letters_through_a_leaders_death]

@@ -1,4 +1,4 @@
-"""Terraform's provider Mongey/kafka and `kafka-topics.sh`, while members stop and join. `suites.py` calls `check`.
+"""Terraform's provider Mongey/kafka and `kafka-topics.sh`, while members stop and join.
 
 On Apache Kafka, an unchanged file plans no change whatever the brokers do, and a changed factor is applied in place.
 """
@@ -7,18 +7,23 @@ import os
 import re
 from subprocess import run
 
-from cluster import HOST, PORTS
-from tools import tool, triune
+import pytest
+
+from clients.kafka.tools import install_suite, started, tool, triune
+from support import HOST, install
+from support.cluster import PORTS
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("kafka_tools")]
 
 RECORDS = "".join(f"{number}\n" for number in range(100))
 FACTORS = {"one": 1, "two": 2, "three": 3}
 
 
 class Project:
-    """A folder with a file of topics, and the state of OpenTofu."""
+    """A directory with a file of topics, and the state of OpenTofu."""
 
-    def __init__(self, cluster):
-        self.cluster, self.home = cluster, os.environ["TERRAFORM_PATH"]
+    def __init__(self, cluster, home):
+        self.cluster, self.home = cluster, home
         self.directory = cluster.directory / "terraform"
         self.directory.mkdir()
         overrides = f'provider_installation {{\n dev_overrides {{\n "Mongey/kafka" = "{self.home}/provider"\n }}\n}}\n'
@@ -71,17 +76,33 @@ def add_member(cluster):
     cluster.replaced.add(member)
     cluster.members.append(member)
     cluster.start(member, f"--zone=RACK{member + 1}")
-    cluster.await_service()
+    cluster.await_ready()
 
 
-def check(cluster, has_data_groups):
+@pytest.fixture(scope="module")
+def terraform():
+    """A directory with OpenTofu and the provider."""
+    opentofu, provider, module = "1.11.5", "0.13.1", "github.com/Mongey/terraform-provider-kafka"
+
+    def build(directory):
+        install.conda(directory / "tofu", "tofu", f"opentofu={opentofu}")
+        (directory / "go.mod").write_text(f"module suite\nrequire {module} v{provider}\n")
+        install.run(install.go() / "go", "build", "-mod=mod", "-o", "provider/", module, cwd=directory, CGO_ENABLED="0")
+
+    return install_suite(f"terraform-{opentofu}-{provider}", build)
+
+
+@pytest.mark.parametrize("has_data_groups", [False, True], ids=["global-groups", "data-groups"])
+def test_no_drift(terraform, enter, has_data_groups):
+    cluster = enter(started(groups=1))
+
     def await_sync():
         cluster.until("no partition is under-replicated", lambda: not under_replicated(cluster))
 
     cluster.flags = [flag for flag in cluster.flags if not flag.startswith("--zone")]
     if has_data_groups:
         add_data_groups(cluster)
-    project = Project(cluster)
+    project = Project(cluster, terraform)
     project.write(FACTORS, partitions=4)
     project.apply(added=len(FACTORS))
     for name in FACTORS:
@@ -94,7 +115,7 @@ def check(cluster, has_data_groups):
     cluster.until("the stopped member shows", lambda: under_replicated(cluster) == expected)
     project.changes_nothing()
     cluster.start(2, "--zone=RACK3")
-    cluster.await_service()
+    cluster.await_ready()
     await_sync()
 
     add_member(cluster)

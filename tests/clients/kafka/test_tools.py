@@ -1,53 +1,14 @@
-"""Apache Kafka's own programs against a running cluster. `suites.py` calls these checks."""
+"""Apache Kafka's own programs against a running cluster."""
 
 import json
-import os
 import re
 import subprocess
 
-# The classes behind kafka-topics.sh and the other scripts.
-CLASSES = {
-    "ConsoleConsumer": "org.apache.kafka.tools.consumer.ConsoleConsumer",
-    "ConsoleShareConsumer": "org.apache.kafka.tools.consumer.ConsoleShareConsumer",
-    "ShareGroupCommand": "org.apache.kafka.tools.consumer.group.ShareGroupCommand",
-    "ConsumerGroupCommand": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
-    "ReassignPartitionsCommand": "org.apache.kafka.tools.reassign.ReassignPartitionsCommand",
-}
+import pytest
 
+from clients.kafka.tools import GROUP_CASES, command, fill, output_of, tool, triune
 
-def command(cluster, line):
-    """`line` names a class and its arguments. An @ stands for the brokers; without one, they come first."""
-    name, _, arguments = line.partition(" ")
-    arguments = arguments if "@" in arguments else f"--bootstrap-server @ {arguments}"
-    launcher = f"{os.environ['KAFKA_PATH']}/bin/kafka-run-class.sh"
-    return [
-        launcher,
-        CLASSES.get(name, f"org.apache.kafka.tools.{name}"),
-        *arguments.replace("@", cluster.brokers).split(),
-    ]
-
-
-def output_of(arguments, expected=(), stdin=""):
-    """Some tools exit with 0 after an error, so the output must also match each pattern in `expected`."""
-    done = subprocess.run(arguments, input=stdin, capture_output=True, text=True, timeout=300)
-    matches = all(re.search(pattern, done.stdout) for pattern in expected)
-    assert done.returncode == 0 and matches, f"{arguments} {expected}:\n{done.stdout[-3000:]}{done.stderr[-3000:]}"
-    return done.stdout
-
-
-def tool(cluster, line, *expected, stdin=""):
-    return output_of(command(cluster, line), expected, stdin)
-
-
-def triune(cluster, line, *expected, stdin=""):
-    return output_of([cluster.binary, *line.split(), f"--brokers={cluster.brokers}"], expected, stdin)
-
-
-def fill(cluster, topic, count, partitions=1):
-    lines = "".join(f"{number}\n" for number in range(count))
-    triune(cluster, f"topic create {topic} --partitions {partitions}")
-    triune(cluster, f"produce {topic}", stdin=lines)
-    return lines
+pytestmark = [*GROUP_CASES, pytest.mark.usefixtures("kafka_tools")]
 
 
 def events(output, *names):
@@ -55,7 +16,7 @@ def events(output, *names):
     return [event for event in map(json.loads, output.split("\n")[:-1]) if event["name"] in names]
 
 
-def producer_and_consumer(cluster):
+def test_producer_and_consumer(cluster):
     def records(output, name):
         return sorted((event["partition"], event["offset"], event["value"]) for event in events(output, name))
 
@@ -69,7 +30,7 @@ def producer_and_consumer(cluster):
         assert {event["success"] for event in events(read, "offsets_committed")} == {True}
 
 
-def rolling_migration(cluster):
+def test_rolling_migration(cluster):
     def start(name, protocol, assignor="RangeAssignor"):
         options = f"--group-protocol {protocol} --assignment-strategy org.apache.kafka.clients.consumer.{assignor}"
         cluster.spawn(name, command(cluster, f"VerifiableConsumer --topic rolling --group-id rolling {options}"))
@@ -105,7 +66,7 @@ def rolling_migration(cluster):
     stop("eager")
 
 
-def transactional_copier(cluster):
+def test_transactional_copier(cluster):
     lines = fill(cluster, "input", 2000)
     for name, mode in ("assigned", ""), ("grouped", "--group-mode --use-group-metadata"):
         triune(cluster, f"topic create {name} --partitions 1")
@@ -118,7 +79,7 @@ def transactional_copier(cluster):
     tool(cluster, "TransactionsCommand describe-producers --topic grouped --partition 0", r"\n\d+")
 
 
-def end_to_end_latency(cluster):
+def test_end_to_end_latency(cluster):
     tool(
         cluster,
         "EndToEndLatency --topic latency --num-records 500 --producer-acks all --record-size 100",
@@ -126,7 +87,7 @@ def end_to_end_latency(cluster):
     )
 
 
-def topics(cluster):
+def test_topics(cluster):
     tool(
         cluster, "TopicCommand --create --topic a --partitions 2 --replication-factor 3 --config min.insync.replicas=2"
     )
@@ -142,7 +103,7 @@ def topics(cluster):
     assert "a" not in tool(cluster, "TopicCommand --list").split()
 
 
-def configs(cluster):
+def test_configs(cluster):
     fill(cluster, "configured", 1)
     tool(cluster, "ConfigCommand --alter --topic configured --add-config retention.ms=5000000,flush.messages=1")
     tool(cluster, "ConfigCommand --describe --topic configured", "retention.ms=5000000", "flush.messages=1")
@@ -152,7 +113,7 @@ def configs(cluster):
     tool(cluster, "ConfigCommand --alter --broker-defaults --delete-config log.roll.ms")
 
 
-def quotas(cluster):
+def test_quotas(cluster):
     tool(cluster, "ConfigCommand --alter --client slow --add-config producer_byte_rate=100000")
     tool(cluster, "ConfigCommand --describe --entity-type clients", "'slow' are producer_byte_rate=100000")
     fill(cluster, "limited", 1)
@@ -161,7 +122,7 @@ def quotas(cluster):
     assert float(re.search(r"800 records sent, ([\d.]+)", output)[1]) < 125, output
 
 
-def codecs(cluster):
+def test_codecs(cluster):
     """The Java client writes each codec, and reads what compaction has made of it."""
     triune(cluster, "topic create table --partitions 1 --set cleanup.policy=compact --set max.compaction.lag.ms=1")
     names = ["gzip", "snappy", "lz4", "zstd"]
@@ -172,7 +133,7 @@ def codecs(cluster):
     assert tool(cluster, "ConsoleConsumer --topic table --from-beginning --max-messages 4").split()[-4:] == names
 
 
-def offsets(cluster):
+def test_offsets(cluster):
     fill(cluster, "log", 10)
     tool(cluster, "ConsumerPerformance --topic log --group readers --num-records 10 --timeout 60000", ", 10, ")
     tool(cluster, "GroupsCommand --list", r"readers\s+Classic")
@@ -191,7 +152,7 @@ def offsets(cluster):
     tool(cluster, "LogDirsCommand --describe --topic-list log", '"size":[1-9]')
 
 
-def brokers(cluster):
+def test_brokers(cluster):
     tool(cluster, "ClusterTool list-endpoints --bootstrap-server @", "RACK3")
     tool(cluster, "BrokerApiVersionsCommand", r"Fetch\(1\): 4 to 18")
     tool(cluster, "FeatureCommand describe", "transaction.version", r"metadata.version.*Level: 4\.4")
@@ -201,9 +162,7 @@ def brokers(cluster):
     tool(cluster, "ReassignPartitionsCommand --list", "No partition reassignments")
 
 
-def acls(cluster):
-    """Authentication is on only during this check."""
-
+def test_acls(cluster):
     def etcdctl(line):
         output_of(["etcdctl", f"--endpoints={','.join(cluster.addresses('etcd'))}", *line.split()])
 
@@ -247,7 +206,3 @@ def acls(cluster):
     assert "User:ben" not in tool(cluster, listing)
     assert says(f"{produce} shop.orders", "TopicAuthorizationException")
     etcdctl("--user root:secret auth disable")
-
-
-VERIFIABLE = [producer_and_consumer, rolling_migration, transactional_copier, end_to_end_latency]
-COMMANDS = [topics, configs, quotas, codecs, offsets, brokers, acls]

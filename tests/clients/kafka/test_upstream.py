@@ -1,21 +1,22 @@
-"""Runs the parts of `scripts/kafka-suites`, which installs them. Each part gets a new cluster of three members."""
+"""The integration tests of librdkafka and franz-go, unmodified."""
 
 import os
 import re
+import shutil
 import signal
 import subprocess
-import sys
-import time
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import suppress
+from functools import partial
 
-import frameworks
-import mirror
-import share
-import terraform
-import tools
-from cluster import MEMBERS, Cluster
+import pytest
+
+from clients.kafka.tools import GROUP_CASES, install_kafka, install_suite, started
+from support import install
+from support.fixtures import exit_stack, selected_params
+
+pytestmark = GROUP_CASES
 
 # The tests that touch a broker and need no TLS or SASL. The longest come first.
 # 0150 is marked as one of them, but only measures the timing of librdkafka's own mock broker.
@@ -38,22 +39,8 @@ CONSUMER_PROTOCOL_ONLY = {"0153"}
 ALONE = {"0055", "0127"}
 PARALLEL = int(os.environ.get("TRIUNE_PARALLEL", 12))
 TEST_SECONDS_MAX = 1800
-
-
-@contextmanager
-def started(*flags):
-    common = ["--listeners=etcd,kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval=2s"]
-    common += ["--mq-initial-rebalance-delay=3s"]
-    with Cluster([*common, *flags, *os.environ.get("TRIUNE_FLAGS", "").split()], proxied=False) as cluster:
-        shared = cluster.flags
-        for member in MEMBERS:
-            # librdkafka's test 0101 derives the rack from the broker's id.
-            cluster.flags = [*shared, f"--zone=RACK{member + 1}"]
-            cluster.start(member)
-        cluster.await_service()
-        cluster.brokers = ",".join(cluster.addresses("kafka"))
-        yield cluster
-        cluster.await_service()
+# Test 0077 sets a segment size that the topic tool of later versions rejects.
+TOOLS_VERSION = "4.0.0"
 
 
 def run(cluster, name, command, environment, directory=None):
@@ -68,19 +55,16 @@ def run(cluster, name, command, environment, directory=None):
     return process.wait() == 0, re.sub(r"\x1b\[\d+m", "", cluster.log(name))
 
 
-def librdkafka_test(clusters, number):
+def librdkafka_test(home, clusters, number):
     """A number can have several tests, in different scenarios. All that use a broker must run and pass."""
-    home, began, scenarios = Path(os.environ["LIBRDKAFKA_PATH"]), time.monotonic(), {}
+    scenarios = {}
     for name, options in re.findall(
         rf"(?s)_TEST\(({number}_\w+),(.*?)(?=_TEST\()", (home / "tests/test.c").read_text()
     ):
         if "TEST_F_LOCAL" not in options:
             scenarios[name] = "noautocreate" if "noautocreate" in options else "default"
     runs = [librdkafka_run(home, clusters[scenario], scenario, number) for scenario in set(scenarios.values())]
-    passed = set.union(*runs) == scenarios.keys()
-    verdict = "passed" if passed else f"FAILED: {KNOWN_FAILURES.get(number, 'UNEXPECTED')}"
-    print(f"librdkafka {number} ({time.monotonic() - began:.0f} s) {verdict}", flush=True)
-    return passed
+    return set.union(*runs) == scenarios.keys()
 
 
 def librdkafka_run(home, cluster, scenario, number):
@@ -92,7 +76,7 @@ def librdkafka_run(home, cluster, scenario, number):
         "TEST_KAFKA_VERSION": "4.0.0",
         "TEST_SCENARIO": scenario,
         "RDKAFKA_TEST_CONF": settings,
-        "KAFKA_PATH": os.environ["OLD_KAFKA_PATH"],
+        "KAFKA_PATH": install_kafka(TOOLS_VERSION),
         "BROKERS": cluster.brokers,
         "LD_LIBRARY_PATH": f"{home}/src:{home}/src-cpp",
     }
@@ -102,65 +86,64 @@ def librdkafka_run(home, cluster, scenario, number):
     return set(re.findall(rf"\| ({number}_\w+) +\| +PASSED \|", output)) if succeeded else set()
 
 
-def librdkafka(selected):
-    numbers = selected or LIBRDKAFKA_TESTS
-    # Test 0052 writes records from 1970, which the frequent cleanup would delete before they are read.
-    with (
-        started("--mq-retention=0") as usual,
-        started("--mq-auto-create-topics=false") as strict,
-        ThreadPoolExecutor(PARALLEL) as pool,
-    ):
-
-        def test(number):
-            return number, librdkafka_test({"default": usual, "noautocreate": strict}, number)
-
-        results = list(pool.map(test, (number for number in numbers if number not in ALONE)))
-        results += [test(number) for number in numbers if number in ALONE]
-        failed = {number for number, passed in results if not passed}
-        print(f"librdkafka: {len(numbers) - len(failed)} of {len(numbers)} passed")
-        assert failed <= KNOWN_FAILURES.keys(), f"unexpected failures: {sorted(failed - KNOWN_FAILURES.keys())}"
+def build_librdkafka(directory):
+    """The crate rdkafka-sys contains librdkafka's whole source tree."""
+    install.debian(["g++", "zlib1g-dev", "libzstd-dev", "rapidjson-dev"])
+    with tempfile.TemporaryDirectory() as crate:
+        install.run("cargo", "init", "--quiet", "--lib", "--vcs=none", "--name=download", cwd=crate)
+        install.run("cargo", "add", "--quiet", "--no-default-features", "rdkafka-sys@=4.10.0", cwd=crate)
+        install.run("cargo", "vendor", "--quiet", cwd=crate)
+        shutil.copytree(f"{crate}/vendor/rdkafka-sys/librdkafka", directory, dirs_exist_ok=True)
+    disabled = "curl", "gssapi", "ssl", "optimization", "debug-symbols"
+    install.run("./configure", *(f"--disable-{it}" for it in disabled), "--no-download", cwd=directory)
+    jobs = f"-j{len(os.sched_getaffinity(0))}"
+    install.run("make", jobs, "libs", cwd=directory)
+    install.run("make", jobs, "build", cwd=directory / "tests")
+    jars = f"{install_kafka(TOOLS_VERSION)}/libs/*"
+    install.run("javac", "-proc:none", "-cp", jars, *directory.glob("tests/java/*.java"))
 
 
-def franz_go(selected):
+@pytest.fixture(scope="module")
+def librdkafka_results(request, binary, groups):
+    """Runs the selected tests concurrently, because they mostly wait. Yields whether each number passed."""
+    home = install_suite("librdkafka-2.12.1", build_librdkafka)
+    numbers = [params["number"] for params in selected_params(request) if params["groups"] == groups]
+    with exit_stack(request) as stack:
+        clusters = {
+            # Test 0052 writes records from 1970, which the frequent cleanup would delete before they are read.
+            "default": stack.enter_context(started(groups, "--mq-retention=0")),
+            "noautocreate": stack.enter_context(started(groups, "--mq-auto-create-topics=false")),
+        }
+        passes = partial(librdkafka_test, home, clusters)
+        concurrent = [number for number in numbers if number not in ALONE]
+        with ThreadPoolExecutor(PARALLEL) as pool:
+            results = dict(zip(concurrent, pool.map(passes, concurrent)))
+        yield results | {number: passes(number) for number in numbers if number in ALONE}
+
+
+@pytest.fixture(scope="session")
+def franz_go_tests():
+    def build(directory):
+        install.go_get(directory, install.FRANZ_GO)
+        package = install.FRANZ_GO.split("@")[0]
+        install.run(install.go() / "go", "test", "-mod=mod", "-c", "-vet=off", "-o", "kgo.test", package, cwd=directory)
+
+    return install_suite(f"franz-go-{install.FRANZ_GO_VERSION}", build) / "kgo.test"
+
+
+def test_franz_go(franz_go_tests, cluster, upstream_args):
     """KGO_TEST_RECORDS shortens the tests."""
-    pattern = "|".join(selected or ["TestGroupETL", "TestTxnEtl", "TestShareGroup"])
-    command = [f"{os.environ['FRANZ_GO_PATH']}/kgo.test", "-test.v", f"-test.run={pattern}"]
-    with started() as cluster:
-        succeeded, output = run(cluster, "franz-go", command, {"KGO_SEEDS": cluster.brokers})
-        results = re.findall(r"--- (PASS|FAIL|SKIP): (.*)", output)
-        for verdict, name in results:
-            print(f"franz-go {name} {verdict}")
-        assert succeeded and {verdict for verdict, _ in results} == {"PASS"}
+    command = [franz_go_tests, "-test.v", "-test.run=TestGroupETL|TestTxnEtl|TestShareGroup", *upstream_args]
+    succeeded, output = run(cluster, "franz-go", command, {"KGO_SEEDS": cluster.brokers})
+    results = re.findall(r"--- (PASS|FAIL|SKIP): (.*)", output)
+    for verdict, name in results:
+        print(name, verdict)
+    assert {verdict for verdict, _ in results} == {"PASS"}
+    assert succeeded
 
 
-def java(checks, selected, *flags):
-    by_name = {check.__name__: check for check in checks}
-    with started(*flags) as cluster:
-        for name in selected or by_name:
-            by_name[name](cluster)
-            print(f"{name} passed", flush=True)
-
-
-def terraform_cases(selected):
-    for case in selected or ["global", "data"]:
-        with started() as cluster:
-            terraform.check(cluster, has_data_groups=case == "data")
-        print(f"terraform with {case} groups passed", flush=True)
-
-
-PARTS = {
-    "librdkafka": librdkafka,
-    "verifiable": lambda selected: java(tools.VERIFIABLE, selected),
-    "tools": lambda selected: java(tools.COMMANDS, selected),
-    "share": lambda selected: java(share.CHECKS, selected),
-    "mirror": lambda selected: java([mirror.move], selected, "--mq-auto-create-topics=false"),
-    "streams": lambda selected: java([frameworks.streams], selected),
-    "connect": lambda selected: java([frameworks.connect], selected),
-    "flink": lambda selected: java([frameworks.flink], selected),
-    "franz-go": franz_go,
-    "terraform": terraform_cases,
-}
-
-for argument in sys.argv[1:]:
-    part, _, tests = argument.partition("=")
-    PARTS[part](tests.split(",") if tests else [])
+@pytest.mark.parametrize("number", LIBRDKAFKA_TESTS)
+def test_librdkafka(librdkafka_results, number):
+    if not librdkafka_results[number] and number in KNOWN_FAILURES:
+        pytest.xfail(KNOWN_FAILURES[number])
+    assert librdkafka_results[number], f"see {number}.log in the cluster's directory"

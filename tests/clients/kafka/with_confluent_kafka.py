@@ -1,4 +1,4 @@
-"""confluent-kafka as a producer or a group consumer. scenario.py describes the interface."""
+"""confluent-kafka as a producer or a group consumer. test_clients.py describes the interface."""
 
 import select
 import sys
@@ -20,7 +20,7 @@ if role == "produce":
         producer.poll(0)
     producer.flush()
 elif role == "follow":
-    # It has the default settings, and so commits by itself. ../rewind.py uses it.
+    # It has the default settings, and so commits by itself. ../test_restore.py uses it.
     consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic, "group.protocol": sys.argv[4]})
     consumer.subscribe([topic])
     while True:

@@ -1,4 +1,4 @@
-"""kafka-python as a producer or a group consumer. scenario.py describes the interface."""
+"""kafka-python as a producer or a group consumer. test_clients.py describes the interface."""
 
 import select
 import sys

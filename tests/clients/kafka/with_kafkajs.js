@@ -1,4 +1,4 @@
-// kafkajs as a producer or a group consumer. scenario.py describes the interface.
+// kafkajs as a producer or a group consumer. test_clients.py describes the interface.
 
 const { once } = require("node:events");
 const { Kafka } = require("kafkajs");

@@ -6,7 +6,7 @@ import redis.clients.jedis.RedisClient;
 import redis.clients.jedis.RedisClusterClient;
 import redis.clients.jedis.UnifiedJedis;
 
-/** Jedis with default settings. See scenario.py. */
+/** Jedis with default settings. See test_clients.py. */
 public class JedisClient {
     // The program is started twice and must not meet what its first run left behind.
     static final String KEY = "java:" + ProcessHandle.current().pid();

@@ -1,4 +1,4 @@
-// go-redis with default settings. See scenario.py.
+// go-redis with default settings. See test_clients.py.
 package main
 
 import (

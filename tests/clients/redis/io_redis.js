@@ -1,4 +1,4 @@
-// ioredis with default settings. See scenario.py.
+// ioredis with default settings. See test_clients.py.
 const assert = require("node:assert");
 const { on } = require("node:events");
 const { isDeepStrictEqual } = require("node:util");

@@ -1,4 +1,4 @@
-"""redis-py with default settings. See scenario.py."""
+"""redis-py with default settings. See test_clients.py."""
 
 import itertools
 import sys
@@ -21,7 +21,8 @@ with redis.RedisCluster("127.0.0.1", cluster_port) as cluster:
 
 with redis.Redis("127.0.0.1", port, 8, protocol=3, cache_config=CacheConfig()) as caching:
     caching.hset("py:hash", "field", "value")
-    assert caching.hexpire("py:hash", 100, "field") == [1] and caching.hget("py:hash", "field") == b"value"
+    assert caching.hexpire("py:hash", 100, "field") == [1]
+    assert caching.hget("py:hash", "field") == b"value"
     assert caching.get_cache().size == 1
 
 memory, durable = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))

@@ -1,4 +1,4 @@
-// rueidis with default settings, which include its client-side cache. See scenario.py.
+// rueidis with default settings, which include its client-side cache. See test_clients.py.
 package main
 
 import (

@@ -1,22 +1,23 @@
-"""Usage: scenario.py CLIENT=DIRECTORY...
-
-Starts three members, connects the clients to a follower and kills the leader. `scripts/clients-redis` runs it.
+"""Stock Redis clients work through a leader failover, connected to a follower.
 
 A client program takes the standalone port and the cluster port. It checks its library's cluster mode once. Then it
 repeats a round of commands in databases 0 and 8 and prints a line for each round: "ok", or "lost" if a value of
 database 0 was missing. It exits at the first call that fails. The leader's crash disconnects the subscribers, so a
-client repeats its message when its library has subscribed again.
+client resends its message when its library has subscribed again.
 """
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
-from cluster import PATIENCE_SECONDS, Cluster
+import pytest
+
+from support import install
+from support.cluster import TIMEOUT_SECONDS
 
 PROGRAMS = Path(__file__).parent
 ROUNDS = 10
+CLIENTS = {"basic": ["redis-py"], "all": ["redis-py", "ioredis", "go-redis", "rueidis", "jedis"]}
 
 
 def lines(cluster, client):
@@ -30,13 +31,11 @@ def await_rounds(cluster, clients):
 
 def cli(port, *args, script=""):
     command = ["redis-cli", "-p", str(port), *args]
-    return subprocess.run(
-        command, input=script, capture_output=True, text=True, timeout=PATIENCE_SECONDS
-    ).stdout.split()
+    return subprocess.run(command, input=script, capture_output=True, text=True, timeout=TIMEOUT_SECONDS).stdout.split()
 
 
 def serving_owner(members):
-    """Returns the ports of the member that owns the memory class, once each of `members` takes a write."""
+    """Returns the ports of the member that owns the memory databases, once each of `members` takes a write."""
     if all(cli(ports["redis"], "set", "ready", "1") == ["OK"] for ports in members):
         return next(
             (ports for ports in members if "triune_owner:1" in cli(ports["redis"], "info", "replication")), None
@@ -51,33 +50,55 @@ def check_tools(ports):
     assert cli(ports["redis-cluster"], "-c", "get", "ready") == ["1"]
     # It exits with an error at the first error reply.
     command = ["redis-benchmark", "-p", str(ports["redis"]), "-n", "1000", "--csv"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS)
-    assert result.returncode == 0 and "MSET" in result.stdout and not result.stderr, result
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    assert result.returncode == 0, result
+    assert "MSET" in result.stdout, result
+    assert not result.stderr, result
 
 
-def start_client(cluster, name, home, ports):
-    command = {
-        "redis-py": [sys.executable, "-u", PROGRAMS / "redis_py.py"],
-        "ioredis": ["node", PROGRAMS / "io_redis.js"],
-        "go-redis": [f"{home}/client"],
-        "rueidis": [f"{home}/client"],
-        "jedis": ["java", "-cp", f"{home}:{home}/*", "JedisClient"],
-    }[name]
-    command += [str(ports["redis"]), str(ports["redis-cluster"])]
-    cluster.spawn(name, command, env=os.environ | {"PYTHONPATH": home, "NODE_PATH": f"{home}/node_modules"})
+def client_program(name):
+    """Installs a client library, and returns the command of its program."""
+
+    def library(version, download, package):
+        return install.once(f"redis-clients/{name}-{version}", lambda it: download(it, package.format(version)))
+
+    match name:
+        case "ioredis":
+            return install.node_program(library("6.1.0", install.npm, "ioredis@{}"), PROGRAMS / "io_redis.js")
+        case "go-redis":
+            module = library(install.GO_REDIS_VERSION, install.go_get, install.GO_REDIS)
+            return install.go_program(module, PROGRAMS / "go_redis.go")
+        case "rueidis":
+            module = library("1.0.80", install.go_get, "github.com/redis/rueidis@v{}")
+            return install.go_program(module, PROGRAMS / "rueidis.go")
+        case "jedis":
+            jars = library("8.0.2", install.maven, "redis.clients:jedis:{}")
+            return install.java_program(jars, PROGRAMS / "JedisClient.java")
+    return sys.executable, "-u", PROGRAMS / "redis_py.py"
 
 
-def run(cluster, clients):
+def start_client(cluster, name, program, ports):
+    cluster.spawn(name, [*program, str(ports["redis"]), str(ports["redis-cluster"])])
+
+
+@pytest.fixture
+def clients(selection):
+    return {name: client_program(name) for name in CLIENTS[selection]}
+
+
+@pytest.mark.case("gate", selection="basic")
+@pytest.mark.case("long", selection="all")
+def test_failover(cluster, clients):
+    cluster.flags += ["--listeners=redis,admin", "--cache-memory-databases=0-7"]
     cluster.start_all()
     owner = cluster.until("there is an owner", lambda: serving_owner(cluster.ports))
     followers = [ports for ports in cluster.ports if ports != owner]
     for ports in (owner, followers[0]):
         check_tools(ports)
-    print("redis-cli, redis-benchmark: ok")
 
-    # One of the two followers becomes the owner, and the other goes on forwarding.
-    for index, (name, home) in enumerate(clients.items()):
-        start_client(cluster, name, home, followers[index % 2])
+    # One of the two followers becomes the owner, and the other keeps forwarding.
+    for index, (name, program) in enumerate(clients.items()):
+        start_client(cluster, name, program, followers[index % 2])
     await_rounds(cluster, clients)
     # Jedis waits only 2 s for a reply, which an election can exceed. It must work again afterwards.
     jedis = cluster.processes.pop("jedis", None)
@@ -93,8 +114,3 @@ def run(cluster, clients):
         await_rounds(cluster, clients)
     for name in clients:
         assert lines(cluster, name).count("lost") <= 1, f"{name} lost values more than once"
-        print(f"{name}: ok")
-
-
-with Cluster(["--listeners=redis,admin", "--cache-memory-databases=0-7"], proxied=False) as cluster:
-    run(cluster, dict(argument.split("=", 1) for argument in sys.argv[1:]))

@@ -1,27 +1,30 @@
-"""Usage: job_queues.py GROUPS FRAMEWORK DIRECTORY
+"""Job queues and locks that depend on Lua scripts, with their default settings.
 
-Kills and pauses the leader while a job queue has a backlog and its producer and its worker are running. Neither the
-members nor the URL choose a database. Every job that was queued without an error must run. `scripts/redis-frameworks` runs it.
-
-A framework's program is in ../clients/redis/frameworks. With `produce`, it queues a job for each line of its input and
+The failover test runs frameworks/jobs_*. With `produce`, it queues a job for each line of its input and
 prints "queued NAME" or "failed NAME". With `work`, it appends the name of each job to the file $DONE.
 """
 
 import os
-import sys
+import subprocess
 import threading
 from pathlib import Path
 
-from cluster import FAULT_SECONDS, Cluster, background
+import pytest
 
-PROGRAMS = Path(__file__).resolve().parent.parent / "clients/redis/frameworks"
+from clients.redis.programs import framework_program
+from support import HOST
+from support.cluster import FAULT_SECONDS, DevCluster, background
+
+pytestmark = pytest.mark.long
+
 BACKLOG = 100
 # The fault, then the members of the producer and of the worker, counted from the leader.
 ROUNDS = [("kill", 0, 1), ("pause", 0, 1), ("pause", 1, 0)]
 
 
 class Round:
-    def __init__(self, cluster, name, producer_at, worker_at):
+    def __init__(self, cluster, program, name, producer_at, worker_at):
+        self.program = program
         self.cluster, self.name, self.sent, self.ended = cluster, name, 0, threading.Event()
         self.done_file = cluster.directory / f"{name}.done"
         self.done_file.touch()
@@ -35,10 +38,8 @@ class Round:
 
     def start(self, role, member):
         url = f"redis://{self.cluster.addresses('redis')[member % 3]}"
-        env = {"REDIS_URL": url, "DONE": self.done_file, "PYTHONPATH": HOME, "NODE_PATH": f"{HOME}/node_modules"}
-        python = [sys.executable, "-B", PROGRAMS / f"jobs_{FRAMEWORK}.py"]
-        program = ["node", PROGRAMS / "jobs_bullmq.js"] if FRAMEWORK == "bullmq" else python
-        return self.cluster.spawn(f"{self.name}-{role}", [*program, role], env=os.environ | env)
+        env = {"REDIS_URL": url, "DONE": self.done_file}
+        return self.cluster.spawn(f"{self.name}-{role}", [*self.program, role], env=os.environ | env)
 
     def send(self):
         self.sent += 1
@@ -72,13 +73,31 @@ class Round:
         return f"all {len(queued)} jobs ran, {repeated} of them twice; {self.sent - len(queued)} could not be queued"
 
 
-GROUPS, FRAMEWORK, HOME = sys.argv[1:]
-with Cluster(["--listeners=redis,admin", f"--groups={GROUPS}"], proxied=False) as cluster:
+@pytest.mark.parametrize("database", [0, 9], ids=["durable", "memory"])
+@pytest.mark.parametrize("framework", ["bullmq", "celery", "huey", "sidekiq", "redisson"])
+def test_features(enter, tmp_path, framework, database):
+    """The producer and the workers connect to different members."""
+    program = framework_program(framework, "with")
+    urls = [f"redis://{HOST}:{port}/{database}" for port in enter(DevCluster(["--listeners=redis"])).start_redis()]
+    # Celery's workers import the program as a module.
+    env = os.environ | {"PYTHONPATH": Path(__file__).with_name("frameworks")}
+    # Unlike the timeout of `run`, this one also stops the workers.
+    timeout = ["timeout", "30" if framework == "huey" else "300"]
+    subprocess.run([*timeout, *program, *urls], cwd=tmp_path, env=env, check=True)
+
+
+@pytest.mark.case("long", groups=1)
+@pytest.mark.case("long", groups=3)
+@pytest.mark.parametrize("framework", ["bullmq", "celery", "rq"])
+def test_no_job_is_lost_in_failover(cluster, framework, groups):
+    """Kills and pauses the leader during a backlog. Neither the members nor the URL choose a database."""
+    program = framework_program(framework, "jobs")
+    cluster.flags += ["--listeners=redis,admin", f"--groups={groups}"]
     cluster.start_all()
     for number, (fault, producer, worker) in enumerate(ROUNDS):
         leader = cluster.leader()
-        jobs = Round(cluster, f"round{number}", leader + producer, leader + worker)
+        jobs = Round(cluster, program, f"round{number}", leader + producer, leader + worker)
         waiting = len(jobs.outcomes("queued")) - len(jobs.done())
         cluster.inject(fault, [leader], FAULT_SECONDS[1])
-        cluster.await_service()
+        cluster.await_ready()
         print(f"{fault} of the leader with {waiting} jobs waiting: {jobs.finish()}", flush=True)

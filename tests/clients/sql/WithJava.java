@@ -30,7 +30,7 @@ import org.flywaydb.core.Flyway;
 import redis.clients.jedis.HostAndPort;
 import redis.clients.jedis.JedisCluster;
 
-/** The Java drivers and tools. See scenario.py. */
+/** The Java drivers and tools. See test_clients.py. */
 public class WithJava {
     interface Driver {
         void execute(String sql, List<Object> values) throws Exception;

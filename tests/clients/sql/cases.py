@@ -65,7 +65,10 @@ def matches(found, expected):
 
 
 def make(prefix, random):
-    """All keys begin with `prefix`. No two queries are equal, because MyBatis would answer the second from its cache."""
+    """All keys begin with `prefix`.
+
+    No two queries are equal, because MyBatis would answer the second from its cache.
+    """
     names = (f"{prefix}/{number}" for number in itertools.count())
     alphabet = "\\\\'\"{},%?$:; \nabx0é漢😀"
     texts = TEXTS + ["t" + "".join(random.choices(alphabet, k=random.randrange(40))) for _ in range(RANDOM_VALUES)]

@@ -1,8 +1,6 @@
-"""Usage: scenario.py CLIENT=DIRECTORY...
+"""Black-box tests of SQL drivers, of migration tools, and of TXN.EXEC from Redis clients that cannot use MULTI.
 
-Runs stock clients, and checks from outside what they leave behind. `scripts/clients-sql` runs it.
-
-There is one program for each language, which is the name of the directory. It takes a client's name, an address and
+There is one program for each language. It takes a client's name, an address and
 an option, and is one of three things:
 
 - A driver. The option is "direct" or "pooled". A line of input is a statement and its values as KIND:HEX, separated
@@ -11,26 +9,33 @@ an option, and is one of three things:
 - A Redis client. A line of input is the arguments of a TXN.EXEC. For each line it prints "ok" or "null".
 """
 
+import itertools
 import os
 import socket
 import subprocess
-import sys
 from collections import Counter
-from contextlib import suppress
-from pathlib import Path
+from contextlib import closing, suppress
+from functools import cache, partial
 
-import cases
-from cases import DATABASE, TOPIC
-from cluster import HOST, PATIENCE_SECONDS, Cluster, background
+import pytest
 from kafka import KafkaConsumer, TopicPartition
-from postgres import USER, Postgres
 from redis import Redis
 
-PROGRAMS = Path(__file__).parent
+from clients.sql import cases
+from clients.sql.cases import DATABASE, TOPIC
+from clients.sql.programs import client_program
+from support import HOST, install
+from support.cluster import TIMEOUT_SECONDS, Cluster, background
+from support.fixtures import exit_stack
+from support.postgres import USER, Postgres, migration
+
 PARTITION = TopicPartition(TOPIC, 0)
-TOOLS = {"alembic", "django", "knex", "drizzle", "goose", "flyway", "liquibase"}
-REDIS_CLIENTS = {"redis-py", "go-redis", "jedis", "lettuce"}
-FAULTS_SHOWN = 30
+DRIVERS = """
+psycopg psycopg2 asyncpg sqlalchemy postgres.js pg prisma pgx pgx-exec pgx-simple jdbc hibernate mybatis
+""".split()
+MIGRATION_TOOLS = ["alembic", "django", "knex", "drizzle", "goose", "flyway", "liquibase"]
+GATE = [("system", "psycopg"), ("system", "alembic")]
+FAILURES_SHOWN = 30
 # Triune's errors, which say what to write instead.
 ADVICE = {"bytes": "triune.publish_bytes", "suspect": "convert_to", "rounded": "cast it to text"}
 # Errors that arise before Triune's function runs, because PostgreSQL takes a parameter without a type for text.
@@ -61,21 +66,15 @@ server_reset_query_always = 1
 
 
 def run(*command, **options):
-    result = subprocess.run(command, capture_output=True, timeout=PATIENCE_SECONDS, **options)
+    result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, **options)
     output = (result.stdout[-1000:] + result.stderr[-4000:]).decode(errors="replace")
     assert result.returncode == 0, f"{command} failed:\n{output}"
     return result.stdout
 
 
 def run_client(client, address, option="", lines=()):
-    home = HOMES[client]
-    command = {
-        "python": [sys.executable, PROGRAMS / "with_python.py"],
-        "node": ["node", PROGRAMS / "with_node.js"],
-        "go": [home / "client"],
-        "java": ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{home}:{home}/*", "WithJava"],
-    }[home.name]
-    env = os.environ | {"NODE_PATH": f"{home}/node_modules", "LIQUIBASE_ANALYTICS_ENABLED": "false"}
+    command = client_program(client)
+    env = os.environ | {"LIQUIBASE_ANALYTICS_ENABLED": "false"}
     output = run(*command, client, address, option, input="".join(f"{line}\n" for line in lines).encode(), env=env)
     return [line.decode(errors="replace") for line in output.splitlines()]
 
@@ -86,7 +85,7 @@ class Stores:
     def __init__(self, cluster):
         broker = cluster.addresses("kafka")[0]
         run(cluster.binary, "topic", "create", TOPIC, "--partitions=1", f"--brokers={broker}")
-        self.redis = Redis(HOST, cluster.ports[0]["redis"], DATABASE, socket_timeout=PATIENCE_SECONDS)
+        self.redis = Redis(HOST, cluster.ports[0]["redis"], DATABASE, socket_timeout=TIMEOUT_SECONDS)
         self.consumer = KafkaConsumer(bootstrap_servers=broker, auto_offset_reset="earliest", fetch_max_wait_ms=100)
         self.consumer.assign([PARTITION])
 
@@ -97,40 +96,83 @@ class Stores:
             records += self.consumer.poll(1000).get(PARTITION, [])
         return [(record.key, record.value, record.headers) for record in records]
 
+    def close(self):
+        self.consumer.close()
 
-def check_driver(client, route, address, stores, random):
-    calls = list(cases.make(f"{client}/{route}", random))
-    answers = run_client(client, address, route, [case.line() for case in calls])
-    assert len(answers) == len(calls), answers
+
+def start_pgbouncer(cluster, postgres):
+    port, settings = next(cluster.free_ports), postgres.directory / "pgbouncer.ini"
+    settings.write_text(PGBOUNCER.format(host=HOST, port=port, server_port=postgres.ports[0]))
+    cluster.spawn("pgbouncer", ["pgbouncer", settings], user=USER)
+    cluster.until("PgBouncer listens", lambda: "process up" in cluster.log("pgbouncer"))
+    return port
+
+
+class Source:
+    """PostgreSQL, PgBouncer, and one member that reads the database. They run until `stack` exits."""
+
+    def __init__(self, stack, version):
+        self.cluster = stack.enter_context(Cluster(["--listeners=redis,kafka,admin"], proxied=False, size=1))
+        port = next(self.cluster.free_ports)
+        self.postgres = stack.enter_context(Postgres([port], ["fsync = off"], install.postgres(version)))
+        self.cluster.add_source(self.postgres)
+        self.cluster.start_all()
+        self.stores = stack.enter_context(closing(Stores(self.cluster)))
+        self.ports = {"direct": port, "pooled": start_pgbouncer(self.cluster, self.postgres)}
+
+
+@pytest.fixture(scope="module")
+def source_on(request, binary):
+    """A function that returns the `Source` for a version of PostgreSQL. The tests share it."""
+    with exit_stack(request) as stack:
+        yield cache(partial(Source, stack))
+
+
+def on_each_version(clients):
+    pairs = itertools.product(["system", "18"], clients)
+    params = [pytest.param(*pair, marks=pytest.mark.gate if pair in GATE else pytest.mark.long) for pair in pairs]
+    return pytest.mark.parametrize(("version", "client"), params)
+
+
+@pytest.mark.parametrize("route", ["direct", "pooled"])
+@on_each_version(DRIVERS)
+def test_driver(source_on, version, client, route):
+    source = source_on(version)
+    stores, address = source.stores, f"{HOST}:{source.ports[route]}/postgres"
+    calls = list(cases.make(f"{client}/{route}", source.cluster.random))
+    responses = run_client(client, address, route, [case.line() for case in calls])
+    assert len(responses) == len(calls), responses
     assert stores.redis.execute_command("SOURCE.WAIT", "shop", 60_000) == b"OK"
-    records, outcomes, faults = iter(stores.new_records()), Counter(), []
-    for case, answer in zip(calls, answers):
+    records, outcomes, failures = iter(stores.new_records()), Counter(), []
+    for case, response in zip(calls, responses):
         early_error = EARLY_ERRORS.get((client, case.doubt))
-        if answer == "ok":
+        if response == "ok":
             if isinstance(case.effect[0], list):
                 found, expected = stores.redis.execute_command(*case.effect[0]), case.effect[1]
             else:
                 found, expected = next(records, ()), case.effect
             outcomes["arrived"] += 1
             if not cases.matches(found, expected):
-                faults.append(f"{case.sql} with {case.values!r:.200} gave {found!r:.200}")
-        elif case.doubt in ADVICE and ADVICE[case.doubt] in answer:
+                failures.append(f"{case.sql} with {case.values!r:.200} gave {found!r:.200}")
+        elif case.doubt in ADVICE and ADVICE[case.doubt] in response:
             outcomes["raised with advice"] += 1
-        elif early_error and early_error in answer:
+        elif early_error and early_error in response:
             outcomes["raised before the call"] += 1
         else:
-            faults.append(f"{case.sql} with {case.values!r:.200} gave {answer:.400}")
-    faults += [f"no call explains the record {record!r:.200}" for record in records]
-    assert not faults, "\n  ".join([f"{len(faults)} of {len(calls)} calls went wrong", *faults[:FAULTS_SHOWN]])
-    return ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items())
+            failures.append(f"{case.sql} with {case.values!r:.200} gave {response:.400}")
+    failures += [f"no call explains the record {record!r:.200}" for record in records]
+    assert not failures, "\n  ".join([f"{len(failures)} of {len(calls)} calls went wrong", *failures[:FAILURES_SHOWN]])
+    print(", ".join(f"{count} {outcome}" for outcome, count in outcomes.items()))
 
 
-def check_tool(client, postgres, migration):
+@on_each_version(MIGRATION_TOOLS)
+def test_migration_tool(source_on, version, client):
     """The tool must create the same functions as psql does, to the letter."""
+    postgres = source_on(version).postgres
     postgres.run("createdb", f"--maintenance-db={postgres.url}", client)
     file = postgres.directory / client / "V1__triune.sql"
     file.parent.mkdir()
-    file.write_text(migration)
+    file.write_text(migration())
     address = f"{HOST}:{postgres.ports[0]}/{client}"
     run_client(client, address, file)
 
@@ -142,11 +184,15 @@ def check_tool(client, postgres, migration):
     assert not different, f"these functions differ: {sorted(different)}"
     assert query("SELECT triune.put('key', 'value')") == ["t"]
     assert query("SELECT transactions FROM triune.backlog()") == ["1"]
-    return f"{len(functions)} functions"
 
 
-def check_redis_client(client, cluster, stores):
+@pytest.mark.long
+@pytest.mark.parametrize("client", ["redis-py", "go-redis", "jedis", "lettuce"])
+def test_txn_exec(enter, cluster, client):
     """Each transaction is sent twice, and must take effect once."""
+    cluster.flags.append("--listeners=redis,kafka,admin")
+    cluster.start_all()
+    stores = enter(closing(Stores(cluster)))
     names = [f"{client}/{number}" for number in range(8)]
     line = "3 TXN.ONCE {0} 600 3 SET a/{0} 1 3 SET b/{0} 2 3 KV.PUT {0} 3 4 MQ.PRODUCE {1} {0} 4"
     expected = ["ok", "null"] * len(names)
@@ -155,17 +201,16 @@ def check_redis_client(client, cluster, stores):
         listener = socket.create_server((HOST, next(cluster.free_ports)))
         background(break_twice, listener, cluster.ports[1]["redis"])
         address = f"{HOST}:{listener.getsockname()[1]}"
-        # The first reply is lost, and the guard refuses Lettuce's own retry.
+        # The first reply is lost, and the idempotency key rejects Lettuce's own retry.
         expected[0] = "null"
-    answers = run_client(client, address, lines=[line.format(name, TOPIC) for name in names for _ in range(2)])
-    assert answers == expected, answers
+    responses = run_client(client, address, lines=[line.format(name, TOPIC) for name in names for _ in range(2)])
+    assert responses == expected, responses
     records = stores.new_records()
     assert records == [(name.encode(), b"4", []) for name in names], records
     memory = Redis(HOST, cluster.ports[0]["redis"])
     for name in names:
         values = [*memory.mget(f"a/{name}", f"b/{name}"), memory.execute_command("KV.GET", name)]
         assert values == [b"1", b"2", b"3"], (name, values)
-    return f"{len(names)} transactions, once each"
 
 
 def break_twice(listener, port):
@@ -190,56 +235,3 @@ def break_twice(listener, port):
                         break
                 far.sendall(chunk)
             replies.join()
-
-
-def passes(name, check, *arguments):
-    try:
-        print(f"ok: {name}: {check(*arguments)}", flush=True)
-        return True
-    except AssertionError as failure:
-        print(f"FAILED: {name}: {failure}", flush=True)
-        return False
-
-
-def start_pgbouncer(cluster, postgres):
-    port, settings = next(cluster.free_ports), postgres.directory / "pgbouncer.ini"
-    settings.write_text(PGBOUNCER.format(host=HOST, port=port, server_port=postgres.ports[0]))
-    cluster.spawn("pgbouncer", ["pgbouncer", settings], user=USER)
-    cluster.until("PgBouncer listens", lambda: "process up" in cluster.log("pgbouncer"))
-    return port
-
-
-def check_source(clients):
-    with Cluster(["--listeners=redis,kafka,admin"], proxied=False, size=1) as cluster:
-        with Postgres([next(cluster.free_ports)], ["fsync = off"]) as postgres:
-            file = os.environ.get("TRIUNE_SQL")
-            migration = Path(file).read_text() if file else run(cluster.binary, "source", "sql", "postgres").decode()
-            postgres.sql(migration)
-            cluster.flags.append(f"--source=shop={postgres.url}")
-            cluster.start_all()
-            stores = Stores(cluster)
-            routes = {"direct": postgres.ports[0], "pooled": start_pgbouncer(cluster, postgres)}
-            results = [passes(client, check_tool, client, postgres, migration) for client in clients if client in TOOLS]
-            for client in (client for client in clients if client not in TOOLS):
-                for route, port in routes.items():
-                    arguments = client, route, f"{HOST}:{port}/postgres", stores, cluster.random
-                    results.append(passes(f"{client}, {route}", check_driver, *arguments))
-            stores.consumer.close()
-            assert all(results), "some clients failed"
-
-
-def check_transactions(clients):
-    with Cluster(["--listeners=redis,kafka,admin"], proxied=False) as cluster:
-        cluster.start_all()
-        stores = Stores(cluster)
-        results = [passes(client, check_redis_client, client, cluster, stores) for client in clients]
-        stores.consumer.close()
-        assert all(results), "some clients failed"
-
-
-if __name__ == "__main__":
-    HOMES = {client: Path(home) for client, home in (argument.split("=", 1) for argument in sys.argv[1:])}
-    if sql_clients := [client for client in HOMES if client not in REDIS_CLIENTS]:
-        check_source(sql_clients)
-    if redis_clients := [client for client in HOMES if client in REDIS_CLIENTS]:
-        check_transactions(redis_clients)

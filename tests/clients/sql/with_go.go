@@ -1,4 +1,4 @@
-// The Go drivers and tools. See scenario.py.
+// The Go drivers and tools. See test_clients.py.
 package main
 
 import (
@@ -99,9 +99,9 @@ func main() {
 		serve(url, "simple_protocol")
 	case "goose":
 		// goose wants a number at the start of the name.
-		folder := filepath.Dir(option)
-		must(0, os.Rename(option, folder+"/1_triune.sql"))
-		must(must(goose.NewProvider(goose.DialectPostgres, must(sql.Open("pgx", url)), os.DirFS(folder))).Up(ctx))
+		directory := filepath.Dir(option)
+		must(0, os.Rename(option, directory+"/1_triune.sql"))
+		must(must(goose.NewProvider(goose.DialectPostgres, must(sql.Open("pgx", url)), os.DirFS(directory))).Up(ctx))
 	case "go-redis":
 		commit(redis.NewClusterClient(&redis.ClusterOptions{Addrs: []string{address}}))
 	}

@@ -1,4 +1,4 @@
-// The Node.js drivers and tools. See scenario.py.
+// The Node.js drivers and tools. See test_clients.py.
 const fs = require("fs");
 const path = require("path");
 

@@ -1,4 +1,4 @@
-"""The Python drivers and tools. See scenario.py."""
+"""The Python drivers and tools. See test_clients.py."""
 
 import asyncio
 import itertools

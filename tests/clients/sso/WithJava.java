@@ -7,7 +7,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** The Java client of `scenario.py`, which describes the arguments. It fetches its tokens itself. */
+/** The Java client of `test_single_sign_on.py`, which describes the arguments. It fetches its tokens itself. */
 public class WithJava {
     public static void main(String[] arguments) throws Exception {
         String name = arguments[0], tokenUrl = arguments[2];

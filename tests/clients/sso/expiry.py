@@ -1,4 +1,4 @@
-"""What redis-py and etcdctl see if they never renew their token. `scenario.py` runs it.
+"""What redis-py and etcdctl see if they never renew their token. test_single_sign_on.py runs it.
 
 Usage: expiry.py REDIS_ADDRESS ETCD_ADDRESS TOKEN_URL GRACE_SECONDS
 """
@@ -9,12 +9,13 @@ import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from subprocess import PIPE, run
+from subprocess import run
 
+import pytest
 import redis
 
 REDIS, ETCD, TOKEN_URL, GRACE_SECONDS = sys.argv[1:]
-PATIENCE_SECONDS = 90
+TIMEOUT_SECONDS = 90
 
 
 def new_token():
@@ -23,9 +24,9 @@ def new_token():
 
 
 def connect(token):
-    """A bare connection repeats no command."""
+    """A bare connection retries no command."""
     host, port = REDIS.split(":")
-    connection = redis.Connection(host=host, port=port, password=token, protocol=2, socket_timeout=PATIENCE_SECONDS)
+    connection = redis.Connection(host=host, port=port, password=token, protocol=2, socket_timeout=TIMEOUT_SECONDS)
     connection.connect()
     return connection
 
@@ -37,7 +38,7 @@ def call(connection, *words):
 
 def etcdctl(token, *words):
     command = ["etcdctl", "--endpoints", ETCD, "--auth-jwt-token", token, "--command-timeout=30s", *words]
-    return run(command, stdout=PIPE, stderr=PIPE, text=True, timeout=PATIENCE_SECONDS)
+    return run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
 
 
 def subscribe(token):
@@ -65,34 +66,30 @@ def main():
     pool = ThreadPoolExecutor()
     subscription, watching = pool.submit(subscribe, token), pool.submit(watch, token)
 
-    # The end of a token is a time of day, so there is nothing else to wait for.
+    # A token expires at a wall-clock time, so there is nothing else to wait for.
     time.sleep(ends_at - 5 - time.time())
     fresh = new_token()
     writer = connect(fresh)
     time.sleep(max(0, ends_at + 1 - time.time()))
 
-    call(writer, "PUBLISH", "app/news", "in the grace time")
-    assert etcdctl(fresh, "put", "app/news", "in the grace time").returncode == 0
+    call(writer, "PUBLISH", "app/news", "in the grace period")
+    assert etcdctl(fresh, "put", "app/news", "in the grace period").returncode == 0
     call(writer, "RPUSH", "app/jobs", "job")
     assert blocked.read_response() == [b"app/jobs", b"job"]
-    print("ok: a request that waits across the end of its token is answered")
+    print("ok: a request that waits across its token's expiry gets a response")
 
     assert "invalid auth token" in etcdctl(token, "get", "app/news").stderr
-    try:
+    with pytest.raises(redis.AuthenticationError, match="the token has expired"):
         call(careless, "GET", "app/news")
-        sys.exit("an expired token has read a key")
-    except redis.AuthenticationError as error:
-        assert "the token has expired" in str(error), error
-    print("ok: the next request needs a new login")
+    print("ok: the next request must authenticate again")
 
     (messages, closed_at), (watched, ended_at) = subscription.result(), watching.result()
-    assert messages == [b"in the grace time"] and "in the grace time" in watched.stdout, (messages, watched)
+    assert messages == [b"in the grace period"], (messages, watched)
+    assert "in the grace period" in watched.stdout, (messages, watched)
     assert "invalid auth token" in watched.stderr, watched
     # The members convert the end to a clock of their own, in whole ms.
     assert min(closed_at, ended_at) > ends_at + int(GRACE_SECONDS) - 0.1
-    print(
-        f"ok: a subscription ends {closed_at - ends_at:.1f} s after its token, and a watch after {ended_at - ends_at:.1f} s"
-    )
+    print(f"ok: a subscription ends {closed_at - ends_at:.1f} s after its token, a watch {ended_at - ends_at:.1f} s")
 
     call(idle, "AUTH", new_token())
     assert call(idle, "CLIENT", "ID") == idle_id

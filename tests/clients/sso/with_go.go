@@ -1,4 +1,4 @@
-// The Go clients of `scenario.py`, which describes the arguments.
+// The Go clients of `test_single_sign_on.py`, which describes the arguments.
 package main
 
 import (

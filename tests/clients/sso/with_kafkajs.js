@@ -1,4 +1,4 @@
-// The kafkajs client of `scenario.py`, which describes the arguments.
+// The kafkajs client of `test_single_sign_on.py`, which describes the arguments.
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Kafka } = require("kafkajs");
 

@@ -1,4 +1,4 @@
-"""The Python clients of `scenario.py`, which describes the arguments."""
+"""The Python clients of `test_single_sign_on.py`, which describes the arguments."""
 
 import asyncio
 import json

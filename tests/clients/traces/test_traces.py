@@ -1,6 +1,5 @@
-"""Usage: scenario.py DIRECTORY
+"""Runs instrumented applications, and checks the traces that a collector receives.
 
-Runs instrumented applications, and checks the traces that a collector gets. `scripts/traces` runs it.
 Triune exports in each of four ways in turn: HTTP or gRPC, and plain or with mutual TLS and compression.
 """
 
@@ -10,11 +9,20 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import HOST, PATIENCE_SECONDS, Cluster
-from postgres import Postgres
+import pytest
 
-HOME = Path(sys.argv[1])
+from support import HOST, install
+from support.cluster import TIMEOUT_SECONDS
+
+pytestmark = pytest.mark.long
+
 PROGRAMS = Path(__file__).parent
+JARS = [*install.KAFKA_CLIENT_JARS, "org.postgresql:postgresql:42.7.15"]
+AGENT = "io.opentelemetry.javaagent:opentelemetry-javaagent:2.34.0"
+GO_PACKAGES = [
+    f"go.opentelemetry.io/collector/{package}@v0.165.0"
+    for package in ("receiver/otlpreceiver", "receiver/receivertest", "component/componenttest")
+]
 STAGES = {"wait", "sync", "replicate", "apply"}
 # The first span of each of Python's traces, with Triune's span in it.
 PYTHON_TRACES = {
@@ -26,8 +34,17 @@ PYTHON_TRACES = {
 }
 
 
+def libraries():
+    def download(directory):
+        install.jars(directory / "jars", *JARS)
+        install.jars(directory / "agent", AGENT)
+        install.go_get(directory / "go", *GO_PACKAGES)
+
+    return install.once("traced-clients", download, [*JARS, AGENT, *GO_PACKAGES])
+
+
 def run(*command, **options):
-    result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS, **options)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, **options)
     assert result.returncode == 0, f"{command} failed:\n{result.stdout[-1000:]}{result.stderr[-4000:]}"
     return result.stdout
 
@@ -46,7 +63,8 @@ def start_receiver(cluster, name, protocol, tls=None):
     """Returns its address."""
     address = f"{HOST}:{next(cluster.free_ports)}"
     server = {"endpoint": address} | ({"tls": tls} if tls else {})
-    cluster.spawn(name, [HOME / "go/receiver", json.dumps({"protocols": {protocol: server}})])
+    receiver = install.go_program(libraries() / "go", PROGRAMS / "receiver.go")
+    cluster.spawn(name, [*receiver, json.dumps({"protocols": {protocol: server}})])
     cluster.until(f"{name} listens", lambda: "ready" in cluster.log(name))
     return address
 
@@ -86,12 +104,37 @@ def check_trace(cluster, caller, name, records=1):
         stages = sorted(children(span), key=lambda stage: stage["start"])
         assert span["resource"]["service.name"] == "triune", span
         assert {"apply"} < {stage["name"] for stage in stages} <= STAGES, stages
-        assert (stages[0]["start"], stages[-1]["end"]) == (span["start"], span["end"]), stages
+        assert stages[0]["start"] == span["start"], stages
+        assert stages[-1]["end"] == span["end"], stages
         assert caller["start"] < span["start"] < consumers[-1]["start"], (caller, span, consumers)
     print(f"  {caller['name']} > {name} ({', '.join(stage['name'] for stage in stages)}) and {consumers[0]['name']}")
 
 
-def check_python(cluster, postgres, variables):
+@pytest.fixture
+def postgres(new_postgres):
+    return new_postgres("fsync = off")
+
+
+@pytest.fixture
+def variables(cluster, postgres, protocol, security):
+    """Starts the collectors and the cluster, and returns the environment of an application."""
+    cluster.add_source(postgres)
+    cluster.env = export_variables(cluster, protocol, has_tls=security == "tls")
+    address = start_receiver(cluster, "of-clients", "http")
+    cluster.start_all()
+    return os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{address}"}
+
+
+def track_orders(cluster, postgres, language):
+    run(cluster.binary, "topic", "create", language, "--partitions=1", f"--endpoints={cluster.addresses('etcd')[0]}")
+    postgres.sql(f"""CREATE TABLE {language}_orders (id int PRIMARY KEY);
+        SELECT triune.track('{language}_orders', '{language}', backfill => false)""")
+
+
+@pytest.mark.parametrize("security", ["plaintext", "tls"])
+@pytest.mark.parametrize("protocol", ["http", "grpc"])
+def test_python(cluster, postgres, variables):
+    track_orders(cluster, postgres, "python")
     addresses = [cluster.addresses(port)[0] for port in ("redis", "etcd", "kafka")]
     run(
         sys.executable,
@@ -109,10 +152,12 @@ def check_python(cluster, postgres, variables):
         check_trace(cluster, caller, name)
 
 
-def check_java(cluster, postgres, variables):
+@pytest.mark.parametrize(("protocol", "security"), [("http", "plaintext")])
+def test_java(cluster, postgres, variables):
+    track_orders(cluster, postgres, "java")
+    [agent] = libraries().glob("agent/*.jar")
     options = [
-        f"-javaagent:{HOME}/agent/opentelemetry-javaagent.jar",
-        "-XX:TieredStopAtLevel=1",
+        f"-javaagent:{agent}",
         "-Dotel.service.name=java",
         "-Dotel.metrics.exporter=none",
         "-Dotel.logs.exporter=none",
@@ -120,49 +165,11 @@ def check_java(cluster, postgres, variables):
         "-Dotel.instrumentation.jdbc.experimental.sqlcommenter.enabled=true",
     ]
     url = f"jdbc:postgresql://{HOST}:{postgres.ports[0]}/postgres?user=postgres"
-    run(
-        "java",
-        *options,
-        "-cp",
-        f"{HOME}/jars:{HOME}/jars/*",
-        "WithJava",
-        url,
-        cluster.addresses("kafka")[0],
-        env=variables,
-    )
+    java = install.java_program(libraries() / "jars", PROGRAMS / "WithJava.java", *options)
+    run(*java, url, cluster.addresses("kafka")[0], env=variables)
     own = [span for span in spans(cluster) if span["resource"]["service.name"] == "java"]
     [root] = [span for span in own if span["name"] == "WithJava.placeOrder"]
     statements = [span["name"].split()[0] for span in own if span["parent"] == root["id"] and span["kind"] == "Client"]
     assert statements == ["INSERT", "SELECT"], own
     # Inside a span, the agent's comment names that span, and not the statement's.
     check_trace(cluster, root, "source commit", records=2)
-
-
-def check(protocol, has_tls, languages):
-    print(f"{protocol}{' with TLS' * has_tls}")
-    with Cluster(proxied=False) as cluster, Postgres([next(cluster.free_ports)], ["fsync = off"]) as postgres:
-        postgres.sql(run(cluster.binary, "source", "sql", "postgres"))
-        cluster.flags.append(f"--source=shop={postgres.url}")
-        cluster.env = export_variables(cluster, protocol, has_tls)
-        variables = os.environ | {
-            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{start_receiver(cluster, 'of-clients', 'http')}"
-        }
-        cluster.start_all()
-        for language, check_language in languages.items():
-            run(
-                cluster.binary,
-                "topic",
-                "create",
-                language,
-                "--partitions=1",
-                f"--endpoints={cluster.addresses('etcd')[0]}",
-            )
-            postgres.sql(f"""CREATE TABLE {language}_orders (id int PRIMARY KEY);
-                SELECT triune.track('{language}_orders', '{language}', backfill => false)""")
-            check_language(cluster, postgres, variables)
-
-
-if __name__ == "__main__":
-    check("http", False, {"python": check_python, "java": check_java})
-    for protocol, has_tls in [("http", True), ("grpc", False), ("grpc", True)]:
-        check(protocol, has_tls, {"python": check_python})

@@ -23,6 +23,7 @@ KafkaInstrumentor().instrument()
 GrpcAioInstrumentorClient().instrument()
 
 # aetcd sends no context if it is imported before the instrumentation.
+# ruff: noqa: E402
 import aetcd
 import kafka
 import psycopg

@@ -101,7 +101,7 @@ impl Drop for Mariadb {
 
 /// Returns the command's output, or its error output if it fails.
 pub(crate) fn run(command: &mut Command) -> Result<String, String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}; run scripts/install-mariadb"))?;
+    let output = command.output().map_err(|error| format!("{command:?}: {error}; run scripts/install mariadb"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }

@@ -1,4 +1,4 @@
-//! The crate against real PostgreSQL servers, which `scripts/install-postgres` installs. Each test starts its own.
+//! The crate against real PostgreSQL servers, which `scripts/install postgres` installs. Each test starts its own.
 //!
 //! `cargo test --workspace --test postgres`
 

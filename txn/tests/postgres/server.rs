@@ -1,6 +1,6 @@
 //! Starts real PostgreSQL servers for tests. It uses only `std`, so tests of other crates can include it by its path.
 //!
-//! `scripts/install-postgres` installs the programs. `TRIUNE_POSTGRES_DIR` names their folder; the default is Debian's
+//! `scripts/install postgres` installs the programs. `TRIUNE_POSTGRES_DIR` names their folder; the default is Debian's
 //! newest. PostgreSQL refuses to run as root, so root runs it as the user `postgres`.
 
 #![allow(dead_code, clippy::unwrap_used, reason = "each test program uses a part of it")]
@@ -159,7 +159,7 @@ pub(crate) fn as_owner(program: impl AsRef<Path>) -> Command {
 
 /// Returns the command's output, or its error output if it fails.
 pub(crate) fn run(command: &mut Command) -> Result<String, String> {
-    text(command.output().map_err(|error| format!("{command:?}: {error}; run scripts/install-postgres"))?)
+    text(command.output().map_err(|error| format!("{command:?}: {error}; run scripts/install postgres"))?)
 }
 
 pub(crate) fn free_port() -> u16 {
@@ -192,7 +192,7 @@ fn programs() -> PathBuf {
         versions.filter(|programs| programs.join("initdb").exists()).max()
     };
     let named = env::var_os("TRIUNE_POSTGRES_DIR").map(PathBuf::from);
-    named.or_else(newest).expect("PostgreSQL is not installed: run scripts/install-postgres")
+    named.or_else(newest).expect("PostgreSQL is not installed: run scripts/install postgres")
 }
 
 /// An empty data directory, which later runs use too. Copying it takes a tenth of the time of `initdb`.

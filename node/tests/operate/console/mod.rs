@@ -1,4 +1,4 @@
-//! The console's pages without a browser, and `triune status`. `scripts/check-console` uses a browser.
+//! The console's pages without a browser, and `triune status`. `tests/operations/test_console.py` uses a browser.
 
 mod cache;
 mod queue;

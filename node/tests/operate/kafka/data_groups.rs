@@ -1,4 +1,5 @@
-//! Five members with five data groups, seen from a member that lacks some of them. `scripts/placement` moves groups.
+//! Five members with five data groups, seen from a member that lacks some of them.
+//! `tests/faults/test_placement.py` moves groups.
 
 use std::io::{Read as _, Write as _};
 

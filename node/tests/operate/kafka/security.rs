@@ -1,4 +1,5 @@
-//! Logins and rights on the Kafka port. `tests/clients/kafka/logins.py` adds stock clients and certificates.
+//! Logins and rights on the Kafka port.
+//! `tests/clients/kafka/test_authentication.py` adds stock clients and certificates.
 
 use std::io::Write as _;
 

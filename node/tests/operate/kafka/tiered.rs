@@ -1,4 +1,4 @@
-//! Tiered storage with a folder as the bucket. `scripts/tiered-storage` uses servers that speak S3.
+//! Tiered storage with a folder as the bucket. `tests/faults/test_tiered_storage.py` uses servers that speak S3.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,7 @@
-"""Usage: backlog_dramatiq.py URL JOBS. A worker takes all jobs and dies. One script, which calls KEYS, puts them back."""
+"""Usage: backlog_dramatiq.py URL JOBS. A worker takes all jobs and dies.
+
+One script, which calls KEYS, puts them back.
+"""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-// A producer or a worker of BullMQ for tests/faults/job_queues.py.
+// A producer or a worker of BullMQ for ../test_frameworks.py.
 const { appendFileSync } = require("node:fs");
 const { createInterface } = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");

@@ -1,4 +1,4 @@
-"""A producer or a worker of Celery for tests/faults/job_queues.py."""
+"""A producer or a worker of Celery for ../test_frameworks.py."""
 
 import os
 import sys

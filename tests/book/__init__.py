@@ -1,0 +1,1 @@
+"""The commands and code that the documentation prints."""

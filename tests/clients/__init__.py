@@ -1,0 +1,1 @@
+"""Compatibility with stock clients, frameworks and upstream test suites."""

@@ -1,0 +1,30 @@
+"""Differential fuzzing: the same random pipelines go to three members and to Redis.
+
+The fuzzer is cache/tests/keyspace/sockets.rs. FUZZER names its test binary if that is built already.
+"""
+
+import os
+import shlex
+import subprocess
+import time
+from subprocess import PIPE
+
+import pytest
+
+from support import ROOT
+from support.cluster import DevCluster
+
+CARGO_TEST = "cargo test --quiet --workspace --test keyspace --"
+
+
+@pytest.mark.case("long", minutes=10)
+def test_replies_match_redis(enter, minutes):
+    ports = enter(DevCluster(["--listeners=redis"])).start_redis()
+    seed = os.getenv("SEED", f"{time.time():.0f}000")
+    print(f"seeds from {seed}")
+    env = os.environ | {"SEED": seed, "FUZZ_SECONDS": str(60 * minutes), "FUZZ_PORT": str(ports[0])}
+    command = [*shlex.split(os.getenv("FUZZER", CARGO_TEST)), "--ignored", "--nocapture", "sockets::"]
+    result = subprocess.run(command, cwd=ROOT, env=env, stdout=PIPE, text=True, errors="replace")
+    print(result.stdout)
+    assert result.returncode == 0
+    assert "ok. 1 passed" in result.stdout, "the fuzzer did not run"

@@ -1,0 +1,1 @@
+"""SQL drivers and migration tools."""

@@ -1,0 +1,1 @@
+"""Clients that authenticate with OpenID Connect."""

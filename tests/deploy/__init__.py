@@ -1,0 +1,1 @@
+"""The release archive, the container image and the Helm chart."""

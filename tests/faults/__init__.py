@@ -1,0 +1,1 @@
+"""Consistency and availability under fault injection."""

@@ -1,0 +1,94 @@
+"""A cluster in three zones that can add members and data groups."""
+
+import json
+import os
+import time
+from subprocess import run
+
+from confluent_kafka import Producer
+
+from support import HOST
+from support.cluster import MEMBERS, PORTS, Cluster
+
+DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
+
+
+class ZonedCluster(Cluster):
+    """The first three members stay, one in each zone. The commands go to them."""
+
+    def __init__(self, flags):
+        super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied=False)
+
+    def start(self, member):
+        super().start(member, f"--zone=z{member % ZONES}")
+
+    def triune(self, *words):
+        """Returns the output, or None after a failure."""
+        endpoints = ",".join(self.addresses("etcd")[: len(MEMBERS)])
+        result = run([self.binary, *words, f"--endpoints={endpoints}"], capture_output=True, text=True)
+        with open(self.directory / "commands.log", "a") as log:
+            print(time.strftime("%T", time.gmtime()), *words, result.stderr, file=log)
+        return None if result.returncode else result.stdout
+
+    def groups(self):
+        return json.loads(self.until("the groups are listed", lambda: self.triune("group", "list", "--json")))
+
+    def data_groups(self):
+        return {group["group"]: group for group in self.groups()["groups"] if group["is_data"]}
+
+    def names(self):
+        listed = self.until("the members are listed", lambda: self.triune("member", "list", "--json"))
+        return {member["name"] or member["peerURLs"][0].split("/")[-1] for member in json.loads(listed)["members"]}
+
+    def add_data_groups(self):
+        assert self.triune("group", "add", str(DATA_GROUPS)) is not None
+        probe = "topic", "create", "probe", f"--set=triune.group={max(self.data_groups())}"
+        self.until("topics use the groups", lambda: self.triune(*probe) or self.triune("topic", "describe", "probe"))
+
+    def add(self, *flags):
+        member = len(self.ports)
+        self.ports.append({name: next(self.free_ports) for name in PORTS})
+        self.advertised.append(self.ports[member]["peer"])
+        address = f"{HOST}:{self.advertised[member]}"
+        command = "member", "add", f"m{member}", f"--peer-addr={address}", *flags
+        self.until(f"m{member} is added", lambda: self.triune(*command) or {address, f"m{member}"} & self.names())
+        self.replaced.add(member)
+        self.members.append(member)
+        self.start(member)
+        self.until(f"m{member} has joined", lambda: self.page(member, "/metrics"))
+
+    def await_balance(self):
+        def is_balanced():
+            found = self.groups()
+            voters = {name for group in found["groups"] if group["is_data"] for name in group["voters"]}
+            return found["is_balanced"] and voters == {f"m{member}" for member in self.members}
+
+        self.until("the groups are balanced", is_balanced)
+
+    def fill(self, mib, *settings):
+        """Returns the number of records. All batches have one size, however fast the cluster is."""
+        assert self.triune(
+            "topic", "create", "filled", f"--partitions={PARTITIONS}", *(f"--set={it}" for it in settings)
+        )
+        config = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
+        producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | config)
+        count, value, errors = (mib << 20) // RECORD_BYTES, os.urandom(RECORD_BYTES), []
+        for number in range(count):
+            producer.produce(
+                "filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error)
+            )
+            while len(producer) > 30_000:
+                producer.poll(0.05)
+        assert producer.flush(600) == 0, errors
+        assert not errors, errors
+        return count
+
+    def total(self, metric):
+        return sum(self.metric(member, metric) or 0 for member in self.members)
+
+    def cpu_seconds(self):
+        def ticks(member):
+            with open(f"/proc/{self.processes[f'm{member}'].pid}/stat") as stat:
+                return sum(map(int, stat.read().rpartition(")")[2].split()[11:13]))
+
+        return sum(map(ticks, self.members)) / os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,1 @@
+"""Upgrades, migrations, monitoring and the console."""

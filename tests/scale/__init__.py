@@ -1,0 +1,1 @@
+"""Latency and resource usage with large data sets."""

@@ -1,0 +1,1 @@
+"""SQL sources: the transactional outbox and change data capture."""

@@ -14,13 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use triune_cache::acl::Rules;
-use triune_cache::service::Exec;
-use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
+use triune_cache::service::{Exec, local_classes};
+use triune_cache::store::rules_of;
 use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
 use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
-use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
 use triune_member::users::{Account, Accounts, Principal};
 use triune_mq::store::{self as mq, MqStore};
@@ -90,12 +89,7 @@ impl Sink for StoreSink {
     ///
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
-        let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.member_client));
-        // `classes` says of each cache database whether it is durable or kept only in memory.
-        let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
-            CacheReply::Ownership(ownership) => ownership.layout.classes(),
-            other => unreachable!("{other:?} does not answer the query"),
-        };
+        let classes = local_classes(&self.commits.member_client).await.map_err(|refusal| refusal.to_string())?;
         let accounts = self.logins.accounts();
         let rules = rules_of_source(&accounts, source);
         let mut deletions = Vec::new();

@@ -7,10 +7,13 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use triune_member::MemberClient;
+use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
+use crate::Classes;
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
+use crate::store::{CacheReply, CacheStore, Query};
 
 /// Calls the member until the request has its result. A read can turn out to need the log, and then takes two calls.
 pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, request: DurableRequest) -> DurableResult {
@@ -23,5 +26,16 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
             Continue(next) => next,
             Break(result) => return result,
         };
+    }
+}
+
+/// Returns which databases are durable, according to this member's replica. It needs no leader, and may be stale.
+///
+/// # Errors
+/// If the member cannot serve the read.
+pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, Refusal> {
+    match member_client.ask(Call::read_local::<CacheStore>(Query::Ownership)).await?.answer() {
+        Some(CacheReply::Ownership(ownership)) => Ok(ownership.layout.classes()),
+        other => unreachable!("{other:?} does not answer the query"),
     }
 }

@@ -39,6 +39,7 @@ use triune_storage::Disk;
 use triune_transport::Nanos;
 
 pub use self::commits::{Commits, Exec, ExecError};
+pub use self::durable::local_classes;
 use self::event_loop::EventLoop;
 pub use self::handle::CacheService;
 use self::handle::Port;

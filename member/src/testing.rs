@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use triune_consensus::Configuration;
 use triune_storage::{Identity, OrderedStore, Table};
-use triune_transport::{GroupId, NodeId};
+use triune_transport::GroupId;
 
 use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};

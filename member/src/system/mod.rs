@@ -1,10 +1,10 @@
 //! The system tables as a store of group 0: the members, the alarms, the placement of the groups and the cluster's name.
 //!
-//! The edge turns administrative calls into the operations of `op`. This file applies them to the tables ([`System`]), and
+//! The frontend turns administrative calls into the operations of `op`. This file applies them to the tables ([`System`]), and
 //! answers reads. A promotion or removal is only *requested* here. The leader then changes the consensus configuration
 //! (`reconcile`), and the client is answered when that is applied.
 //!
-//! The *edge* is the part of a member that takes calls. An *ordinal* numbers the members in the order in which they
+//! The *frontend* is the part of a member that takes calls. An *ordinal* numbers the members in the order in which they
 //! were added. The *chain* is a running hash in the group's digest. This store adds each result to it, so that members
 //! that disagree have different digests.
 

@@ -5,11 +5,11 @@
 //!
 //! ```text
 //!  Propose ──▶ pending by id ──Accepted(position)──▶ pending by position ──apply──▶ Applied, or Lost
-//!                   └──────Rejected──▶ Refused          └── snapshot beyond it ──▶ Unknown
+//!                   └──────Rejected──▶ Rejected         └── snapshot beyond it ──▶ Unknown
 //! ```
 //!
 //! 1. Each request is answered once, with its token; a proposal is answered from this replica's own apply.
-//! 2. After `Refused` or `Lost`, the command is never applied. After `Unknown`, it may have been.
+//! 2. After `Rejected` or `Lost`, the command is never applied. After `Unknown`, it may have been.
 //! 3. Entries reach [`App::apply`] once each, in log order, starting from [`App::restore`] or an empty application.
 //! 4. The log is released only up to a state that the embedder has reported as saved.
 //! 5. A snapshot from a peer is output for saving before any request is answered from it.
@@ -98,7 +98,7 @@ pub enum ReplicaOutput<R, N, D> {
     /// The command was applied here.
     Applied { token: Token, position: Position, response: R },
     /// The command was rejected and not applied.
-    Refused { token: Token, error: RefusedError },
+    Rejected { token: Token, error: RejectedError },
     /// A new leader replaced the command's entry, so it was not applied. Propose it again.
     Lost { token: Token },
     /// The command may or may not have been applied: this replica skipped its index with a snapshot, or failed.
@@ -132,7 +132,7 @@ pub type OutputOf<P, A> = ReplicaOutput<<A as App>::Response, <A as App>::Answer
 /// Why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum RefusedError {
+pub enum RejectedError {
     /// The protocol rejected it; the inner error says what to do.
     #[error(transparent)]
     Protocol(#[from] ProposeError),
@@ -380,8 +380,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
         out: &mut Vec<MachineEffect<OutputOf<P, A>>>,
     ) {
         if self.full || self.pending() >= self.config.pending_max {
-            let error = if self.full { RefusedError::NoSpace } else { RefusedError::Busy };
-            out.push(MachineEffect::Output(ReplicaOutput::Refused { token, error }));
+            let error = if self.full { RejectedError::NoSpace } else { RejectedError::Busy };
+            out.push(MachineEffect::Output(ReplicaOutput::Rejected { token, error }));
             return;
         }
 
@@ -393,7 +393,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     fn on_reply(&mut self, id: ProposalId, outcome: ProposeOutcome, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let Some(token) = self.unanswered.remove(&id) else { return };
         let output = match outcome {
-            ProposeOutcome::Rejected(error) => Some(ReplicaOutput::Refused { token, error: error.into() }),
+            ProposeOutcome::Rejected(error) => Some(ReplicaOutput::Rejected { token, error: error.into() }),
             ProposeOutcome::Accepted(position) => match self.early.remove(&position) {
                 // The entry was applied before this reply came: replies and applies wait in separate queues.
                 Some(response) => Some(ReplicaOutput::Applied { token, position, response }),
@@ -574,7 +574,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         match request {
             ReplicaRequest::Propose { token, .. } if self.failed => {
                 let error = ProposeError::Stopped.into();
-                out.push(MachineEffect::Output(ReplicaOutput::Refused { token, error }));
+                out.push(MachineEffect::Output(ReplicaOutput::Rejected { token, error }));
             }
             ReplicaRequest::Read { token, .. } if self.failed => {
                 let answer = Err(ReadError::NoLeader);

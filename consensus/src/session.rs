@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seq_far_ahead_is_refused() {
+    fn a_seq_far_ahead_is_rejected() {
         let mut table = SessionTable::new();
         open(&mut table, 5, 1, 77);
         assert_eq!(table.check(Index(6), tag(5, WINDOW_MAX + 2, 1)), Verdict::TooFar);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_rows_are_refused() {
+    fn corrupt_rows_are_rejected() {
         let mut table = SessionTable::new();
         open(&mut table, 5, 1, 77);
         assert_eq!(table.check(Index(6), tag(5, 1, 1)), Verdict::Fresh);

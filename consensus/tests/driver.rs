@@ -454,7 +454,7 @@ fn stuck_sink() -> (impl OutputSink<Output>, mpsc::Sender<()>, mpsc::Receiver<Ou
 }
 
 #[test]
-fn a_full_queue_refuses_and_its_waiters_are_served_in_order() {
+fn a_full_queue_rejects_and_its_waiters_are_served_in_order() {
     let (sink, go, said) = stuck_sink();
     let config = DriverConfig { requests_max: 2, ..DriverConfig::default() };
     let bench = Bench::start_with(Mood::Well, config, transport(), said, sink);
@@ -507,7 +507,7 @@ async fn futures_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Option<F:
 }
 
 #[test]
-fn a_pushing_transport_is_refused_when_full_and_notified_of_room() {
+fn a_pushing_transport_is_rejected_when_full_and_notified_of_room() {
     let (sink, go, said) = stuck_sink();
     let driver = Driver::<ScriptedMachine>::new(DriverConfig { frames_max: 2, ..DriverConfig::default() });
     let events = driver.event_sink();

@@ -150,7 +150,7 @@ impl Cluster {
             loop {
                 match self.next().await.1 {
                     ReplicaOutput::Applied { token: Token(t), response, .. } if t == n => return response,
-                    ReplicaOutput::Refused { token: Token(t), .. } | ReplicaOutput::Lost { token: Token(t) }
+                    ReplicaOutput::Rejected { token: Token(t), .. } | ReplicaOutput::Lost { token: Token(t) }
                         if t == n =>
                     {
                         break;
@@ -317,15 +317,15 @@ async fn the_leadership_moves_when_asked() {
 }
 
 #[tokio::test]
-async fn proposals_are_refused_by_a_follower_and_beyond_the_limit() {
+async fn proposals_are_rejected_by_a_follower_and_beyond_the_limit() {
     let mut cluster = Cluster::start(ReplicaConfig { pending_max: 0, ..ReplicaConfig::default() });
     let leader = cluster.leader().await;
     let head = Bytes::new();
     cluster.ask(leader, ReplicaRequest::Propose { token: Token(1), head, sections: Vec::new() });
     loop {
-        if let ReplicaOutput::Refused { token, error } = cluster.next().await.1 {
+        if let ReplicaOutput::Rejected { token, error } = cluster.next().await.1 {
             assert_eq!(token, Token(1));
-            assert_eq!(error, triune_consensus::replica::RefusedError::Busy);
+            assert_eq!(error, triune_consensus::replica::RejectedError::Busy);
             break;
         }
     }
@@ -358,7 +358,7 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
     loop {
         let head = Bytes::copy_from_slice(&7_u64.to_be_bytes());
         handle.request(ReplicaRequest::Propose { token: Token(7), head, sections: Vec::new() }).unwrap();
-        if let ReplicaOutput::Applied { .. } = applied_or_refused(&mut outputs).await {
+        if let ReplicaOutput::Applied { .. } = applied_or_rejected(&mut outputs).await {
             break;
         }
     }
@@ -380,10 +380,10 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
     assert!(matches!(handle.exited().await, DriverExit::Stopped));
 }
 
-async fn applied_or_refused(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Output {
+async fn applied_or_rejected(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Output {
     loop {
         let output = tokio::time::timeout(PATIENCE, outputs.recv()).await.unwrap().unwrap();
-        if matches!(output, ReplicaOutput::Applied { .. } | ReplicaOutput::Refused { .. }) {
+        if matches!(output, ReplicaOutput::Applied { .. } | ReplicaOutput::Rejected { .. }) {
             return output;
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use triune_consensus::driver::{CallError, DriverConfig, DriverExit, Hosted, MemLog};
 use triune_consensus::raft::Raft;
-use triune_consensus::replica::{App, AppError, RefusedError, Replica, ReplicaConfig};
+use triune_consensus::replica::{App, AppError, RejectedError, Replica, ReplicaConfig};
 use triune_consensus::{AdminOp, Config, Configuration, Entry, ProposeError, Recovered};
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -68,8 +68,8 @@ async fn a_command_is_answered_by_the_leader_and_read_everywhere() {
             assert_eq!(replica.read(()).await, Ok(7));
         }
         // It has heard of the leader by now: its read was confirmed there.
-        let refused = ProposeError::NotLeader { leader: Some(leader) };
-        assert_eq!(replicas[other].propose(add(1)).await, Err(CallError::Refused(RefusedError::Protocol(refused))));
+        let rejected = ProposeError::NotLeader { leader: Some(leader) };
+        assert_eq!(replicas[other].propose(add(1)).await, Err(CallError::Rejected(RejectedError::Protocol(rejected))));
         let to = Some(NODES[other]);
         assert_eq!(replicas[at].admin(AdminOp::Transfer { to }).await, Ok(()));
     };

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use triune_listener::login::Logins;
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
 use triune_member::MemberClient;
-use triune_member::api::{Consistency, Refusal};
+use triune_member::api::{Consistency, RequestError};
 
 use crate::blocking::blocking;
 use crate::text::utc;
@@ -71,7 +71,7 @@ pub struct AuditFilter {
 
 impl AuditFilter {
     /// Returns the latest entries that match. Without a leader, they come from this member's replica.
-    pub(crate) async fn read(&self, logins: &Logins) -> Result<AuditEntries, Refusal> {
+    pub(crate) async fn read(&self, logins: &Logins) -> Result<AuditEntries, RequestError> {
         // This waits only briefly for a quorum.
         logins.catch_up().await;
         let mut entries = Vec::new();
@@ -87,7 +87,7 @@ impl AuditFilter {
     }
 
     /// Reads in pages, so that the member is never held up for long.
-    async fn read_kind(&self, member_client: &MemberClient, kind: AuditKind) -> Result<AuditEntries, Refusal> {
+    async fn read_kind(&self, member_client: &MemberClient, kind: AuditKind) -> Result<AuditEntries, RequestError> {
         let mut matches = VecDeque::new();
         let mut offset = 0;
         let mut complete_since_ms = None;

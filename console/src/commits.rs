@@ -25,7 +25,8 @@ pub struct CommitCounts {
     /// A compare, a guard or a `WATCH` was false.
     pub guard_failed: u64,
     /// They have changed nothing.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+    pub rejected: u64,
     /// They may have taken effect.
     pub unknown: u64,
 }
@@ -40,7 +41,7 @@ pub(crate) fn sum_by_origin<'a>(all: impl Iterator<Item = &'a CommitCounts>) -> 
         };
         sum.committed += counts.committed;
         sum.guard_failed += counts.guard_failed;
-        sum.refused += counts.refused;
+        sum.rejected += counts.rejected;
         sum.unknown += counts.unknown;
     }
     sums

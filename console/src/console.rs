@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Router;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::host::Host;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
@@ -63,7 +63,7 @@ impl Console {
     ///
     /// # Errors
     /// If the member has not joined a cluster, is stopping, or does not answer within two seconds.
-    pub async fn groups(&self) -> Result<Groups, Refusal> {
+    pub async fn groups(&self) -> Result<Groups, RequestError> {
         self.0.status_poll.recorder.groups().await
     }
 
@@ -81,7 +81,7 @@ impl Console {
     ///
     /// # Errors
     /// If the member refuses a read.
-    pub async fn audit(&self, filter: &AuditFilter) -> Result<AuditEntries, Refusal> {
+    pub async fn audit(&self, filter: &AuditFilter) -> Result<AuditEntries, RequestError> {
         filter.read(&self.0.logins).await
     }
 

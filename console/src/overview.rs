@@ -61,14 +61,14 @@ fn members(members: &[Member]) -> Markup {
 }
 
 fn commits(commits: &[CommitCounts]) -> Markup {
-    let row = |CommitCounts { origin, committed, guard_failed, refused, unknown }: &CommitCounts| {
+    let row = |CommitCounts { origin, committed, guard_failed, rejected, unknown }: &CommitCounts| {
         let origin = match origin.as_str() {
             "etcd" => "etcd clients",
             "redis" => "Redis clients",
             "source" => "SQL, in batches",
             other => other,
         };
-        [origin.to_owned(), count(*committed), count(*guard_failed), count(*refused), count(*unknown)]
+        [origin.to_owned(), count(*committed), count(*guard_failed), count(*rejected), count(*unknown)]
             .map(|it| it.render())
     };
     let columns = [Name("From"), Number("Committed"), Number("Guard failed"), Number("Refused"), Number("Unknown")];

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
-use triune_member::api::{self, Consistency, GroupStatus, Refusal, Status};
+use triune_member::api::{self, Consistency, GroupStatus, RequestError, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};
@@ -149,7 +149,7 @@ impl Recorder {
         }
     }
 
-    pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
+    pub(crate) async fn groups(&self) -> Result<Groups, RequestError> {
         // Read the members from this member's applied state, which needs no leader. `MemberClient::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
         let calls = join3(
@@ -157,7 +157,8 @@ impl Recorder {
             self.member_client.ask(calls::list_members(Consistency::Local)),
             requests::layout().local().send(&self.member_client),
         );
-        let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
+        let (status, members, queue) =
+            tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(RequestError::TimedOut))?;
         let status = status?;
         let mut members = members?;
         members.sort_by_key(|member| member.ordinal);

@@ -3,7 +3,7 @@
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
-use triune_kv::member::api::Refusal;
+use triune_kv::member::api::RequestError;
 use triune_kv::member::host::{Host, LocalCluster, Settings};
 use triune_kv::member::recovery::forced::{ContentsError, Recover, RecoveryError, recover};
 use triune_kv::member::transport::mem::MemNetwork;
@@ -23,14 +23,14 @@ async fn a_put_survives_its_leader() {
 }
 
 #[tokio::test]
-async fn a_member_without_the_store_refuses_its_calls() {
+async fn a_member_without_the_store_rejects_its_calls() {
     let cluster =
         LocalCluster::start(async |host| Ok(Handle::<KvStore>::new(host.member_client().clone()))).await.unwrap();
     let kv = &cluster.members[0].1;
     for result in
         [kv.write(Op::Put(PutOp::default())).await, kv.read(Query::Leases).await, kv.ask(Request::keep_alive(1)).await]
     {
-        assert!(matches!(result, Err(Refusal::Invalid(_))), "{result:?}");
+        assert!(matches!(result, Err(RequestError::Invalid(_))), "{result:?}");
     }
     cluster.stop().await;
 }

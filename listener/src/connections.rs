@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_that_takes_most_is_refused_first() {
+    fn the_address_that_takes_most_is_rejected_first() {
         let limit = Connections::new(usize::MAX).limit(1_100, b"");
         let held = [1, 2, 3].map(|n| fill(&limit, host(n)));
         assert_eq!(held.each_ref().map(Vec::len), [1_000, 91, 9]);

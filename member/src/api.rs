@@ -14,7 +14,7 @@ use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-pub use crate::error::{AuthError, Fatal, OwnError, Refusal, TokenError};
+pub use crate::error::{AuthError, Fatal, OwnError, RequestError, TokenError};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;
@@ -47,13 +47,13 @@ pub enum Request {
     /// The last [`Output::Flush`] of this file is durable.
     Flushed(StoreFile),
     /// The disk had no room for this flush, and each group's part was written whole or not at all.
-    FlushRefused(Flush),
+    FlushRejected(Flush),
     /// The size and the free space of the disk. Send it when they change.
     DiskSpace(DiskSpace),
     /// The memory of the process. Send it when it changes, and at least each second.
     Memory(MemoryUse),
     /// Whether the disk lacks the room for a snapshot that this member needs. Send it when that changes.
-    SnapshotRefused(bool),
+    SnapshotRejected(bool),
     /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
@@ -102,7 +102,7 @@ impl Request {
 pub struct WaitPolicy {
     /// Shortens the member's own timeout.
     pub timeout: Option<Nanos>,
-    /// Fails the call with [`Refusal::NoLeader`] if there is no leader when it arrives.
+    /// Fails the call with [`RequestError::NoLeader`] if there is no leader when it arrives.
     pub require_leader: bool,
 }
 
@@ -133,7 +133,7 @@ pub enum Call {
     /// election or a lost message cannot reorder the two.
     ///
     /// If `previous` is not applied, or its outcome is unknown, this call fails with the same refusal. It fails with
-    /// [`Refusal::Busy`] if `previous` has been answered, or is followed by another call already.
+    /// [`RequestError::Busy`] if `previous` has been answered, or is followed by another call already.
     WriteAfter { previous: RequestId, group: GroupId, ops: Ops },
     /// Answered from this member's state.
     Read { group: GroupId, query: Query, consistency: Consistency },
@@ -167,7 +167,7 @@ pub enum Call {
     /// Begins to move a group to these disks; the first should lead. Unless it is paused, the planner may undo that.
     MoveGroup { group: GroupId, target: Vec<NodeId> },
     /// Continues a data group whose majority is lost for good from its surviving replica. Unless `allow_empty`, it is
-    /// refused with [`Refusal::Invalid`] if no voter is left. If several replicas are, `from` must name the disk of
+    /// refused with [`RequestError::Invalid`] if no voter is left. If several replicas are, `from` must name the disk of
     /// one. Make a linearizable read first.
     RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
@@ -177,7 +177,7 @@ pub enum Call {
     Cut { unless_at: BTreeMap<GroupId, u64> },
     /// Sends a command without effect through a group's log.
     Probe { group: u32 },
-    /// Raises the cluster version to the newest that any member understands. Refused with [`Refusal::Invalid`] while a
+    /// Raises the cluster version to the newest that any member understands. Refused with [`RequestError::Invalid`] while a
     /// member is older or unreachable. It goes by this member's table, so make a linearizable read first.
     RaiseVersion,
     /// Registers a blank disk in place of a member's lost one. The leader then adds it as a learner, and swaps it for
@@ -188,7 +188,7 @@ pub enum Call {
     /// members, and `learner` is refused.
     MemberAdd { peer_addr: String, name: String, learner: bool },
     /// Answered when the configuration without the member is applied. Its groups move away first, and that goes on after
-    /// the call has timed out. Refused with [`Refusal::Invalid`] if the other members cannot take them.
+    /// the call has timed out. Refused with [`RequestError::Invalid`] if the other members cannot take them.
     MemberRemove { member: u64 },
     /// Cancels a removal that has not ended.
     MemberKeep { member: u64 },
@@ -267,14 +267,14 @@ pub enum AlarmAction {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Output {
     /// Answers a [`Request::Call`].
-    Reply { id: RequestId, header: Header, result: Result<Reply, Refusal>, timeline: Timeline },
+    Reply { id: RequestId, header: Header, result: Result<Reply, RequestError>, timeline: Timeline },
     /// Remove the writes whose clients have gone, and send the rest back as [`Request::Resend`].
     Resend(Resend),
     /// A one-way message from a store.
     Store { group: GroupId, header: Header, event: Event },
     /// Run this on another thread, then send its result as [`Request::Resume`].
     Offload { group: GroupId, job: Job<Input> },
-    /// Commit these rows on another thread, then send [`Request::Flushed`] or [`Request::FlushRefused`].
+    /// Commit these rows on another thread, then send [`Request::Flushed`] or [`Request::FlushRejected`].
     Flush(Flush),
     /// Execute this after all earlier flushes, then send [`Request::Snapshot`].
     Snapshot { group: GroupId, op: SnapshotOp },
@@ -285,7 +285,7 @@ pub enum Output {
     DeleteGroup(GroupId),
     /// The placement table has changed.
     Placement(Arc<Placement>),
-    /// This member begins or ceases to serve a data group. Its writes and reads get [`Refusal::NotHosted`] otherwise.
+    /// This member begins or ceases to serve a data group. Its writes and reads get [`RequestError::NotHosted`] otherwise.
     Hosting { group: GroupId, is_hosted: bool },
     /// Another member has said that it leads this data group, or no longer says so.
     Leader { group: GroupId, leader: Option<NodeId> },
@@ -365,5 +365,5 @@ pub enum StoreFile {
     Shared,
 }
 
-/// Calls that may wait for one defragmentation. Further ones get [`Refusal::Busy`].
+/// Calls that may wait for one defragmentation. Further ones get [`RequestError::Busy`].
 pub(crate) const DEFRAGMENT_CALLS_MAX: usize = 64;

@@ -1,7 +1,7 @@
 //! Calls to the member itself and to its built-in stores, each with the type of its response.
 //!
 //! ```no_run
-//! # async fn example(client: &triune_member::MemberClient) -> Result<(), triune_member::api::Refusal> {
+//! # async fn example(client: &triune_member::MemberClient) -> Result<(), triune_member::api::RequestError> {
 //! use triune_member::api::Consistency;
 //! use triune_member::calls;
 //!

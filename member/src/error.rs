@@ -123,7 +123,7 @@ pub enum Fatal {
     #[error("this member's disk was replaced; its directory cannot be reused")]
     Replaced,
     /// This member was removed, and its directory must never start again. Waiting and later calls get
-    /// [`Refusal::Stopped`] or [`Refusal::Ended`].
+    /// [`RequestError::Stopped`] or [`RequestError::Ended`].
     #[error("this member was removed from the cluster; its directory cannot be reused")]
     Removed,
 }
@@ -146,8 +146,8 @@ impl Fatal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
-pub enum Refusal {
-    /// The request breaks a rule of its store. See [`Refusal::as_own`].
+pub enum RequestError {
+    /// The request breaks a rule of its store. See [`RequestError::as_own`].
     #[error(transparent)]
     Own(Box<OwnError>),
     /// The caller lacks a right, or a change of users or roles is not possible.
@@ -357,7 +357,7 @@ pub enum TokenError {
     NoRights(Box<str>),
 }
 
-impl Refusal {
+impl RequestError {
     /// Whether a write that ended with this refusal may still take effect, or may have already.
     pub const fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::TimedOut | Self::Unknown | Self::Ended)
@@ -380,7 +380,7 @@ impl Refusal {
     }
 }
 
-/// An error of a type that one store defines. See [`Refusal::own`].
+/// An error of a type that one store defines. See [`RequestError::own`].
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{text}")]
 pub struct OwnError {

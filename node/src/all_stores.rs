@@ -15,7 +15,7 @@ use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::Listeners;
 use triune_listener::requests::{AuditKind, Caller, Name, Record, Subject};
-use triune_member::api::{Call, Header, Refusal};
+use triune_member::api::{Call, Header, RequestError};
 use triune_member::clock::boot_time;
 use triune_member::host::{End, Host};
 
@@ -113,7 +113,7 @@ impl Extension for EtcdExtension {
         self.commits.bound_keys.are_written_by(call)
     }
 
-    async fn sync(&self, revision: Revision) -> Result<(), Refusal> {
+    async fn sync(&self, revision: Revision) -> Result<(), RequestError> {
         self.commits.bound_keys.sync(revision).await
     }
 

@@ -14,7 +14,7 @@ use triune_cache::service::{CacheService, Source};
 use triune_cache::{Bindings, Class, Load, SourceEvent, SourceValue};
 use triune_kv::mvcc::{RangeOp, Request, TxnOp};
 use triune_kv::store::{self as kv, KvStore};
-use triune_member::api::{Call, Output, Refusal, Reply};
+use triune_member::api::{Call, Output, Reply, RequestError};
 use triune_member::store::Op;
 use triune_member::{MemberClient, Observer};
 use triune_txn::global::Transaction;
@@ -42,14 +42,16 @@ impl BoundKeys {
     }
 
     /// Whether a transaction across stores may change a key that the cache shows. Fails if it addresses the cache's copy.
-    pub(crate) fn are_written_in(&self, transaction: &Transaction) -> Result<bool, Refusal> {
+    pub(crate) fn are_written_in(&self, transaction: &Transaction) -> Result<bool, RequestError> {
         if self.bindings.is_empty() {
             return Ok(false);
         }
         if let Some(txn) = transaction.get::<triune_cache::txn::Txn>()
             && txn.keys(Class::Memory).chain(txn.keys(Class::Durable)).any(|(db, key)| self.bindings.binds(db, key))
         {
-            return Err(Refusal::Invalid("this cache key is bound by cache.bind; use the key that it shows".into()));
+            return Err(RequestError::Invalid(
+                "this cache key is bound by cache.bind; use the key that it shows".into(),
+            ));
         }
         // etcd clients send a `TxnOp`, and Redis clients a `Sequence`.
         let txn = transaction.get::<TxnOp>().or_else(|| Some(&transaction.get::<kv::Sequence>()?.0));
@@ -57,9 +59,9 @@ impl BoundKeys {
     }
 
     /// Waits until no member can return a bound value from before this revision.
-    pub(crate) async fn sync(&self, revision: i64) -> Result<(), Refusal> {
+    pub(crate) async fn sync(&self, revision: i64) -> Result<(), RequestError> {
         let synced = timeout(SYNC_WAIT_MAX, self.cache.sync(revision.cast_unsigned())).await;
-        if synced == Ok(true) { Ok(()) } else { Err(Refusal::TimedOut) }
+        if synced == Ok(true) { Ok(()) } else { Err(RequestError::TimedOut) }
     }
 
     fn are_written_by_txn(&self, txn: &TxnOp) -> bool {

@@ -17,7 +17,7 @@ fn pay_once(seed: u64) -> Result<SeedRun, String> {
     let mut out = Vec::new();
     net.start(Nanos::ZERO, CLIENT, &mut out);
     net.start(Nanos::ZERO, BANK, &mut out);
-    net.send(Nanos::ZERO, CLIENT, BANK, Channel::Log, "pay", &mut out).map_err(|refused| format!("{refused:?}"))?;
+    net.send(Nanos::ZERO, CLIENT, BANK, Channel::Log, "pay", &mut out).map_err(|rejected| format!("{rejected:?}"))?;
     let mut payments = 0;
     loop {
         for delivery in out.drain(..) {

@@ -101,7 +101,7 @@ pub use clock::Clock;
 pub use counters::{Counters, NeverHappened};
 pub use disk::{DiskFaults, DiskOp, DiskStats, SimDisk};
 pub use faults::{Chaos, Fault, FaultClass, Swarm};
-pub use net::{Arrival, Delivery, Net, NetConfig, NetEvent, NetStats, Refused, Topology};
+pub use net::{Arrival, Delivery, Net, NetConfig, NetEvent, NetStats, Rejected, Topology};
 pub use queue::EventQueue;
 pub use rng::{Ppm, Rng};
 pub use runner::{Plan, SeedFailure, SeedRun, Summary};

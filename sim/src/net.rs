@@ -59,7 +59,7 @@ pub struct NetConfig {
     /// Sessions of the main lane whose `Down` is followed by a [`NetEvent::CrashHint`], whatever has ended them. After a
     /// loss or a partition the hint is false, as behind a proxy or a firewall that resets connections. Default never.
     pub crash_hints: Ppm,
-    /// Frames in flight per link and channel; more are refused as [`Refused::Full`]. Default 4,096.
+    /// Frames in flight per link and channel; more are refused as [`Rejected::Full`]. Default 4,096.
     pub queue_frames_max: u32,
     /// The bandwidth of each channel of a link, for [`Net::send_bytes`]. Channels do not delay each other, as on a
     /// transport where they take turns. Default `None`, which is unlimited.
@@ -149,7 +149,7 @@ pub enum NetEvent<F> {
 
 /// Why a frame was rejected. Each variant returns the frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused<F> {
+pub enum Rejected<F> {
     /// Too many frames are in flight on this link and channel.
     #[error("queue full")]
     Full(F),
@@ -175,7 +175,7 @@ pub struct NetStats {
     /// Frames held back so that others could overtake them.
     pub reordered: u64,
     /// Frames that [`Net::send`] refused.
-    pub refused: u64,
+    pub rejected: u64,
     /// Sessions begun.
     pub sessions: u64,
     /// Sessions ended by loss, partition or crash.
@@ -309,7 +309,7 @@ impl Net {
     /// Sends one frame, and appends the resulting deliveries to `out`.
     ///
     /// # Errors
-    /// [`Refused`] returns the frame. Loss is no error: the sender cannot know.
+    /// [`Rejected`] returns the frame. Loss is no error: the sender cannot know.
     pub fn send<F: Clone>(
         &mut self,
         now: Nanos,
@@ -318,7 +318,7 @@ impl Net {
         channel: Channel,
         frame: F,
         out: &mut Vec<Delivery<F>>,
-    ) -> Result<(), Refused<F>> {
+    ) -> Result<(), Rejected<F>> {
         let result = if self.config.sessions {
             self.send_in_session(now, from, to, channel, frame, out)
         } else {
@@ -326,7 +326,7 @@ impl Net {
         };
         match result {
             Ok(()) => self.stats.sent += 1,
-            Err(_) => self.stats.refused += 1,
+            Err(_) => self.stats.rejected += 1,
         }
         result
     }
@@ -343,7 +343,7 @@ impl Net {
         channel: Channel,
         frame: F,
         out: &mut Vec<Delivery<F>>,
-    ) -> Result<(), Refused<F>> {
+    ) -> Result<(), Rejected<F>> {
         let bytes = frame.as_ref().len() as u64;
         let earlier = out.len();
         self.send(now, from, to, channel, frame, out)?;
@@ -465,15 +465,15 @@ impl Net {
         channel: Channel,
         frame: F,
         out: &mut Vec<Delivery<F>>,
-    ) -> Result<(), Refused<F>> {
+    ) -> Result<(), Rejected<F>> {
         let lane = channel.lane();
         let arrives = self.draw_arrival(now, from, to);
         let lost = self.draw_loss(now, from, to);
         let queue_frames_max = self.config.queue_frames_max;
-        let Some(link) = self.links.get_mut(&LinkKey { from, to, lane }) else { return Err(Refused::Unknown(frame)) };
+        let Some(link) = self.links.get_mut(&LinkKey { from, to, lane }) else { return Err(Rejected::Unknown(frame)) };
         match link.state {
-            LinkState::Idle => return Err(Refused::NotConnected(frame)),
-            LinkState::Broken { noticed_at } if now >= noticed_at => return Err(Refused::NotConnected(frame)),
+            LinkState::Idle => return Err(Rejected::NotConnected(frame)),
+            LinkState::Broken { noticed_at } if now >= noticed_at => return Err(Rejected::NotConnected(frame)),
             LinkState::Broken { .. } => {
                 self.stats.lost += 1;
                 return Ok(());
@@ -481,7 +481,7 @@ impl Net {
             LinkState::Up => {}
         }
         if *link.under_way(channel) >= queue_frames_max {
-            return Err(Refused::Full(frame));
+            return Err(Rejected::Full(frame));
         }
         if lost {
             self.stats.lost += 1;
@@ -505,11 +505,11 @@ impl Net {
         channel: Channel,
         frame: F,
         out: &mut Vec<Delivery<F>>,
-    ) -> Result<(), Refused<F>> {
+    ) -> Result<(), Rejected<F>> {
         let key = LinkKey { from, to, lane: channel.lane() };
-        let Some(link) = self.links.get_mut(&key) else { return Err(Refused::Unknown(frame)) };
+        let Some(link) = self.links.get_mut(&key) else { return Err(Rejected::Unknown(frame)) };
         if *link.under_way(channel) >= self.config.queue_frames_max {
-            return Err(Refused::Full(frame));
+            return Err(Rejected::Full(frame));
         }
 
         if self.draw_loss(now, from, to) || self.blocked.contains(&(from, to)) {

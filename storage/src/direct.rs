@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_direct_write_goes_through_the_page_cache() {
+    fn a_rejected_direct_write_goes_through_the_page_cache() {
         let dir = TestDir::new("refused");
         let file = FileDisk::open(dir.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();
         let Some(mut writer) = file.open_direct() else { return };

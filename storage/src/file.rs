@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn second_opening_of_a_directory_is_refused_until_the_first_ends() {
+    fn second_opening_of_a_directory_is_rejected_until_the_first_ends() {
         let dir = crate::testdir::TestDir::new("lock");
         let first = FileDisk::open(dir.path()).unwrap();
         assert!(matches!(FileDisk::open(dir.path()), Err(LockError::InUse { .. })));

@@ -104,8 +104,8 @@ mod tests {
         headroom.lend(needs_the_space).unwrap();
         assert_eq!(len(), 2 * STEP_BYTES);
 
-        let refused = headroom.lend(|| Err(io::ErrorKind::StorageFull.into()));
-        assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        let rejected = headroom.lend(|| Err(io::ErrorKind::StorageFull.into()));
+        assert_eq!(rejected.unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(len(), 2 * STEP_BYTES);
     }
 

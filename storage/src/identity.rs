@@ -295,14 +295,14 @@ mod tests {
     }
 
     #[test]
-    fn newer_version_is_refused_with_its_number() {
+    fn newer_version_is_rejected_with_its_number() {
         let mut bytes = sample().encode_file();
         bytes[8] = 4;
         assert_eq!(Identity::decode_file(&bytes), Err(IdentityError::Version { found: 4, supported: 3 }));
     }
 
     #[test]
-    fn an_older_directory_is_refused_and_not_changed() {
+    fn an_older_directory_is_rejected_and_not_changed() {
         for found in [1, 2] {
             let mut bytes = sample().encode_file();
             bytes[8] = found;

@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_and_later_commits_again() {
+    fn a_full_disk_rejects_and_later_commits_again() {
         let disk = MemDisk::new();
         let store = open(&disk).unwrap();
         store.commit(StoreBatch { ops: vec![put("a", "1")] }).unwrap();

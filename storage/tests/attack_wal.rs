@@ -511,8 +511,8 @@ fn writes_of_one_stream_in_one_commit_are_consecutive() {
     let reset = |index| StreamBatch { reset: Some(Position::new(2, index)), ..write(1, 1, Vec::new()) };
     let cut = |from, entries| StreamBatch { truncate_from: Some(Index(from)), ..write(1, 2, entries) };
     // Below the base that the same commit sets.
-    let refused = wal.append(&[reset(10), cut(5, vec![entry(2, 5, 0, 1, 0)])]);
-    assert!(matches!(refused, Err(WalError::Gap { .. })), "{refused:?}");
+    let rejected = wal.append(&[reset(10), cut(5, vec![entry(2, 5, 0, 1, 0)])]);
+    assert!(matches!(rejected, Err(WalError::Gap { .. })), "{rejected:?}");
     assert_eq!(wal.reader().bounds(StreamId(1)), None, "nothing happened");
     wal.append(&[reset(10), cut(12, vec![entry(2, 11, 0, 1, 0)])]).unwrap();
     // And above a base that it lowers.

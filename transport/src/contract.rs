@@ -73,8 +73,8 @@ macro_rules! transport_contract {
             links_come_back_after_a_cut
             an_end_that_shuts_down_delivers_what_it_accepted
             a_shut_down_end_takes_and_gives_nothing
-            the_unknown_and_the_self_are_refused
-            too_large_a_frame_is_refused_alone
+            the_unknown_and_the_self_are_rejected
+            too_large_a_frame_is_rejected_alone
             a_cancelled_receive_loses_nothing
         }
     };
@@ -269,7 +269,7 @@ pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
 }
 
 /// A frame for an unknown peer or the local id is rejected.
-pub async fn the_unknown_and_the_self_are_refused<W: World>(world: &mut W) {
+pub async fn the_unknown_and_the_self_are_rejected<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, _) = pair(&ends);
     for to in [NodeId(999), a.local(), NodeId(0)] {
@@ -280,7 +280,7 @@ pub async fn the_unknown_and_the_self_are_refused<W: World>(world: &mut W) {
 }
 
 /// One byte above the limit comes back and harms no session.
-pub async fn too_large_a_frame_is_refused_alone<W: World>(world: &mut W) {
+pub async fn too_large_a_frame_is_rejected_alone<W: World>(world: &mut W) {
     let large = Bytes::from(vec![0; world.frame_bytes_max() + 1]);
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);

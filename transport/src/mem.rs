@@ -281,8 +281,8 @@ impl Transport for MemTransport {
         let table = self.hub.table();
         let status = |(&(from, peer), addr): (&(NodeId, NodeId), &String)| {
             let connected = table.end(peer).is_some_and(|end| end.inbox().links.get(&from).is_some_and(Link::is_up));
-            let refusal = table.linkable(from, peer).err().filter(|_| !connected);
-            let last_error = refusal.map(|reason| Box::<dyn Error + Send + Sync>::from(reason).into());
+            let rejection = table.linkable(from, peer).err().filter(|_| !connected);
+            let last_error = rejection.map(|reason| Box::<dyn Error + Send + Sync>::from(reason).into());
             PeerStatus { peer, addr: addr.clone(), connected, last_error, sends_failed: 0 }
         };
         table.routes.iter().filter(|((from, _), _)| *from == self.end.id).map(status).collect()

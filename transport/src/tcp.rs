@@ -86,7 +86,7 @@ mod stream;
 
 pub use self::config::{ConfigError, TcpConfig};
 pub use self::dial::{DialError, exchange};
-pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
+pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Rejection};
 pub use self::network::TcpNetwork;
 #[cfg(feature = "tls")]
 pub use self::stream::tls::{PeerTls, server_name};
@@ -308,12 +308,12 @@ impl Transport for TcpTransport {
                 }
                 Ok(())
             }
-            Err(refused) => {
+            Err(rejected) => {
                 peer.sends_failed.fetch_add(1, Ordering::Relaxed);
-                if let SendError::Full(_) = refused {
+                if let SendError::Full(_) = rejected {
                     shared.report_full(to, channel);
                 }
-                Err(refused)
+                Err(rejected)
             }
         }
     }

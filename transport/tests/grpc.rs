@@ -140,8 +140,8 @@ async fn connections_without_a_hello_keep_no_peer_out() {
 async fn a_connection_whose_calls_have_ended_is_closed() {
     let end = bind(LOCAL, |c| c.handshake_ms = 1_000).await;
     let mut requests = http2(TcpStream::connect(end.local_addr()).await.unwrap()).await;
-    let refused = Hello { expect: NodeId(9), ..Hello::default() }.encode(HelloKind::Open(Open::Exchange));
-    assert_eq!(call(&mut requests, CONNECT, message(refused)).await, "0");
+    let rejected = Hello { expect: NodeId(9), ..Hello::default() }.encode(HelloKind::Open(Open::Exchange));
+    assert_eq!(call(&mut requests, CONNECT, message(rejected)).await, "0");
     until("the connection is closed", || requests.is_closed()).await;
 }
 
@@ -184,11 +184,11 @@ async fn behind_a_proxy_a_blocked_snapshot_holds_up_neither_the_log_nor_an_excha
     let proxy = proxy(end.local_addr()).await;
     link(&peer, proxy).await;
 
-    let (chunk, mut refusals) = (Bytes::from(vec![0; 64 << 10]), 0);
+    let (chunk, mut rejections) = (Bytes::from(vec![0; 64 << 10]), 0);
     until("the snapshot has filled every buffer", || {
         let is_full = matches!(peer.send(LOCAL, Channel::Bulk, chunk.clone()), Err(SendError::Full(_)));
-        refusals = if is_full { refusals + 1 } else { 0 };
-        refusals == 100
+        rejections = if is_full { rejections + 1 } else { 0 };
+        rejections == 100
     })
     .await;
     let entry = Bytes::from(vec![1; 4 << 20]);

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use triune_transport::tcp::codec::{HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, encode_header};
 use triune_transport::tcp::{
-    BindError, DialError, Hello, HelloError, Refusal, Security, TcpConfig, TcpTransport, exchange,
+    BindError, DialError, Hello, HelloError, Rejection, Security, TcpConfig, TcpTransport, exchange,
 };
 use triune_transport::{Channel, ClusterId, Event, EventSink, Lane, LinkSession, NodeId, SendError, Transport};
 
@@ -166,7 +166,7 @@ async fn a_bad_frame_ends_the_session_after_the_good_ones_before_it() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused_by_name() {
+async fn another_cluster_is_rejected_by_name() {
     let end = bind(LOCAL, |c| c.cluster = ClusterId(7)).await;
     let other = bind(PEER, |c| c.cluster = ClusterId(8)).await;
     other.set_peer(LOCAL, addr(&end));
@@ -181,18 +181,20 @@ async fn another_cluster_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn another_disk_at_the_address_is_refused_by_name() {
+async fn another_disk_at_the_address_is_rejected_by_name() {
     let end = bind(LOCAL, |_| {}).await;
     let dialer = bind(PEER, |_| {}).await;
     dialer.set_peer(NodeId(3), addr(&end));
     let error = dial_error(&dialer, NodeId(3)).await;
-    let Some(DialError::Refused { refusal: Refusal::WrongNode, by }) = error.downcast_ref() else { panic!("{error}") };
+    let Some(DialError::Rejected { rejection: Rejection::WrongNode, by }) = error.downcast_ref() else {
+        panic!("{error}")
+    };
     assert_eq!((by.node, by.name.as_str()), (LOCAL, "m1"));
     let copy = bind(LOCAL, |_| {}).await;
     let mut stream = TcpStream::connect(copy.local_addr()).await.unwrap();
     let hello = Hello { node: LOCAL, ..Hello::default() };
     stream.write_all(&hello.encode(HelloKind::Open(Open::Link(Lane::Main)))).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Refused(Refusal::SameNode));
+    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::SameNode));
 }
 
 #[tokio::test]
@@ -203,7 +205,7 @@ async fn another_version_is_told_so() {
     hello[8] += 1;
     let mut stream = TcpStream::connect(end.local_addr()).await.unwrap();
     stream.write_all(&hello).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Refused(Refusal::BadVersion));
+    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::BadVersion));
     closed(&mut stream).await;
     assert_eq!(faults(&end, "bad_version"), 1);
 }
@@ -214,7 +216,10 @@ async fn a_link_waits_for_formation_when_a_cluster_is_required() {
     let blank = bind(PEER, |_| {}).await;
     blank.set_peer(LOCAL, addr(&end));
     let error = dial_error(&blank, LOCAL).await;
-    assert!(matches!(error.downcast_ref(), Some(DialError::Refused { refusal: Refusal::NoCluster, .. })), "{error}");
+    assert!(
+        matches!(error.downcast_ref(), Some(DialError::Rejected { rejection: Rejection::NoCluster, .. })),
+        "{error}"
+    );
     blank.set_cluster(ClusterId(7));
     send_until_taken(&blank, LOCAL, b"formed").await;
     assert_eq!(next_frame(&end).await, "formed");
@@ -249,11 +254,11 @@ async fn one_question_gets_one_answer_from_an_address() {
     assert_eq!((answer.node, answer.cluster, &answer.payload[..]), (LOCAL, ClusterId(7), &b"a member"[..]));
 
     let wrong = exchange(&at, &Security::Plain, &ask(8), 10 * SECOND).await;
-    assert!(matches!(wrong, Err(DialError::Refused { refusal: Refusal::WrongCluster, .. })), "{wrong:?}");
+    assert!(matches!(wrong, Err(DialError::Rejected { rejection: Rejection::WrongCluster, .. })), "{wrong:?}");
     let (dropped, ()) = tokio::join!(exchange(&at, &Security::Plain, &formed, 10 * SECOND), async {
         drop(end.recv_exchange().await.unwrap());
     });
-    assert!(matches!(dropped, Err(DialError::Refused { refusal: Refusal::Busy, .. })), "{dropped:?}");
+    assert!(matches!(dropped, Err(DialError::Rejected { rejection: Rejection::Busy, .. })), "{dropped:?}");
     let large = Hello { payload: Bytes::from(vec![0; (64 << 10) + 1]), ..Hello::default() };
     assert!(matches!(exchange(&at, &Security::Plain, &large, SECOND).await, Err(DialError::TooLarge)));
 
@@ -321,7 +326,7 @@ async fn lose_link(peer_addr: String) -> TcpTransport {
 }
 
 #[tokio::test]
-async fn a_lost_link_and_a_refused_connection_hint_at_a_crash() {
+async fn a_lost_link_and_a_rejected_connection_hint_at_a_crash() {
     // Bound, so that no other test gets the port, but not listening.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -423,14 +428,14 @@ async fn a_dropped_end_cuts_its_links() {
 #[derive(Default)]
 struct Small {
     held: Mutex<Vec<Event>>,
-    refusals: AtomicUsize,
+    rejections: AtomicUsize,
 }
 
 impl EventSink for Small {
     fn deliver(&self, events: &mut Vec<Event>) -> bool {
         let mut held = self.held.lock().unwrap();
         if !held.is_empty() {
-            self.refusals.fetch_add(1, Ordering::Relaxed);
+            self.rejections.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         held.append(events);
@@ -451,7 +456,7 @@ async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
         stream
     });
     // The sink holds `Up`, so it refuses the first frames.
-    while sink.refusals.load(Ordering::Relaxed) == 0 {
+    while sink.rejections.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
     }
     let mut next = 0;
@@ -466,8 +471,8 @@ async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
         tokio::task::yield_now().await;
     }
     drop(writer.await.unwrap());
-    let refusals = sink.refusals.load(Ordering::Relaxed) as u64;
-    assert_eq!(end.stats().inbox_stalls, refusals);
+    let rejections = sink.rejections.load(Ordering::Relaxed) as u64;
+    assert_eq!(end.stats().inbox_stalls, rejections);
     assert_eq!(end.stats().frames_received, FRAMES);
 }
 
@@ -502,8 +507,8 @@ async fn frames_written_by_their_sender_keep_their_place_among_the_others() {
                 let mut frame = vec![0; lengths[number as usize % lengths.len()]];
                 frame[..4].copy_from_slice(&number.to_le_bytes());
                 let mut frame = Bytes::from(frame);
-                while let Err(refused) = sender.send(PEER, Channel::Log, frame) {
-                    frame = refused.into_frame();
+                while let Err(rejected) = sender.send(PEER, Channel::Log, frame) {
+                    frame = rejected.into_frame();
                     std::thread::yield_now();
                 }
             }

@@ -221,6 +221,6 @@ where
 
 impl From<CommitError> for CommitFailure {
     fn from(error: CommitError) -> Self {
-        Self::Refused(error)
+        Self::Rejected(error)
     }
 }

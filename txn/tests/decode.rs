@@ -91,7 +91,7 @@ fn attack<P: Protocol>(rng: &mut Rng) -> u64 {
 }
 
 #[test]
-fn garbage_is_refused_or_read_within_the_cap_by_every_protocol() {
+fn garbage_is_rejected_or_read_within_the_cap_by_every_protocol() {
     let seed = 11;
     println!("seed {seed}");
     let mut rng = Rng::new(seed);
@@ -121,7 +121,7 @@ fn the_densest_lists_are_read_within_the_cap() {
 }
 
 #[test]
-fn one_changed_byte_is_refused_or_another_message() {
+fn one_changed_byte_is_rejected_or_another_message() {
     let txn = TxnId::new(NodeId(9), 2, 7);
     let mode = Mode { presumption: Presumption::Commit, read_only: true, cooperative: false, decides: true };
     let mark = LowWaterMark { incarnation: 2, seq: 3 };
@@ -133,7 +133,7 @@ fn one_changed_byte_is_refused_or_another_message() {
         Msg::Inquire { txn, presumption: Presumption::Nothing },
         Msg::Answer { txn, answer: TxnStatus::Unknown },
     ];
-    let mut refused = 0;
+    let mut rejected = 0;
     for msg in msgs {
         let bytes = msg.to_bytes();
         for at in 0..bytes.len() {
@@ -142,10 +142,10 @@ fn one_changed_byte_is_refused_or_another_message() {
                 changed[at] ^= 1 << bit;
                 match within_cap(&Bytes::from(changed), Msg::decode) {
                     Ok(other) => assert_ne!(other, msg),
-                    Err(_) => refused += 1,
+                    Err(_) => rejected += 1,
                 }
             }
         }
     }
-    assert!(refused > 100);
+    assert!(rejected > 100);
 }

@@ -346,7 +346,7 @@ async fn a_log_that_fails_ends_the_driver_and_the_same_id_has_one_outcome_after_
     let coordinator = cluster.start(COORDINATOR, Failing(log.clone(), 1), None).await;
     let txn = coordinator.begin();
     let failure = coordinator.commit(txn, vec![put(1, "k"), put(2, "k")]).await.unwrap_err();
-    assert_eq!(failure, CommitFailure::Refused(CommitError::Stopped));
+    assert_eq!(failure, CommitFailure::Rejected(CommitError::Stopped));
     assert_eq!(failure.advice(), Advice::Wait);
     assert!(matches!(coordinator.exit().await, DriverExit::LogFailed(_)));
     let again = cluster.start(COORDINATOR, log, None).await;
@@ -547,16 +547,16 @@ async fn different_work_under_a_used_id_fails_only_its_own_client() {
     assert_eq!(first.await.unwrap(), Ok(Outcome::Commit));
     assert_eq!(again, Ok(Outcome::Commit));
     let conflict = other.unwrap_err();
-    assert_eq!(conflict, CommitFailure::Refused(CommitError::Conflict));
+    assert_eq!(conflict, CommitFailure::Rejected(CommitError::Conflict));
     assert_eq!(conflict.advice(), Advice::GiveUp);
     // Another coordinator's id, and a node that coordinates nothing.
-    let foreign = Err(CommitFailure::Refused(CommitError::Foreign));
+    let foreign = Err(CommitFailure::Rejected(CommitError::Foreign));
     assert_eq!(coordinator.commit(TxnId::new(NodeId(77), 1, 1), vec![put(1, "k")]).await, foreign);
     assert_eq!(parts[0].commit(txn, vec![put(1, "k")]).await, foreign);
 }
 
 #[tokio::test]
-async fn calls_that_hang_are_bounded_and_new_work_is_refused_until_one_comes_back() {
+async fn calls_that_hang_are_bounded_and_new_work_is_rejected_until_one_comes_back() {
     let cluster = Cluster::new();
     let faulty = Arc::new(FaultyResource::default());
     let mut config = config(IMPATIENT, Role::Participant, &cluster.events);
@@ -605,10 +605,10 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
     assert_eq!(faulty.committed.load(Ordering::SeqCst), 0);
     one.stop().await;
     *faulty.recovers.lock().unwrap() = Some(ResourceError::Failed { why: "not up yet".into() });
-    let refused = cluster.try_start::<TwoPhase>(NodeId(1), log.clone(), Some(faulty.clone())).await.unwrap_err();
-    assert!(matches!(refused, StartError::Resource { txn: of, .. } if of == txn), "{refused}");
-    assert_eq!(refused.advice(), Advice::Wait);
-    *faulty.recovers.lock().unwrap() = Some(ResourceError::Refused { why: "never heard of it".into() });
+    let rejected = cluster.try_start::<TwoPhase>(NodeId(1), log.clone(), Some(faulty.clone())).await.unwrap_err();
+    assert!(matches!(rejected, StartError::Resource { txn: of, .. } if of == txn), "{rejected}");
+    assert_eq!(rejected.advice(), Advice::Wait);
+    *faulty.recovers.lock().unwrap() = Some(ResourceError::Rejected { why: "never heard of it".into() });
     let one = cluster.start(NodeId(1), log, Some(faulty)).await;
     for node in [COORDINATOR, NodeId(2)] {
         cluster.network.heal(node, NodeId(1));

@@ -264,7 +264,7 @@ async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
 }
 
 #[tokio::test]
-async fn the_migration_upgrades_version_1_and_refuses_a_later_one() {
+async fn the_migration_upgrades_version_1_and_rejects_a_later_one() {
     let server = Mariadb::start(&[]);
     server.sql(include_str!("mariadb/version-1.sql"));
     let mut outbox = outbox(&server.url());

@@ -74,8 +74,8 @@ fn a_vote_sent_before_it_is_durable_is_found() {
 
 /// A participant reports *aborted* to a peer, loses that refusal in a crash, and then votes yes.
 #[test]
-fn a_refusal_sent_before_it_is_durable_is_found() {
-    dies(Mutant::RefusalNotForced, &[Kind::PresumedAbort]);
+fn a_rejection_sent_before_it_is_durable_is_found() {
+    dies(Mutant::RejectionNotForced, &[Kind::PresumedAbort]);
 }
 
 /// The coordinator forgets an unacknowledged decision, and later presumes the opposite.

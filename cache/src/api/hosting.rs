@@ -8,7 +8,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, Consistency, Output, Refusal, Reply, Request};
+use triune_member::api::{Call, Consistency, Output, Reply, Request, RequestError};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
@@ -102,7 +102,7 @@ impl DurableCall {
     ///
     /// # Panics
     /// If `result` answers another call.
-    pub fn answered(&self, result: Result<Reply, Refusal>) -> ControlFlow<DurableResult, Call> {
+    pub fn answered(&self, result: Result<Reply, RequestError>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
             // `NeedsLog` is a read that the replica cannot answer without a log entry. A `TryRead` then gets no
             // replies, and any other read is sent again as a write.
@@ -119,8 +119,8 @@ impl DurableCall {
             Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),
-            Err(refusal) if self.writes && is_in_doubt(&refusal) => DurableResult::Unknown,
-            Err(refusal) => DurableResult::Refused(error_text(&refusal)),
+            Err(error) if self.writes && is_in_doubt(&error) => DurableResult::Unknown,
+            Err(error) => DurableResult::Rejected(error_text(&error)),
         })
     }
 }
@@ -152,22 +152,24 @@ fn member(record: &MemberRecord) -> Member {
 }
 
 /// Whether a write may have taken effect despite this error.
-pub(crate) fn is_in_doubt(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::TimedOut | Refusal::Unknown | Refusal::Stopped)
+pub(crate) fn is_in_doubt(error: &RequestError) -> bool {
+    matches!(error, RequestError::TimedOut | RequestError::Unknown | RequestError::Stopped)
 }
 
 /// The Redis error for a request that had no effect.
 ///
 /// Clients decide by the first word whether to retry. It is the one that Redis uses in the same situation, if any.
-pub(crate) fn error_text(refusal: &Refusal) -> String {
-    use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
-    match refusal {
+pub(crate) fn error_text(error: &RequestError) -> String {
+    use RequestError::{
+        Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown,
+    };
+    match error {
         TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
-        NoMemory => format!("OOM command not allowed when {refusal}"),
+        NoMemory => format!("OOM command not allowed when {error}"),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
-        Refusal::TooLarge { .. } => format!("LIMIT {refusal}; raise --cache-request-size-max"),
+        RequestError::TooLarge { .. } => format!("LIMIT {error}; raise --cache-request-size-max"),
         other => format!("REJECTED {other}"),
     }
 }
@@ -178,11 +180,11 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {
-        for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Stopped] {
+        for rejection in [RequestError::TimedOut, RequestError::Unknown, RequestError::Stopped] {
             let write = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
             let read = DurableCall { writes: false, ..write };
-            assert!(matches!(write.answered(Err(refusal.clone())), Break(DurableResult::Unknown)));
-            assert!(matches!(read.answered(Err(refusal)), Break(DurableResult::Refused(error)) if error == LOADING));
+            assert!(matches!(write.answered(Err(rejection.clone())), Break(DurableResult::Unknown)));
+            assert!(matches!(read.answered(Err(rejection)), Break(DurableResult::Rejected(error)) if error == LOADING));
         }
     }
 }

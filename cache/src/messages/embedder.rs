@@ -179,8 +179,8 @@ pub enum DurableResult {
     /// Answers `Step` and `CatchUp`.
     Step(StepResult),
     /// The request had no effect. The client gets this error, given without the leading `-`.
-    Refused(String),
-    /// Like `Refused`, for a [`CommitRequest`] that its user may not make.
+    Rejected(String),
+    /// Like `Rejected`, for a [`CommitRequest`] that its user may not make.
     Denied(String),
     /// The request may have taken effect. An error would be a lie, so the connection is closed.
     Unknown,
@@ -226,7 +226,7 @@ pub enum UserResult {
     /// The password belongs to the user with this [`User::generation`].
     Verified(u64),
     /// The name or the password is wrong.
-    Rejected,
+    WrongPassword,
     /// The password is a valid token.
     Token {
         /// Who has logged in.
@@ -245,7 +245,7 @@ pub enum UserResult {
     /// Answers `Random`.
     Random(Vec<u8>),
     /// The request had no effect. The client gets this error, given without the leading `-`.
-    Refused(String),
+    Rejected(String),
     /// The request may have taken effect, so the connection is closed.
     Unknown,
 }

@@ -181,7 +181,7 @@ pub(crate) enum Status {
     /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
     /// Nothing ran, and `bytes` has the text of an error.
-    Refused = 3,
+    Rejected = 3,
     /// Nothing ran. The client's member must send the job again, with the sources of its scripts.
     NeedsSources = 40,
     /// The durable scripts may have committed. The client's member can find out by sending the job again.
@@ -312,8 +312,8 @@ impl Reply {
         Self { ends: vec![bytes.len() as u64], bytes: bytes.into(), ..Self::default() }
     }
 
-    pub(crate) fn refused(error: impl AsRef<[u8]>) -> Self {
-        Self { bytes: Bytes::copy_from_slice(error.as_ref()), ..Self::with_status(Status::Refused) }
+    pub(crate) fn rejected(error: impl AsRef<[u8]>) -> Self {
+        Self { bytes: Bytes::copy_from_slice(error.as_ref()), ..Self::with_status(Status::Rejected) }
     }
 
     /// The reply of a blocking command whose timeout has passed.

@@ -41,7 +41,7 @@ impl Translator {
     pub(super) fn record(&mut self, record: Record, sink: &mut dyn Sink) -> Result<(), Error> {
         match record {
             // Triune refuses a library that it has already, and so it is reported as skipped.
-            Record::Functions(code) if self.databases.existing == Existing::Refuse => {
+            Record::Functions(code) if self.databases.existing == Existing::Reject => {
                 sink.send(0, first_line(&code), &[b"FUNCTION", b"LOAD", &code])
             }
             Record::Functions(code) => sink.send(0, first_line(&code), &[b"FUNCTION", b"LOAD", b"REPLACE", &code]),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_duplicate_and_half_a_transaction_are_not_applied() {
+    fn a_rejected_duplicate_and_half_a_transaction_are_not_applied() {
         let sent = "XADD s IDMPAUTO p MAXLEN = 1 * a 1; MULTI; SELECT 1; INCR a; EXEC; INCR b; MULTI; INCR c";
         assert_eq!(translate(sent).unwrap(), "5: INCR a; 5: INCR b");
     }

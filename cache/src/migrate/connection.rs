@@ -138,13 +138,13 @@ impl Connection {
     /// Like [`Self::receive`], but an error reply is an error. `request` is a command or a key.
     pub(super) fn expect(&mut self, request: &[u8]) -> Result<Reply, Error> {
         match self.receive()? {
-            Reply::Error(reply) => Err(self.refused(request, reply)),
+            Reply::Error(reply) => Err(self.rejected(request, reply)),
             reply => Ok(reply),
         }
     }
 
-    pub(super) fn refused(&self, request: &[u8], reply: String) -> Error {
-        Error::Refused { addr: self.addr.clone(), request: format!("\"{}\"", request.escape_ascii()), reply }
+    pub(super) fn rejected(&self, request: &[u8], reply: String) -> Error {
+        Error::Rejected { addr: self.addr.clone(), request: format!("\"{}\"", request.escape_ascii()), reply }
     }
 
     pub(super) fn unexpected(&self) -> Error {

@@ -14,7 +14,7 @@ use crate::model::classes::{Class, Classes, DATABASES};
 pub enum Existing {
     /// End with [`Error::NotEmpty`].
     #[default]
-    Refuse,
+    Reject,
     /// Empty the database first.
     Replace,
     /// Overwrite keys of the same name and keep the others, as for the shards of a Redis Cluster.
@@ -67,7 +67,7 @@ impl Databases {
         let is_new = self.opened.insert(database);
         if is_new && self.occupied.contains(&database) {
             match self.existing {
-                Existing::Refuse => return Err(Error::NotEmpty(database)),
+                Existing::Reject => return Err(Error::NotEmpty(database)),
                 Existing::Replace => sink.send(database, b"FLUSHDB", &[b"FLUSHDB"])?,
                 Existing::Merge => {}
             }

@@ -17,7 +17,7 @@ use crate::model::resp::encode_request;
 /// Each key is read at another moment, so the file is consistent only if no client writes meanwhile.
 ///
 /// # Errors
-/// [`Error::Write`], [`Error::Connection`] or [`Error::Refused`]. The file is then incomplete.
+/// [`Error::Write`], [`Error::Connection`] or [`Error::Rejected`]. The file is then incomplete.
 pub fn export(
     triune: &Server,
     product: Product,

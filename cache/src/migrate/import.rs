@@ -83,7 +83,7 @@ impl Import {
     /// Loads an RDB file. It reads the file twice, so that a damaged file or a wrong database changes nothing.
     ///
     /// # Errors
-    /// After [`Error::Connection`] and [`Error::Refused`], Triune may have some of the keys.
+    /// After [`Error::Connection`] and [`Error::Rejected`], Triune may have some of the keys.
     pub fn load(&self, mut file: impl BufRead + Seek, report: &mut dyn FnMut(Event<'_>)) -> Result<Summary, Error> {
         let stop = AtomicBool::new(false);
         let mut run = self.begin(ExpiryPause::default(), &stop, report)?;
@@ -151,7 +151,7 @@ impl Import {
         let mut triune = Connection::open_triune(&self.triune)?;
         let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
         let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
-        let classes = classes.ok_or_else(|| triune.refused(b"CONFIG", "it is not a member of Triune".into()))?;
+        let classes = classes.ok_or_else(|| triune.rejected(b"CONFIG", "it is not a member of Triune".into()))?;
         // A missing right should show now, not when the first key is sent.
         triune.lift_work_limit()?;
         let mut occupied = BTreeSet::new();

@@ -45,10 +45,10 @@ struct Transfer {
 }
 
 impl Losses {
-    /// Takes note of a command that Triune has answered. `refusal` is the reply if it is an error.
-    pub(super) fn record(&mut self, command: &Footprint, refusal: Option<&str>, report: &mut dyn FnMut(Event<'_>)) {
+    /// Takes note of a command that Triune has answered. `error` is the reply if it is an error.
+    pub(super) fn record(&mut self, command: &Footprint, error: Option<&str>, report: &mut dyn FnMut(Event<'_>)) {
         let Footprint { database, ref name, has_keys, ref transfer } = *command;
-        match refusal {
+        match error {
             Some(reply) if has_keys && is_about_size(reply) => {
                 let reason = format!("a string or an element is too large, so the whole key is left out: {reply}");
                 self.add(database, name, Loss::Key, &reason, report);

@@ -99,7 +99,7 @@ pub enum Error {
     },
     /// A server has answered with an error, such as that its memory or its disk is full.
     #[error("{addr} refused {request}: {reply}")]
-    Refused {
+    Rejected {
         /// The server's host and port.
         addr: String,
         /// The command or the key.

@@ -138,12 +138,12 @@ impl<'a> Pipeline<'a> {
             && let Some(command) = lane.waiting.pop_front()
         {
             await_reply(&mut lane.connection, on_wait, self.report)?;
-            let refusal = match lane.connection.receive()? {
+            let error = match lane.connection.receive()? {
                 Reply::Error(reply) if concerns_one_key(&reply) => Some(reply),
-                Reply::Error(reply) => return Err(lane.connection.refused(&command.name, reply)),
+                Reply::Error(reply) => return Err(lane.connection.rejected(&command.name, reply)),
                 _ => None,
             };
-            self.losses.record(&command, refusal.as_deref(), self.report);
+            self.losses.record(&command, error.as_deref(), self.report);
             lane.used_at = Instant::now();
         }
         if lane.waiting.is_empty() {

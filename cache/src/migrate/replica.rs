@@ -186,7 +186,7 @@ fn next_line(link: &mut Connection, stop: &AtomicBool) -> Result<String, Error> 
         let line = read_line(&mut link.stream).map_err(|cause| link.broken(cause))?;
         match &*String::from_utf8_lossy(&line) {
             "" => {}
-            line if let Some(reply) = line.strip_prefix('-') => return Err(link.refused(b"PSYNC", reply.into())),
+            line if let Some(reply) = line.strip_prefix('-') => return Err(link.rejected(b"PSYNC", reply.into())),
             line => return Ok(line.into()),
         }
     }
@@ -196,7 +196,7 @@ fn next_line(link: &mut Connection, stop: &AtomicBool) -> Result<String, Error> 
 fn replication_offset(control: &mut Connection) -> Result<u64, Error> {
     let info = control.info("replication")?;
     if info.get("master_link_status").is_some_and(|status| status != "up") {
-        return Err(control.refused(b"PSYNC", "it is a replica that has lost its primary".into()));
+        return Err(control.rejected(b"PSYNC", "it is a replica that has lost its primary".into()));
     }
     info.get("master_repl_offset").and_then(|offset| offset.parse().ok()).ok_or_else(|| control.unexpected())
 }

@@ -81,7 +81,7 @@ pub enum Interruption {
     /// The replica has taken its keyspace back, or must stay able to do so quickly. Borrow it again, and start over.
     Recalled,
     /// The scripts have exceeded a limit. Give this error to the client.
-    Refused(Error),
+    Rejected(Error),
 }
 
 /// Who issues a command during a round.
@@ -305,9 +305,9 @@ impl Draft {
         }
         let value_work_max = self.work_max.saturating_mul(SCRIPT_WORK_FACTOR);
         if self.request.plain_work > self.work_max || self.request.value_work > value_work_max {
-            return Err(Interruption::Refused(Error::TOO_MUCH_WORK));
+            return Err(Interruption::Rejected(Error::TOO_MUCH_WORK));
         }
-        self.check_size().map_err(Interruption::Refused)
+        self.check_size().map_err(Interruption::Rejected)
     }
 
     /// Fails if the draft must stay short, and has no room for a command with this cost.

@@ -112,7 +112,7 @@ impl Engine {
         let request = DurableRequest::Catalog { known: self.catalog.version, linearizable: session.group != FIRST };
         let (version, encoded) = match session.host.durable(FIRST, request) {
             DurableResult::Catalog(version, encoded) => (version, encoded),
-            DurableResult::Refused(error) => return Err(error.into()),
+            DurableResult::Rejected(error) => return Err(error.into()),
             _ => return Err(UNREADABLE),
         };
         if let Some(encoded) = encoded {

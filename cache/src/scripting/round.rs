@@ -247,8 +247,8 @@ impl Engine {
         let batch = session.batch;
         match context.rejected {
             _ if !batch.multi => {}
-            Some(_) => return Reply::refused(&context.rejection),
-            None if batch.has(Flags::DENYOOM) && !session.make_room() => return Reply::refused(Error::OOM),
+            Some(_) => return Reply::rejected(&context.rejection),
+            None if batch.has(Flags::DENYOOM) && !session.make_room() => return Reply::rejected(Error::OOM),
             None if !session.watches_hold() => return Reply::with_status(Status::WatchFailed),
             None => {}
         }

@@ -73,7 +73,7 @@ impl Workspace {
             DurableResult::Loan(loan) => Draft::new(&loan, host.read().unix_ms, seed, self.slots_digest)
                 .map(|draft| (loan, draft))
                 .map_err(Failure::from),
-            DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
+            DurableResult::Rejected(error) => Err(Failure::Unavailable(error.into())),
             _ => Err(Failure::NoLoan),
         };
         (self.loan, self.failure) = match begun {
@@ -191,7 +191,7 @@ impl From<Interruption> for Failure {
     fn from(interruption: Interruption) -> Self {
         match interruption {
             Interruption::Recalled => Self::Recalled,
-            Interruption::Refused(error) => Self::Rejected(error),
+            Interruption::Rejected(error) => Self::Rejected(error),
         }
     }
 }

@@ -17,5 +17,5 @@ pub(crate) mod txn;
 #[cfg(feature = "replicated")]
 pub use self::engine::{
     CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, LoanControl, Op, Query, Report,
-    Stored, limits, refusal, rules_of,
+    Stored, limits, rejection, rules_of,
 };

@@ -162,7 +162,7 @@ fn a_tilde_spares_only_entries_that_fit_into_a_node_with_the_next_one() {
 }
 
 #[test]
-fn a_damaged_hyperloglog_is_refused() {
+fn a_corrupt_hyperloglog_is_rejected() {
     let mut client = Client::new(1);
     for damage in ["APPEND k x", "SETRANGE k 16 ~~~~", "SETBIT k 39 0"] {
         client.run(&format!("DEL k; PFADD k a; {damage}"));

@@ -194,7 +194,7 @@ fn a_write_must_be_sent_again_after_a_long_wait() {
 
 #[test]
 fn a_transaction_across_stores_must_be_sent_again_after_a_long_wait() {
-    for (waited_ms, is_refused) in [(2_000, false), (2_001, true)] {
+    for (waited_ms, is_rejected) in [(2_000, false), (2_001, true)] {
         let mut leader = Leader::new();
         let draft = leader.borrow(1);
         let id = CommandId { session: 2, seq: 1 };
@@ -204,7 +204,7 @@ fn a_transaction_across_stores_must_be_sent_again_after_a_long_wait() {
 
         let (command, op) = leader.log.pop().unwrap();
         let origin = Origin { index: Index(1), stamp_ms: STAMP.now_ms, seed: 1, command, ticket: None };
-        assert_eq!(leader.turn(|store, cx| store.apply(cx, &origin, op)).is_err(), is_refused);
+        assert_eq!(leader.turn(|store, cx| store.apply(cx, &origin, op)).is_err(), is_rejected);
     }
 }
 

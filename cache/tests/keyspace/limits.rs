@@ -7,7 +7,7 @@ use super::Client;
 use crate::durable::{Replica, STAMP, batch};
 
 #[test]
-fn many_repeated_keys_and_long_sort_patterns_are_refused() {
+fn many_repeated_keys_and_long_sort_patterns_are_rejected() {
     let mut client = Client::new(1);
     let keys = ["k"; 18].join(" ");
     for command in [format!("SINTER {keys}"), format!("ZUNION 18 {keys}"), format!("SORT k BY {}", "p".repeat(5_000))] {

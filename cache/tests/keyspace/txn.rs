@@ -219,7 +219,7 @@ fn plain_steps_give_the_same_results_beside_a_command() {
 }
 
 #[test]
-fn commands_that_cannot_run_are_refused_before_any_has_run() {
+fn commands_that_cannot_run_are_rejected_before_any_has_run() {
     let (memory, mut durable) = both_classes();
     durable.state.set_work_max(100_000);
     durable.run("SETRANGE large 150000 x");
@@ -241,7 +241,7 @@ fn commands_that_cannot_run_are_refused_before_any_has_run() {
 }
 
 #[test]
-fn a_refusal_of_rights_names_the_key_of_a_command() {
+fn a_rejection_of_permissions_names_the_key_of_a_command() {
     let rules = "~job:* +@write".parse().unwrap();
     let denied = |text| commands(text).denied_key(&rules).map(|key| readable(key));
     assert_eq!(denied("8 RPUSH job:1 x; 0 DEL job:1 job:2"), None);

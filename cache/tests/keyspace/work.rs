@@ -8,7 +8,7 @@ use crate::readable;
 
 /// A fiftieth of the server's default.
 const WORK_MAX: u64 = 10_000_000;
-const REFUSED: &str = "--cache-work-max";
+const REJECTED: &str = "--cache-work-max";
 
 /// Runs `command` with `count` repetitions of `part`, in which `#` stands for a number.
 pub(crate) fn fill(replica: &mut Replica, command: &str, part: &str, count: usize) {
@@ -61,7 +61,7 @@ pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> 
 }
 
 #[test]
-fn a_long_transaction_is_refused_before_it_changes_anything() {
+fn a_long_transaction_is_rejected_before_it_changes_anything() {
     let mut replica = filled();
     let sort = "SORT list-small ALPHA STORE out;";
     let grown = format!("RPUSH new{};", " w".repeat(500));
@@ -88,16 +88,16 @@ fn a_long_transaction_is_refused_before_it_changes_anything() {
         "SETRANGE new 9999 x; LCS new new LEN".into(),
         "SETBIT new 8000000 1;".to_owned() + &"BITOP NOT out new;".repeat(10),
     ] {
-        let (digest, refused) = (replica.state.digest(), transaction(&format!("SET first 1; {commands}")));
+        let (digest, rejected) = (replica.state.digest(), transaction(&format!("SET first 1; {commands}")));
         for reply_policy in [ReplyPolicy::Collect, ReplyPolicy::Discard] {
-            assert_eq!(replica.state.apply(&refused, STAMP, reply_policy).end, End::TooMuchWork, "{commands:.60}");
+            assert_eq!(replica.state.apply(&rejected, STAMP, reply_policy).end, End::TooMuchWork, "{commands:.60}");
         }
         assert_eq!(replica.state.digest(), digest);
     }
 }
 
 #[test]
-fn what_job_queues_do_is_not_refused_however_long_the_queue() {
+fn what_job_queues_do_is_not_rejected_however_long_the_queue() {
     let mut replica = filled();
     let job = "HSET job a 1 b 2; RPUSH list j; LMOVE list active LEFT RIGHT; ZADD zset 1 j; ZPOPMIN zset; SADD set j;\
         ZRANGEBYSCORE zset -inf +inf LIMIT 0 1; LREM active 1 j; EXPIRE job 9; ZREMRANGEBYSCORE zset 0 1; LLEN list;\
@@ -114,7 +114,7 @@ fn what_job_queues_do_is_not_refused_however_long_the_queue() {
 }
 
 #[test]
-fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
+fn a_short_write_is_not_rejected_for_data_that_it_does_not_touch() {
     let mut replica = Replica::default();
     fill(&mut replica, "MSET", " k# v", 500);
     fill(&mut replica, "", "XADD x * f v;", 8_000);
@@ -132,7 +132,7 @@ fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
         );
     }
     for command in ["XREADGROUP GROUP g c STREAMS x >", "SWAPDB 9 8"] {
-        assert!(replica.run(command).contains(REFUSED), "{command}");
+        assert!(replica.run(command).contains(REJECTED), "{command}");
     }
 }
 
@@ -165,7 +165,7 @@ fn an_entry_of_revision_7_keeps_its_estimate_of_keys() {
 }
 
 #[test]
-fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_refused() {
+fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_rejected() {
     let (mut replica, mut other) = (filled(), filled());
     for (commands, count, first) in [
         ("SORT list-small ALPHA STORE out;".repeat(1_500), 1, ":500"),
@@ -186,7 +186,7 @@ fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_refuse
 fn one_large_element_cannot_be_copied_without_bound() {
     let mut replica = filled();
     replica.run("SETRANGE large 999999 x; RPUSH one large; RPUSH many large large large large");
-    assert!(replica.run("SORT many BY * ALPHA STORE out").contains(REFUSED));
+    assert!(replica.run("SORT many BY * ALPHA STORE out").contains(REJECTED));
     assert_eq!(replica.run("EXISTS out; SORT one BY nosort GET * STORE out"), ":0 :1");
     replica.run("LMOVE out list LEFT LEFT");
     let rotations = transaction(&"LMOVE list list LEFT LEFT;".repeat(100));

@@ -37,8 +37,10 @@ impl Cluster {
     fn call(&mut self, conn: Conn, commands: &str) -> String {
         self.send(conn, commands);
         while let Some((_, Effect::User(call, UserRequest::LogIn { password, .. }))) = self.effects.last() {
-            let input =
-                Input::User(*call, if password.0 == b"pw" { UserResult::Verified(1) } else { UserResult::Rejected });
+            let input = Input::User(
+                *call,
+                if password.0 == b"pw" { UserResult::Verified(1) } else { UserResult::WrongPassword },
+            );
             self.effects.pop();
             self.step(conn.0, input);
         }
@@ -290,8 +292,8 @@ fn a_token_ends_between_two_pipelines_however_short_the_pauses_are() {
                 cluster.call(conn, "PING")
             }))
         });
-        let refused = pipelines.find(|replies| *replies != ["+PONG"; 20]).expect("the login ends");
-        assert_eq!(refused, [EXPIRED; 20], "pauses of {pause_ms} ms");
+        let rejected = pipelines.find(|replies| *replies != ["+PONG"; 20]).expect("the login ends");
+        assert_eq!(rejected, [EXPIRED; 20], "pauses of {pause_ms} ms");
     }
 }
 

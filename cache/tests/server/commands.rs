@@ -108,7 +108,7 @@ fn a_bulk_load_is_read_no_faster_than_the_owner_takes_it() {
 }
 
 #[test]
-fn the_cluster_port_redirects_and_refuses_several_slots() {
+fn the_cluster_port_redirects_and_rejects_several_slots() {
     let mut cluster = Cluster::new();
     let [owner, other] = [0, 1].map(|member| cluster.connect_as(member, Mode::Cluster));
     let cross_slot = "-CROSSSLOT Keys in request don't hash to the same slot";
@@ -144,8 +144,8 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
             cluster.advance(100);
             while let Some((member, effect)) = cluster.effects.pop() {
                 let input = match effect {
-                    Effect::User(call, _) => Input::User(call, UserResult::Refused("ERR no table".into())),
-                    Effect::Commit(call, _) => Input::Durable(call, DurableResult::Refused("ERR no stores".into())),
+                    Effect::User(call, _) => Input::User(call, UserResult::Rejected("ERR no table".into())),
+                    Effect::Commit(call, _) => Input::Durable(call, DurableResult::Rejected("ERR no stores".into())),
                     _ => continue,
                 };
                 cluster.step(member, input);

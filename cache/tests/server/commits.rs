@@ -84,14 +84,14 @@ fn data_and_other_stores_are_committed_together_and_the_rest_follows_in_place() 
 }
 
 #[test]
-fn a_refusal_is_an_error_and_an_unknown_outcome_closes_the_connection() {
+fn a_rejection_is_an_error_and_an_unknown_outcome_closes_the_connection() {
     let mut cluster = Cluster::new();
     let aborted = "-EXECABORT Transaction discarded because of: ERR no";
     for (commands, null, error) in [("KV.DEL k", "$-1", "-ERR no"), ("MULTI;KV.DEL k;EXEC", "*-1", aborted)] {
         let conn = cluster.connect(1);
         cluster.commit(conn, commands, failed_guard);
         cluster.expect(conn, null);
-        cluster.commit(conn, commands, |_| DurableResult::Refused("ERR no".into()));
+        cluster.commit(conn, commands, |_| DurableResult::Rejected("ERR no".into()));
         cluster.expect(conn, error);
         cluster.commit(conn, &format!("{commands};PING"), |_| DurableResult::Unknown);
         cluster.expect(conn, "CLOSED");
@@ -182,7 +182,7 @@ fn a_commit_loads_the_bound_keys_that_it_reads_and_does_not_write_them() {
 }
 
 #[test]
-fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_refusing_it() {
+fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_rejecting_it() {
     let mut cluster = Cluster::new();
     cluster.nodes[1] = Node::start_without_log(1, cluster.now, Settings::default());
     let conn = cluster.connect(1);
@@ -242,9 +242,9 @@ fn a_malformed_txn_exec_gets_one_error_and_changes_nothing() {
     ] {
         cluster.check(conn, &format!("TXN.EXEC 3 SET k 1 {rest};GET k"), &format!("{ABORTED}{reason} $-1"));
     }
-    let refused = "+OK -ERR Command not allowed inside a transaction \
+    let rejected = "+OK -ERR Command not allowed inside a transaction \
                    -EXECABORT Transaction discarded because of previous errors. $-1";
-    cluster.check(conn, "MULTI;TXN.EXEC 3 SET k 1;EXEC;GET k", refused);
+    cluster.check(conn, "MULTI;TXN.EXEC 3 SET k 1;EXEC;GET k", rejected);
     assert!(cluster.effects.is_empty());
 }
 

@@ -78,7 +78,7 @@ fn commands_are_held_through_an_election_unless_their_client_hangs_up() {
 }
 
 #[test]
-fn the_hold_limit_depends_on_the_library_and_a_refused_command_never_runs() {
+fn the_hold_limit_depends_on_the_library_and_a_rejected_command_never_runs() {
     for (library, limit_ms) in [("redis-py", 4000), ("''", 2500), ("redis-rs", 200), ("GlidePy", 200)] {
         let mut cluster = Cluster::new();
         let conn = cluster.connect(1);
@@ -260,7 +260,7 @@ fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_command
 }
 
 #[test]
-fn flushall_is_not_refused_after_its_durable_half_has_run() {
+fn flushall_is_not_rejected_after_its_durable_half_has_run() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     cluster.send(conn, "FLUSHALL");

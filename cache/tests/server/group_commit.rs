@@ -97,14 +97,14 @@ fn a_batch_that_ends_early_runs_each_remaining_command_once() {
 #[test]
 fn what_one_part_may_have_caused_is_not_the_result_of_the_others() {
     let moved = DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() });
-    for result in [moved, DurableResult::Refused("MISCONF full".into())] {
+    for result in [moved, DurableResult::Rejected("MISCONF full".into())] {
         let mut busy = Busy::new("SET a 1");
         let conns @ [_, _, gone] = ["SET b 1", "DEL a", "DEL a"].map(|commands| busy.send(commands));
         let (shared, _) = busy.release();
         busy.cluster.step(0, Input::Closed(gone.1));
         busy.answer(shared, result);
-        let [(refused, _), deletion] = busy.requests();
-        busy.answer(refused, DurableResult::Refused("MISCONF full".into()));
+        let [(rejected, _), deletion] = busy.requests();
+        busy.answer(rejected, DurableResult::Rejected("MISCONF full".into()));
         busy.run(deletion);
         assert_eq!(busy.outputs(conns), ["-MISCONF full", ":1", "CLOSED"]);
     }
@@ -281,12 +281,12 @@ fn a_key_with_a_waiter_ends_the_entry_of_pipelined_transactions() {
 }
 
 #[test]
-fn each_pipelined_transaction_gets_its_own_refusal() {
+fn each_pipelined_transaction_gets_its_own_rejection() {
     let mut busy = Busy::new("GET n");
     let conn = busy.send("MULTI;INCR n;EXEC;MULTI;DEL n;EXEC");
     for _ in ["both", "the first"] {
         let [(call, _)] = busy.requests();
-        busy.answer(call, DurableResult::Refused("MISCONF full".into()));
+        busy.answer(call, DurableResult::Rejected("MISCONF full".into()));
     }
     let [deletion] = busy.requests();
     busy.run(deletion);
@@ -324,10 +324,10 @@ fn transactions_behind_an_early_end_run_once_and_in_order() {
 }
 
 #[test]
-fn a_long_batch_that_is_refused_or_ends_early_is_followed_by_short_ones() {
+fn a_long_batch_that_is_rejected_or_ends_early_is_followed_by_short_ones() {
     let commands = |batch: &Batch| batch.commands.iter().filter(|byte| **byte == b'*').count();
     let ends_early = DurableResult::Replies(Replies { bytes: b"+OK\r\n".into(), ends: vec![5], ..Replies::default() });
-    for (result, output) in [(DurableResult::Refused("TRYAGAIN".into()), ""), (ends_early, "+OK")] {
+    for (result, output) in [(DurableResult::Rejected("TRYAGAIN".into()), ""), (ends_early, "+OK")] {
         let mut busy = Busy::new("GET n");
         let conn = busy.send(&format!("SET k {};", "v".repeat(100)).repeat(1_000));
         let [(call, batch)] = busy.requests();

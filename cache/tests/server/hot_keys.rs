@@ -273,7 +273,7 @@ fn each_section_has_its_own_database_and_protocol() {
 }
 
 #[test]
-fn sections_beyond_the_work_of_an_entry_run_once_and_only_the_long_one_is_refused() {
+fn sections_beyond_the_work_of_an_entry_run_once_and_only_the_long_one_is_rejected() {
     let mut world = World::new();
     world.call(0, &format!("RPUSH long {}", "1 ".repeat(1_000)));
     for replica in &mut world.replicas {

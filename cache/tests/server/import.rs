@@ -210,7 +210,7 @@ impl Source {
             }
         });
 
-        let import = Import { triune: server(member.addr), databases: BTreeMap::new(), existing: Existing::Refuse };
+        let import = Import { triune: server(member.addr), databases: BTreeMap::new(), existing: Existing::Reject };
         let switch = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&state);
         let is_switched = Arc::clone(&switch);

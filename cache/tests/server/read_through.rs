@@ -84,9 +84,9 @@ fn a_put_is_acknowledged_after_the_owner_and_the_near_copies_have_dropped_the_ke
 #[test]
 fn redis_commands_cannot_give_a_bound_key_another_value() {
     let (mut cluster, [conn, ..]) = start(&settings());
-    let refusal = "-UNSUPPORTED this key is bound to the key-value store by cache.bind; write it there";
-    cluster.check(conn, "SET u:1 x;SELECT 1;SET u:1 x", &format!("{refusal} +OK +OK"));
-    cluster.check(conn, "MOVE u:1 0;COPY u:1 u:1 DB 0 REPLACE;GET u:1", &format!("{refusal} {refusal} $1 x"));
+    let error = "-UNSUPPORTED this key is bound to the key-value store by cache.bind; write it there";
+    cluster.check(conn, "SET u:1 x;SELECT 1;SET u:1 x", &format!("{error} +OK +OK"));
+    cluster.check(conn, "MOVE u:1 0;COPY u:1 u:1 DB 0 REPLACE;GET u:1", &format!("{error} {error} $1 x"));
     cluster.send(conn, "SWAPDB 0 1;SELECT 0;MULTI;GET u:1;EXEC");
     cluster.output(conn);
     load(&mut cluster, 1, Some("a"));

@@ -45,7 +45,7 @@ struct World {
     /// By key: the newest acknowledged write.
     floors: Vec<Write>,
     last_value: u64,
-    refused: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     seen: BTreeSet<u64>,
 }
 
@@ -91,7 +91,7 @@ impl World {
             paused: None,
             floors: vec![Write::default(); CLIENTS],
             last_value: 0,
-            refused: BTreeSet::new(),
+            rejected: BTreeSet::new(),
             seen: BTreeSet::new(),
         }
     }
@@ -109,7 +109,7 @@ impl World {
         if let Some(client) = self.clients.iter().find(|client| client.served_at <= healed_at) {
             return Err(format!("a client is stuck in {:?}", client.state));
         }
-        self.seen.intersection(&self.refused).next().map_or(Ok(()), |value| Err(format!("read refused value {value}")))
+        self.seen.intersection(&self.rejected).next().map_or(Ok(()), |value| Err(format!("read refused value {value}")))
     }
 
     fn inject_fault(&mut self) {
@@ -227,7 +227,7 @@ impl World {
         match (state, kind) {
             (_, "") => return Ok(()),
             (_, "CLOSED") => self.reconnect(index),
-            (State::Writing(write), "-LOADING") => self.refused.extend([write.value]),
+            (State::Writing(write), "-LOADING") => self.rejected.extend([write.value]),
             (_, "-LOADING") | (State::AddingOnce, ":1") => {}
             (State::Writing(write), "+OK") => self.floors[key] = write,
             (State::Reading(floor), "$-1") if floor.epoch < self.cluster.epoch => {}

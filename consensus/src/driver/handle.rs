@@ -13,7 +13,7 @@ use std::thread::Thread;
 use tokio::sync::watch;
 use triune_transport::Transport;
 
-use super::inbox::{EventSink, Inbox, PushEvent, Refused};
+use super::inbox::{EventSink, Inbox, PushEvent, Rejected};
 use super::log::LogError;
 use super::stats::{Counters, DriverStats};
 
@@ -67,9 +67,9 @@ impl<R: Send + 'static> DriverHandle<R> {
     /// # Errors
     /// [`RequestError`]; the request was not and will not be stepped.
     pub fn request(&self, request: R) -> Result<(), RequestError<R>> {
-        self.inbox.request(request).map_err(|refused| match refused {
-            Refused::Full(request) => RequestError::Busy(request),
-            Refused::Closed(request) => RequestError::Stopped(request),
+        self.inbox.request(request).map_err(|rejected| match rejected {
+            Rejected::Full(request) => RequestError::Busy(request),
+            Rejected::Closed(request) => RequestError::Stopped(request),
         })
     }
 

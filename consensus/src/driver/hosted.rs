@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use triune_transport::{NodeId, Transport};
 
 use super::{Driver, DriverConfig, DriverExit, DriverHandle, DriverLog};
-use crate::replica::{App, OutputOf, RefusedError, Replica, ReplicaOutput, ReplicaRequest, Token};
+use crate::replica::{App, OutputOf, RejectedError, Replica, ReplicaOutput, ReplicaRequest, Token};
 use crate::{AdminError, AdminOp, Protocol, ReadError, RoleChange};
 
 /// Why a call failed.
@@ -24,7 +24,7 @@ use crate::{AdminError, AdminOp, Protocol, ReadError, RoleChange};
 pub enum CallError {
     /// The command was rejected and not applied. Usually it must be sent to the leader instead.
     #[error(transparent)]
-    Refused(#[from] RefusedError),
+    Rejected(#[from] RejectedError),
     /// The command was lost with its leader, and is not applied. Propose it again.
     #[error("the command was dropped in a leader change; retry it")]
     Lost,
@@ -203,7 +203,7 @@ impl<A: App> Waiting<A> {
     fn answer<D>(&mut self, output: ReplicaOutput<A::Response, A::Answer, D>) {
         match output {
             ReplicaOutput::Applied { token, response, .. } => reply(&mut self.commands, token, Ok(response)),
-            ReplicaOutput::Refused { token, error } => reply(&mut self.commands, token, Err(error.into())),
+            ReplicaOutput::Rejected { token, error } => reply(&mut self.commands, token, Err(error.into())),
             ReplicaOutput::Lost { token } => reply(&mut self.commands, token, Err(CallError::Lost)),
             ReplicaOutput::Unknown { token } => reply(&mut self.commands, token, Err(CallError::Unknown)),
             ReplicaOutput::Answer { token, answer } => {

@@ -28,7 +28,7 @@ use super::neighbours::{Help, Neighbours};
 use crate::MachineInput;
 
 /// Why a request was not queued. Each variant returns the request.
-pub(crate) enum Refused<R> {
+pub(crate) enum Rejected<R> {
     Full(R),
     Closed(R),
 }
@@ -78,7 +78,7 @@ struct State<R> {
     frame_bytes: usize,
     requests: VecDeque<R>,
     /// A push was refused for lack of room since frames were taken last.
-    frames_refused: bool,
+    frames_rejected: bool,
     /// Set while the machine sleeps and has not been woken.
     sleeper: Option<Sleeper>,
     phase: Phase,
@@ -128,7 +128,7 @@ impl<R: Send + 'static> Inbox<R> {
                 frames: VecDeque::new(),
                 frame_bytes: 0,
                 requests: VecDeque::new(),
-                frames_refused: false,
+                frames_rejected: false,
                 sleeper: None,
                 phase: Phase::Open,
             }),
@@ -152,13 +152,13 @@ impl<R: Send + 'static> Inbox<R> {
         drop(self.on_room.set(room));
     }
 
-    pub(crate) fn request(&self, request: R) -> Result<(), Refused<R>> {
+    pub(crate) fn request(&self, request: R) -> Result<(), Rejected<R>> {
         match self.places.try_acquire() {
             Ok(place) => place.forget(),
-            Err(tokio::sync::TryAcquireError::NoPermits) => return Err(Refused::Full(request)),
-            Err(tokio::sync::TryAcquireError::Closed) => return Err(Refused::Closed(request)),
+            Err(tokio::sync::TryAcquireError::NoPermits) => return Err(Rejected::Full(request)),
+            Err(tokio::sync::TryAcquireError::Closed) => return Err(Rejected::Closed(request)),
         }
-        self.enqueue(request).map_err(Refused::Closed)
+        self.enqueue(request).map_err(Rejected::Closed)
     }
 
     pub(crate) async fn request_wait(&self, request: R) -> Result<(), R> {
@@ -294,9 +294,9 @@ impl<R: Send + 'static> Inbox<R> {
         let requests = state.requests.len().min(each_max);
         batch.extend(state.requests.drain(..requests).map(MachineInput::Request));
         let phase = state.phase;
-        let has_room_again = frames > 0 && state.frames_refused;
+        let has_room_again = frames > 0 && state.frames_rejected;
         if has_room_again {
-            state.frames_refused = false;
+            state.frames_rejected = false;
         }
         drop(state);
         if requests > 0 {
@@ -404,7 +404,7 @@ impl<R: Send + 'static> PushEvent for Inbox<R> {
             return true;
         }
         if self.is_full(&state) {
-            state.frames_refused = true;
+            state.frames_rejected = true;
             return false;
         }
         state.frame_bytes += events.iter().map(event_bytes).sum::<usize>();

@@ -16,7 +16,7 @@ pub struct DriverStats {
     /// Inputs passed to the machine.
     pub inputs: u64,
     /// Frames that the transport rejected.
-    pub sends_refused: u64,
+    pub sends_rejected: u64,
     /// Syncs of the log.
     pub syncs: u64,
     /// Writes made durable.
@@ -34,7 +34,7 @@ pub struct DriverStats {
 pub(crate) struct Counters {
     turns: AtomicU64,
     inputs: AtomicU64,
-    sends_refused: AtomicU64,
+    sends_rejected: AtomicU64,
     syncs: AtomicU64,
     writes: AtomicU64,
     write_bytes: AtomicU64,
@@ -48,8 +48,8 @@ impl Counters {
         add(&self.inputs, inputs);
     }
 
-    pub(crate) fn send_refused(&self) {
-        add(&self.sends_refused, 1);
+    pub(crate) fn send_rejected(&self) {
+        add(&self.sends_rejected, 1);
     }
 
     pub(crate) fn sync(&self, writes: u64, bytes: u64, nanos: u64) {
@@ -65,7 +65,7 @@ impl Counters {
         DriverStats {
             turns: self.turns.load(Relaxed),
             inputs: self.inputs.load(Relaxed),
-            sends_refused: self.sends_refused.load(Relaxed),
+            sends_rejected: self.sends_rejected.load(Relaxed),
             syncs: self.syncs.load(Relaxed),
             writes: self.writes.load(Relaxed),
             write_bytes: self.write_bytes.load(Relaxed),

@@ -219,9 +219,9 @@ impl<M: Machine> Runner<M> {
                     }
                 }
                 MachineEffect::Send { to, channel, frame } => {
-                    if let Err(refusal) = self.transport.send_parts(to, channel, frame) {
-                        self.stats.send_refused();
-                        tracing::trace!(?to, ?channel, %refusal, "frame not sent");
+                    if let Err(rejection) = self.transport.send_parts(to, channel, frame) {
+                        self.stats.send_rejected();
+                        tracing::trace!(?to, ?channel, %rejection, "frame not sent");
                     }
                 }
                 MachineEffect::Fetch { group, req, first, last, bytes_max } => {

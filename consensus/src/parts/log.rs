@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_refuses_gaps_and_epochs_that_fall() {
+    fn recovery_rejects_gaps_and_epochs_that_fall() {
         let run = |epoch, first, last| EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) };
         assert!(Log::recover(Position::new(1, 4), vec![run(1, 5, 6), run(2, 7, 7)]).is_ok());
         assert!(Log::recover(Position::new(1, 4), vec![run(1, 6, 6)]).is_err());

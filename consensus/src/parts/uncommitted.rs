@@ -77,9 +77,9 @@ impl Uncommitted {
 }
 
 /// Rejects a request to a stopped replica.
-pub(crate) fn refuse_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
+pub(crate) fn reject_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
     match input {
-        Input::Propose(mut proposals) => refuse(&mut proposals, &ProposeError::Stopped, out),
+        Input::Propose(mut proposals) => reject(&mut proposals, &ProposeError::Stopped, out),
         Input::Read(ids) => {
             for id in ids {
                 out.push(Effect::Read { id, outcome: Err(ReadError::NoLeader) });
@@ -93,7 +93,7 @@ pub(crate) fn refuse_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
 }
 
 /// Rejects all the proposals.
-pub(crate) fn refuse<M>(proposals: &mut Vec<Proposal>, error: &ProposeError, out: &mut Effects<M>) {
+pub(crate) fn reject<M>(proposals: &mut Vec<Proposal>, error: &ProposeError, out: &mut Effects<M>) {
     for Proposal { id, .. } in proposals.drain(..) {
         let outcome = ProposeOutcome::Rejected(error.clone());
         out.push(Effect::Reply { id, outcome, after: IoSeq::NONE });

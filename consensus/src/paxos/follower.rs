@@ -42,7 +42,7 @@ impl Paxos {
     ) -> bool {
         let is_deposed = ballot < self.promised;
         if is_deposed && !has_bug!(self.cfg, AcceptBelowPromised) {
-            self.refuse_ballot(from, out);
+            self.reject_ballot(from, out);
             return false;
         }
         let has_other_proposer = self.role != Role::Follower || self.leader.is_some_and(|leader| leader != from);

@@ -93,7 +93,7 @@ impl Paxos {
         }
         for &node in config.voters.iter().filter(|node| !knows(**node)) {
             // This sends `NotAccepted`, which carries the stop-sign. No ballot is being refused here.
-            self.refuse_ballot(node, out);
+            self.reject_ballot(node, out);
         }
     }
 
@@ -106,7 +106,7 @@ impl Paxos {
         let config = self.config();
         if config.voters.contains(&self.cfg.node) && !config.voters.contains(&from) && stopped.index <= own {
             // A voter's `NotAccepted` carries its own stop-sign, which tells the non-voter to stop announcing.
-            self.refuse_ballot(from, out);
+            self.reject_ballot(from, out);
         }
     }
 

@@ -26,7 +26,7 @@ use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMs
 use crate::parts::StateHash;
 use crate::parts::{
     Audience, LeaseDemand, LogEnds, LogParts, Progress, Replicates, RoundId, Rounds, ServesReads, Snapshots, State,
-    Uncommitted, has_bug, refuse,
+    Uncommitted, has_bug, reject,
 };
 use crate::{AdminError, Effect, Effects, Proposal, ProposeError, Role};
 
@@ -88,7 +88,7 @@ impl PendingProposals {
             kept += 1;
         }
         self.proposals.extend(proposals.drain(..kept));
-        refuse(proposals, &ProposeError::Busy, out);
+        reject(proposals, &ProposeError::Busy, out);
     }
 
     fn take(&mut self, into: &mut Vec<Proposal>) {
@@ -97,11 +97,11 @@ impl PendingProposals {
     }
 
     /// Rejects the pending proposals when the leadership ends. They are not in any log, so a retry is safe.
-    pub(super) fn refuse(&mut self, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn reject(&mut self, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         if !self.is_empty() {
             let mut proposals = out.spare_proposals();
             self.take(&mut proposals);
-            refuse(&mut proposals, &ProposeError::NotLeader { leader }, out);
+            reject(&mut proposals, &ProposeError::NotLeader { leader }, out);
             out.recycle_proposals(proposals);
         }
     }
@@ -208,7 +208,7 @@ impl Paxos {
         let must_wait = self.role == Role::Leader && (self.has_undecided_stop_sign() || !self.pending.is_empty());
         let error = self.transfer.propose_error(self.role, self.leader).filter(|_| !is_renewing);
         if let Some(error) = error {
-            refuse(&mut proposals, &error, out);
+            reject(&mut proposals, &error, out);
         } else if is_renewing || must_wait {
             self.pending.push(&mut proposals, self.cfg.uncommitted_bytes_max, out);
         } else {

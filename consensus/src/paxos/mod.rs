@@ -104,7 +104,7 @@ pub use crate::parts::PeerDetail;
 use crate::parts::{
     Applying, Batch, ConfigStack, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver, Repair, Replicates,
     SendContext, ServesReads, Transfer, answer_step_down, check_state, recover_applied, recover_configs, recover_log,
-    refuse_stopped, report_role,
+    reject_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -189,7 +189,7 @@ impl Protocol for Paxos {
         cfg.validate()?;
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
-            formed.refuse_witnesses()?;
+            formed.reject_witnesses()?;
         }
 
         let mut state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
@@ -272,7 +272,7 @@ impl Protocol for Paxos {
     fn step(&mut self, now: Nanos, input: Input<PaxosMsg>, out: &mut Effects<PaxosMsg>) {
         self.now = self.now.max(now);
         if self.stopped {
-            refuse_stopped(input, out);
+            reject_stopped(input, out);
             return;
         }
 
@@ -491,7 +491,7 @@ impl Paxos {
             if let Some((id, _)) = self.change.take() {
                 out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
             }
-            self.pending.refuse(leader, out);
+            self.pending.reject(leader, out);
             self.reroute_reads(out);
         }
 

@@ -365,15 +365,16 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) {
         let promised = self.promised;
-        let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote refused");
+        let log_rejection =
+            |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote refused");
         if self.amnesia || self.receiver.is_installing() {
             tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             return;
         }
         if ballot < self.promised {
-            log_refusal("this replica already promised a higher ballot");
+            log_rejection("this replica already promised a higher ballot");
             self.connectivity.restart_priority_delay();
-            self.refuse_ballot(from, out);
+            self.reject_ballot(from, out);
             return;
         }
         if self.repair.is_some() && !has_bug!(self.cfg, PaxosHolePromises) {
@@ -383,7 +384,7 @@ impl Paxos {
             return;
         }
         if ballot::config_of(ballot) > self.config_number() {
-            log_refusal("the ballot belongs to a configuration that this replica has not learned yet");
+            log_rejection("the ballot belongs to a configuration that this replica has not learned yet");
             // A promise in an unknown configuration would exclude all candidates of the known one, and block forever if
             // the informed replicas fail. Learn the decided entries first.
             self.ask_for_missing(from, out);
@@ -395,7 +396,7 @@ impl Paxos {
         // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
         let lifted = transfer.is_some_and(|requester| self.promised <= requester);
         if ballot > self.promised && self.hears_leader() && !lifted && !renews {
-            log_refusal(explain::LEADER_ACTIVE);
+            log_rejection(explain::LEADER_ACTIVE);
             return;
         }
 
@@ -416,7 +417,7 @@ impl Paxos {
     }
 
     /// Sends `NotAccepted`, which tells a peer the promised ballot and the last decided stop-sign.
-    pub(super) fn refuse_ballot(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn reject_ballot(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
         let promised = self.promised;
         let led = self.leader.is_some();
         let stopped = self.last_stop_sign();
@@ -446,7 +447,7 @@ impl Paxos {
         }
         if self.repair.is_some() {
             // The promised log is damaged, so the candidate must proceed without it.
-            self.refuse_ballot(from, out);
+            self.reject_ballot(from, out);
             return;
         }
 

@@ -101,7 +101,7 @@ impl Paxos {
         let alive = |node| node == self.cfg.node || peer(node).is_some_and(|peer| peer.is_alive(self.now, &self.cfg));
         // The stop-sign separates the two configurations, so no joint step is needed.
         let next = config_after(self.config(), change, caught_up, alive)?.left();
-        next.refuse_witnesses()?;
+        next.reject_witnesses()?;
         Ok(next)
     }
 

@@ -154,7 +154,7 @@ impl Configuration {
     /// Rejects a configuration with witnesses. A Paxos or Zab leader adopts the best log in its quorum, so every voter
     /// must be able to send payloads.
     #[cfg(any(feature = "paxos", feature = "zab"))]
-    pub(crate) fn refuse_witnesses(&self) -> Result<(), QuorumError> {
+    pub(crate) fn reject_witnesses(&self) -> Result<(), QuorumError> {
         let none = self.quorums.incoming().witnesses.is_empty() && self.quorums.outgoing().witnesses.is_empty();
         if none { Ok(()) } else { Err(QuorumError::Witnesses) }
     }

@@ -107,7 +107,7 @@ impl Raft {
             tracing::debug!(
                 role = ?self.role,
                 silent = ?explain::voters(self.config(), |node| !self.votes.contains_key(&node)),
-                refused = ?self.refusers(),
+                rejected = ?self.rejecters(),
                 "no quorum: the campaign timed out"
             );
         }
@@ -119,12 +119,12 @@ impl Raft {
     }
 
     /// The voters that refused this campaign.
-    fn refusers(&self) -> Vec<NodeId> {
+    fn rejecters(&self) -> Vec<NodeId> {
         explain::voters(self.config(), |node| self.votes.get(&node) == Some(&false))
     }
 
     /// Why a candidate whose log ends at `last` was refused. For the log only.
-    fn refusal_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
+    fn rejection_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
         // An install in progress does not prevent a vote, so it is never the reason.
         match explain::log_problem(self.amnesia, self.repair.is_some()) {
             Some(problem) => problem,
@@ -219,7 +219,7 @@ impl Raft {
             Role::PreCandidate if self.won() => self.become_candidate(CampaignKind::Election, out),
             Role::Candidate if self.won() => self.become_leader(out),
             Role::PreCandidate | Role::Candidate if self.lost() => {
-                tracing::debug!(role = ?self.role, refused = ?self.refusers(), "no quorum: too many voters refused");
+                tracing::debug!(role = ?self.role, rejected = ?self.rejecters(), "no quorum: too many voters refused");
                 self.become_follower(self.term, None, out);
             }
             _ => {}
@@ -335,7 +335,7 @@ impl Raft {
         } else {
             tracing::debug!(
                 candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
-                reason = self.refusal_reason(term <= self.term, self.is_sticky(), last),
+                reason = self.rejection_reason(term <= self.term, self.is_sticky(), last),
                 "pre-vote refused"
             );
         }
@@ -385,7 +385,7 @@ impl Raft {
         } else {
             tracing::debug!(
                 candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
-                reason = self.refusal_reason(term < self.term, promised, last),
+                reason = self.rejection_reason(term < self.term, promised, last),
                 "vote refused"
             );
         }

@@ -150,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_refused() {
+    fn corruption_is_rejected() {
         let holed = Recovered { holes: vec![(Index(3), Index(4))], ..survivor() };
-        let refused = force_sole_voter(GROUP, holed, NEW, Bytes::new());
-        assert_eq!(refused, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
+        let rejected = force_sole_voter(GROUP, holed, NEW, Bytes::new());
+        assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
         let beyond = Recovered { base: Position::new(1, 4), runs: vec![run(2, 5, 6)], ..survivor() };
         assert!(force_sole_voter(GROUP, beyond, NEW, Bytes::new()).is_err());
     }

@@ -77,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_layout_is_refused() {
+    fn an_unknown_layout_is_rejected() {
         let bytes = [&[PROTOCOL_TAG, 1], &state().encode()[2..]].concat();
         assert_eq!(HardState::decode(bytes.into()), Err(RecoverError::BadState));
     }
 
     #[test]
-    fn another_protocols_directory_is_named_and_a_cut_one_is_refused() {
+    fn another_protocols_directory_is_named_and_a_cut_one_is_rejected() {
         let bytes = state().encode();
         assert_eq!(HardState::decode(bytes.slice(..20)), Err(RecoverError::BadState));
         assert_eq!(HardState::decode(Bytes::from_static(&[2, 1])), Err(RecoverError::OtherProtocol { found: 2 }));

@@ -70,7 +70,7 @@ pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, LeaseDemand, Log, Progress,
     Reads, Receiver, Repair, Replicates, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted,
-    answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log, reject_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Effect, Effects, Input, Protocol, RecoverError, Recovered, Role, RoleChange,
@@ -255,7 +255,7 @@ impl Protocol for Raft {
     fn step(&mut self, now: Nanos, input: Input<RaftMsg>, out: &mut Effects<RaftMsg>) {
         self.now = self.now.max(now);
         if self.stopped {
-            refuse_stopped(input, out);
+            reject_stopped(input, out);
             return;
         }
 

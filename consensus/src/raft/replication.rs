@@ -17,7 +17,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::{Leader, Raft, wire::RaftMsg};
 use crate::parts::{
     AppendOutcome, Audience, Fetched, LogEnds, LogParts, Progress, Repair, Replicates, RoundId, ServesReads, State,
-    has_bug, refuse, release,
+    has_bug, reject, release,
 };
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, Role};
 
@@ -54,7 +54,7 @@ impl Replicates for Raft {
 impl Raft {
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<RaftMsg>) {
         if let Some(error) = self.transfer.propose_error(self.role, self.leader) {
-            refuse(&mut proposals, &error, out);
+            reject(&mut proposals, &error, out);
             out.recycle_proposals(proposals);
             return;
         }

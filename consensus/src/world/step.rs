@@ -10,7 +10,7 @@
 //! protocol's specification. *Local* inputs are the answers of a member's own disk and state machine.
 
 use bytes::BytesMut;
-use triune_sim::Refused;
+use triune_sim::Rejected;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
@@ -88,7 +88,7 @@ impl<S: Subject> World<S> {
             let msg = if self.uses_codec { encode_and_decode(&msg) } else { msg };
             // As in the driver, a refused frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
-            if let Err(Refused::Full(_)) = sent {
+            if let Err(Rejected::Full(_)) = sent {
                 self.counters.hit("frames refused by a full queue");
             }
         }

@@ -41,7 +41,7 @@ use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
 use crate::parts::{
-    Audience, CampaignKind, LogEnds, LogParts, Progress, Replicates, SendContext, ServesReads, State, has_bug, refuse,
+    Audience, CampaignKind, LogEnds, LogParts, Progress, Replicates, SendContext, ServesReads, State, has_bug, reject,
 };
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
@@ -73,7 +73,7 @@ impl Zab {
     /// Step l.3.1: appends proposals in order. Those beyond the epoch's last zxid are refused, and a new epoch begins.
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<ZabMsg>) {
         if let Some(error) = self.transfer.propose_error(self.role, self.leader()) {
-            refuse(&mut proposals, &error, out);
+            reject(&mut proposals, &error, out);
             out.recycle_proposals(proposals);
             return;
         }
@@ -92,7 +92,7 @@ impl Zab {
         self.advance_commit(out);
         if !overflow.is_empty() {
             // The epoch has no zxids left. The error tells clients to retry, as during a leadership transfer.
-            refuse(&mut overflow, &ProposeError::Transferring, out);
+            reject(&mut overflow, &ProposeError::Transferring, out);
             if self.role == Role::Leader {
                 self.become_prospective(self.accepted.next(), CampaignKind::Election, out);
             }

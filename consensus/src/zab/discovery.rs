@@ -330,13 +330,14 @@ impl Zab {
     /// Step f.1.2: promises the epoch, if it is above all promised ones and no other leader is heard.
     pub(super) fn on_new_epoch(&mut self, from: NodeId, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         let accepted = self.accepted;
-        let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote refused");
+        let log_rejection =
+            |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote refused");
         if self.amnesia || self.receiver.is_installing() {
             tracing::debug!(candidate = %from, ?epoch, reason = self.log_problem(), "vote refused");
             return;
         }
         if epoch < self.accepted {
-            log_refusal("this replica already promised a newer epoch");
+            log_rejection("this replica already promised a newer epoch");
             self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard_state(), out);
             return;
         }
@@ -346,7 +347,7 @@ impl Zab {
                 self.accept_epoch(epoch, from);
                 self.become_follower(from, epoch, out);
             } else {
-                log_refusal(explain::LEADER_ACTIVE);
+                log_rejection(explain::LEADER_ACTIVE);
             }
             return;
         }
@@ -360,7 +361,7 @@ impl Zab {
             }
             Some(follow) if follow.stage == Stage::Asked => self.become_follower(from, epoch, out),
             Some(_) => {}
-            None if self.is_elected() => log_refusal("this replica has won this epoch"),
+            None if self.is_elected() => log_rejection("this replica has won this epoch"),
             // Either the sender has won against the rival that got this promise, or it got the promise itself and this
             // replica stopped following it.
             None if lifted || self.promised == Some(from) || has_bug!(self.cfg, ZabPromiseTwice) => {
@@ -369,7 +370,7 @@ impl Zab {
                 self.become_follower(from, epoch, out);
             }
             None => {
-                log_refusal("this replica already promised this epoch to another candidate");
+                log_rejection("this replica already promised this epoch to another candidate");
                 self.break_tie(from, out);
             }
         }

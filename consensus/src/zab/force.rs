@@ -143,17 +143,17 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_another_protocols_state_are_refused() {
+    fn corruption_and_another_protocols_state_are_rejected() {
         let holed = Recovered { holes: vec![(Index(3), Index(4))], ..survivor() };
-        let refused = force_sole_voter(GROUP, holed, NEW, Bytes::new());
-        assert_eq!(refused, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
+        let rejected = force_sole_voter(GROUP, holed, NEW, Bytes::new());
+        assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
         let mut state = HardState::decode(survivor().state.unwrap()).unwrap();
         state.repair = Index(12);
         let half = Recovered { state: Some(state.encode()), ..survivor() };
-        let refused = force_sole_voter(GROUP, half, NEW, Bytes::new());
-        assert_eq!(refused, Err(RecoverError::Faulty { first: Index(10), last: Index(12) }), "its repair is not done");
+        let rejected = force_sole_voter(GROUP, half, NEW, Bytes::new());
+        assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(10), last: Index(12) }), "its repair is not done");
         let other = Recovered { state: Some(Bytes::from_static(&[1, 1])), ..survivor() };
-        let refused = force_sole_voter(GROUP, other, NEW, Bytes::new());
-        assert_eq!(refused, Err(RecoverError::OtherProtocol { found: 1 }));
+        let rejected = force_sole_voter(GROUP, other, NEW, Bytes::new());
+        assert_eq!(rejected, Err(RecoverError::OtherProtocol { found: 1 }));
     }
 }

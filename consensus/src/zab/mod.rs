@@ -92,7 +92,7 @@ pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver,
     Repair, Replicates, SendContext, ServesReads, Transfer, answer_step_down, check_state, explain, recover_applied,
-    recover_configs, recover_log, refuse_stopped, release, report_role,
+    recover_configs, recover_log, reject_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, PullKind, RecoverError,
@@ -158,7 +158,7 @@ impl Protocol for Zab {
         cfg.validate()?;
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
-            formed.refuse_witnesses()?;
+            formed.reject_witnesses()?;
         }
 
         let state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
@@ -241,7 +241,7 @@ impl Protocol for Zab {
     fn step(&mut self, now: Nanos, input: Input<ZabMsg>, out: &mut Effects<ZabMsg>) {
         self.now = self.now.max(now);
         if self.stopped {
-            refuse_stopped(input, out);
+            reject_stopped(input, out);
             return;
         }
 

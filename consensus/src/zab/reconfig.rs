@@ -105,7 +105,7 @@ impl Zab {
         let next = config_after(self.config(), change, caught_up, alive)?;
         // The change's own transaction is the joint step (invariant 2).
         let next = if next.is_joint() { next.left() } else { next };
-        next.refuse_witnesses()?;
+        next.reject_witnesses()?;
         Ok(next)
     }
 

@@ -42,7 +42,7 @@ fn the_first_survivor_is_elected_at_once<S: Subject>() {
     }
 }
 
-fn a_refused_turn_is_followed_by_others<S: Subject>() {
+fn a_rejected_turn_is_followed_by_others<S: Subject>() {
     for (early, late) in [(0, 1), (1, 0)] {
         let mut pump = Pump::<S>::new(3);
         let (leader, followers) = led(&mut pump);
@@ -195,7 +195,7 @@ macro_rules! tests {
 
 tests!(
     the_first_survivor_is_elected_at_once,
-    a_refused_turn_is_followed_by_others,
+    a_rejected_turn_is_followed_by_others,
     turns_that_overlap_do_not_split_the_vote,
     a_survivor_with_an_older_log_does_not_delay_the_election,
     a_low_priority_yields_its_turn,

@@ -549,8 +549,8 @@ fn a_leader_that_hands_over_has_no_lease() {
     pump.slow.insert(B);
     let transfer = pump.admin(A, AdminOp::Transfer { to: Some(B) });
     assert_eq!(pump.view(A).lease, None);
-    let refused = pump.put(A, 0, 1);
-    assert_eq!(outcome(&pump, refused), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
+    let rejected = pump.put(A, 0, 1);
+    assert_eq!(outcome(&pump, rejected), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
     pump.slow.clear();
     pump.settle();
     assert_eq!((pump.leader(), admin(&pump, transfer)), (Some(B), Some(Ok(()))));

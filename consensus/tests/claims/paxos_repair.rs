@@ -489,7 +489,7 @@ fn any_minority_is_repaired() {
 
 /// Witnesses are rejected, because one could have the best log without its payload.
 #[test]
-fn a_witness_is_refused() {
+fn a_witness_is_rejected() {
     let system = QuorumSystem { witnesses: [C].into(), ..QuorumSystem::default() };
     let config = Configuration::of([A, B, C]).with_quorums(system.clone());
     let mut pump = written(|_| {});

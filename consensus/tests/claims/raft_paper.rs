@@ -343,7 +343,7 @@ fn a_candidate_needs_more_than_half() {
 
 /// 3.4: duplicate votes count once, and refusals do not count.
 #[test]
-fn repeated_votes_and_refusals_count_for_nothing() {
+fn repeated_votes_and_rejections_count_for_nothing() {
     let mut pump = Pump::new(5);
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(1), Input::Timeout);
@@ -667,8 +667,8 @@ fn a_voter_that_never_answered_a_new_leader_carries_no_removal() {
     pump.isolate(NodeId(3));
     let leader = pump.elect_this(1);
     let remove = |node| AdminOp::Change { change: ConfigChange::Remove(NodeId(node)), context: Bytes::new() };
-    let refused = pump.admin(leader, remove(2));
-    assert!(pump.notifications.contains(&(leader, Notification::Admin(refused, Err(AdminError::NoQuorum)))));
+    let rejected = pump.admin(leader, remove(2));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(rejected, Err(AdminError::NoQuorum)))));
     pump.put(leader, 0, 3);
     pump.settle();
     assert_eq!(pump.nodes[&leader].machine.values[0], 3, "the other two continue");
@@ -1114,9 +1114,9 @@ fn a_candidate_that_is_told_to_campaign_repeats_its_request_in_the_same_term() {
     assert_eq!((pump.role(candidate), pump.view(candidate).epoch), (Role::Leader, term));
 }
 
-/// Member 1 of five has the pre-votes of 2 and 3, and waits for their votes. It is refused by `refuser`, and then told
+/// Member 1 of five has the pre-votes of 2 and 3, and waits for their votes. It is refused by `rejecter`, and then told
 /// to campaign. Returns how many more terms it needs to win.
-fn further_terms_after_a_refusal_by(refuser: u64) -> u64 {
+fn further_terms_after_a_rejection_by(rejecter: u64) -> u64 {
     let mut pump = Pump::new(5);
     let candidate = NodeId(1);
     pump.isolate(NodeId(4));
@@ -1127,7 +1127,7 @@ fn further_terms_after_a_refusal_by(refuser: u64) -> u64 {
     assert_eq!(pump.role(candidate), Role::Candidate);
     let term = pump.view(candidate).epoch;
 
-    hand(&mut pump, refuser, 1, RaftMsg::VoteReply { term, granted: false });
+    hand(&mut pump, rejecter, 1, RaftMsg::VoteReply { term, granted: false });
     pump.admin(candidate, AdminOp::Campaign);
     pump.settle();
     assert_eq!(pump.role(candidate), Role::Leader);
@@ -1136,6 +1136,6 @@ fn further_terms_after_a_refusal_by(refuser: u64) -> u64 {
 
 #[test]
 fn a_candidate_that_is_told_to_campaign_starts_again_only_if_it_has_lost_a_supporter() {
-    assert_eq!(further_terms_after_a_refusal_by(4), 0);
-    assert_eq!(further_terms_after_a_refusal_by(2), 1);
+    assert_eq!(further_terms_after_a_rejection_by(4), 0);
+    assert_eq!(further_terms_after_a_rejection_by(2), 1);
 }

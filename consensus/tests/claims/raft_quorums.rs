@@ -192,8 +192,8 @@ fn leadership_is_handed_to_no_witness() {
     pump.put(leader, 0, 1);
     pump.settle();
     let id = pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(3)) });
-    let refused = Notification::Admin(id, Err(AdminError::Invalid("a witness cannot lead")));
-    assert!(pump.notifications.iter().any(|(_, notification)| *notification == refused), "{:?}", pump.notifications);
+    let rejected = Notification::Admin(id, Err(AdminError::Invalid("a witness cannot lead")));
+    assert!(pump.notifications.iter().any(|(_, notification)| *notification == rejected), "{:?}", pump.notifications);
     pump.admin(leader, AdminOp::Transfer { to: None });
     pump.settle();
     assert_eq!(pump.leader(), Some(NodeId(2)));
@@ -227,8 +227,8 @@ fn witnesses_alone_commit_nothing() {
     let leader = pump.elect_this(1);
     assert_eq!(change(&mut pump, leader, ConfigChange::AddLearner(NodeId(4))), Some(Ok(())));
     pump.pass(Nanos::from_millis(500));
-    let refused = change(&mut pump, leader, ConfigChange::Remove(leader));
-    assert_eq!(refused, Some(Err(AdminError::Quorums(QuorumError::NoPayload))), "nobody could lead");
+    let rejected = change(&mut pump, leader, ConfigChange::Remove(leader));
+    assert_eq!(rejected, Some(Err(AdminError::Quorums(QuorumError::NoPayload))), "nobody could lead");
     assert_eq!(change(&mut pump, leader, ConfigChange::Promote(NodeId(4))), Some(Ok(())));
     pump.isolate(NodeId(4));
     pump.pass(Nanos::from_millis(1_500));
@@ -253,17 +253,17 @@ fn a_quorum_system_changes_through_the_log_in_one_joint_step() {
 }
 
 #[test]
-fn a_system_that_cannot_decide_is_refused() {
+fn a_system_that_cannot_decide_is_rejected() {
     let mut pump = Pump::new(5);
     let leader = pump.elect_this(1);
     let apart = QuorumSystem { election: 3, commit: 2, ..QuorumSystem::default() };
     let error = QuorumError::PhasesApart { election: 3, commit: 2, total: 5 };
-    let refused = change(&mut pump, leader, ConfigChange::Quorums(Box::new(apart.clone())));
-    assert_eq!(refused, Some(Err(AdminError::Quorums(error.clone()))));
+    let rejected = change(&mut pump, leader, ConfigChange::Quorums(Box::new(apart.clone())));
+    assert_eq!(rejected, Some(Err(AdminError::Quorums(error.clone()))));
     let formed = Some(common::voters(1..=5).with_quorums(apart));
     let from = Recovered { formed, ..Recovered::default() };
-    let refused = Raft::recover(common::config(1, 1), Nanos::ZERO, from);
-    assert_eq!(refused.unwrap_err(), RecoverError::Quorums(error));
+    let rejected = Raft::recover(common::config(1, 1), Nanos::ZERO, from);
+    assert_eq!(rejected.unwrap_err(), RecoverError::Quorums(error));
 }
 
 /// Sizes chosen for five do not meet among six: the system changes first, then the voters.
@@ -274,8 +274,8 @@ fn voters_come_and_go_as_far_as_the_sizes_meet() {
     let leader = pump.elect_this(1);
     assert_eq!(change(&mut pump, leader, ConfigChange::AddLearner(NodeId(6))), Some(Ok(())));
     pump.pass(Nanos::from_millis(500));
-    let refused = change(&mut pump, leader, ConfigChange::Promote(NodeId(6)));
-    assert!(matches!(refused, Some(Err(AdminError::Quorums(QuorumError::PhasesApart { .. })))));
+    let rejected = change(&mut pump, leader, ConfigChange::Promote(NodeId(6)));
+    assert!(matches!(rejected, Some(Err(AdminError::Quorums(QuorumError::PhasesApart { .. })))));
     let five = QuorumSystem { election: 5, ..committing(2) };
     assert_eq!(change(&mut pump, leader, ConfigChange::Quorums(Box::new(five.clone()))), Some(Ok(())));
     assert_eq!(change(&mut pump, leader, ConfigChange::Promote(NodeId(6))), Some(Ok(())));

@@ -605,7 +605,7 @@ fn f_3_3_a_gap_on_the_line_sends_the_follower_back_to_synchronization() {
 }
 
 #[test]
-fn the_last_frame_of_a_line_may_be_refused_as_well() {
+fn the_last_frame_of_a_line_may_be_rejected_as_well() {
     let mut pump = led_by(3, 1);
     pump.cut.insert((A, C));
     pump.put(A, 0, 1);
@@ -659,8 +659,8 @@ fn a_leader_without_a_quorum_steps_down() {
     pump.isolate(A);
     pump.pass(Nanos::from_millis(1_500));
     assert_ne!(pump.role(A), Role::Leader);
-    let refused = pump.put(A, 0, 1);
-    assert_eq!(outcome(&pump, refused), Some(ProposeOutcome::Rejected(ProposeError::NotLeader { leader: None })));
+    let rejected = pump.put(A, 0, 1);
+    assert_eq!(outcome(&pump, rejected), Some(ProposeOutcome::Rejected(ProposeError::NotLeader { leader: None })));
 }
 
 #[test]
@@ -823,8 +823,8 @@ fn a_transfer_needs_an_up_to_date_target_and_ends_at_its_deadline() {
     assert!(pump.notifications.contains(&(A, Notification::Admin(asked, Ok(())))));
     pump.isolate(A);
     let asked = pump.admin(C, AdminOp::Transfer { to: Some(A) });
-    let refused = pump.put(C, 0, 2);
-    assert_eq!(outcome(&pump, refused), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
+    let rejected = pump.put(C, 0, 2);
+    assert_eq!(outcome(&pump, rejected), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
     pump.pass(T);
     assert!(pump.notifications.contains(&(C, Notification::Admin(asked, Err(AdminError::TimedOut)))));
     pump.put(C, 0, 3);
@@ -1068,12 +1068,12 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_history_and_takes_obs
 
 /// A leader takes the best history from its followers, so each must be able to hand its payload over.
 #[test]
-fn witnesses_are_refused() {
+fn witnesses_are_rejected() {
     let system = QuorumSystem { witnesses: [C].into(), ..QuorumSystem::default() };
     let formed = Some(Configuration::of([A, B, C]).with_quorums(system.clone()));
     let from = Recovered { formed, ..Recovered::default() };
-    let refused = Zab::recover(Config::new(GroupId(0), A, 1), Nanos::ZERO, from);
-    assert_eq!(refused.err(), Some(RecoverError::Quorums(QuorumError::Witnesses)));
+    let rejected = Zab::recover(Config::new(GroupId(0), A, 1), Nanos::ZERO, from);
+    assert_eq!(rejected.err(), Some(RecoverError::Quorums(QuorumError::Witnesses)));
 
     let mut pump = led_by(3, 1);
     pump.add(4, None, |_| {});
@@ -1081,10 +1081,10 @@ fn witnesses_are_refused() {
     pump.settle();
     let system = QuorumSystem { witnesses: [D].into(), ..system };
     let id = pump.change(A, ConfigChange::Quorums(Box::new(system)));
-    let refused = AdminError::Quorums(QuorumError::Witnesses);
+    let rejected = AdminError::Quorums(QuorumError::Witnesses);
     assert!(
         pump.notifications
             .iter()
-            .any(|(_, notification)| *notification == Notification::Admin(id, Err(refused.clone())))
+            .any(|(_, notification)| *notification == Notification::Admin(id, Err(rejected.clone())))
     );
 }

@@ -233,8 +233,8 @@ fn a_replica_without_a_repair_source_does_not_start() {
     });
     damage(&mut pump, 1, 2, 2);
     let (now, node) = (pump.now, pump.nodes.get_mut(&leader).unwrap());
-    let refused = node.restart(now, 9_999);
-    assert_eq!(refused, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
+    let rejected = node.restart(now, 9_999);
+    assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
 }
 
 #[test]

@@ -90,12 +90,12 @@ pub enum Action<M> {
     Crash(NodeId, usize),
     /// The session of the frames from the second to the first ends, and the next begins.
     Break(NodeId, NodeId),
-    /// A message arrives; `late`: long after the receiver last heard anything; `refused`: this many before it in its
+    /// A message arrives; `late`: long after the receiver last heard anything; `rejected`: this many before it in its
     /// queue could not be handed over, and the session went on.
     Deliver {
         flying: Rc<InFlight<M>>,
         late: bool,
-        refused: u8,
+        rejected: u8,
     },
 }
 
@@ -114,8 +114,8 @@ impl<M> Clone for Action<M> {
             Self::Change(node, change) => Self::Change(*node, *change),
             Self::Crash(node, kept) => Self::Crash(*node, *kept),
             Self::Break(to, from) => Self::Break(*to, *from),
-            Self::Deliver { flying, late, refused } => {
-                Self::Deliver { flying: Rc::clone(flying), late: *late, refused: *refused }
+            Self::Deliver { flying, late, rejected } => {
+                Self::Deliver { flying: Rc::clone(flying), late: *late, rejected: *rejected }
             }
         }
     }
@@ -136,10 +136,10 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
             Self::Change(node, change) => write!(f, "change {change} asked of {node:?}"),
             Self::Crash(node, kept) => write!(f, "crash of {node:?}, {kept} writes survive"),
             Self::Break(to, from) => write!(f, "the link {from:?} → {to:?} breaks"),
-            Self::Deliver { flying, late, refused } => {
+            Self::Deliver { flying, late, rejected } => {
                 let late = if *late { " (late)" } else { "" };
-                let refused = if *refused > 0 { format!(" (behind {refused} refused)") } else { String::new() };
-                write!(f, "{:?} → {:?}{late}{refused}: {:?}", flying.from, flying.to, flying.msg)
+                let rejected = if *rejected > 0 { format!(" (behind {rejected} refused)") } else { String::new() };
+                write!(f, "{:?} → {:?}{late}{rejected}: {:?}", flying.from, flying.to, flying.msg)
             }
         }
     }
@@ -289,7 +289,7 @@ impl<S: Explored> Cluster<S> {
     /// Delivers all messages and their replies, oldest first.
     fn deliver_all(&mut self, seen: &mut Counters) {
         while let Some(flying) = Rc::make_mut(&mut self.net).pop() {
-            explore::World::apply(self, &Action::Deliver { flying, late: false, refused: 0 }.into(), seen);
+            explore::World::apply(self, &Action::Deliver { flying, late: false, rejected: 0 }.into(), seen);
         }
     }
 
@@ -400,7 +400,7 @@ impl<S: Explored> Cluster<S> {
         let lost = match S::weight(&msg) {
             Weight::Rehearsal => !scope.rehearsals,
             Weight::Beat => !scope.heartbeats,
-            Weight::Refusal => !scope.refusals,
+            Weight::Rejection => !scope.rejections,
             Weight::Pull => !scope.pulls,
             Weight::Word => false,
         };
@@ -550,17 +550,17 @@ impl<S: Explored> Cluster<S> {
         let scope = &self.frame.scope;
         for flying in self.net.next(S::NEEDS_SESSIONS) {
             let recent = scope.rehearsals && scope.clock == Clock::PerMember && self.members.at(flying.to).recent;
-            out.push(Action::Deliver { flying: Rc::clone(flying), late: false, refused: 0 });
+            out.push(Action::Deliver { flying: Rc::clone(flying), late: false, rejected: 0 });
             if recent && S::is_disturbance(&flying.msg) {
-                out.push(Action::Deliver { flying: Rc::clone(flying), late: true, refused: 0 });
+                out.push(Action::Deliver { flying: Rc::clone(flying), late: true, rejected: 0 });
             }
         }
         if S::NEEDS_SESSIONS {
             let behind = self.net.behind(self.left.drops);
-            out.extend(behind.map(|(refused, flying)| Action::Deliver {
+            out.extend(behind.map(|(rejected, flying)| Action::Deliver {
                 flying: Rc::clone(flying),
                 late: false,
-                refused,
+                rejected,
             }));
         }
     }
@@ -661,12 +661,12 @@ impl<S: Explored> Cluster<S> {
         hash.finish()
     }
 
-    fn deliver(&mut self, flying: &Rc<InFlight<S::Msg>>, late: bool, refused: u8, seen: &mut Counters) {
-        self.left.drops -= refused;
-        seen.add("messages refused", refused.into());
+    fn deliver(&mut self, flying: &Rc<InFlight<S::Msg>>, late: bool, rejected: u8, seen: &mut Counters) {
+        self.left.drops -= rejected;
+        seen.add("messages refused", rejected.into());
         let (from, to) = (flying.from, flying.to);
         if S::NEEDS_SESSIONS || !self.frame.scope.copies {
-            Rc::make_mut(&mut self.net).take(flying, refused);
+            Rc::make_mut(&mut self.net).take(flying, rejected);
         }
         let link = self.session(to, from);
         let member = self.members.at_mut(to);
@@ -714,7 +714,7 @@ impl<S: Explored> explore::World for Cluster<S> {
 
     fn apply(&mut self, step: &Self::Action, seen: &mut Counters) {
         let Step { action, hangs } = step;
-        let refused = action.whom().map(|node| self.members.at(node).prints.clone());
+        let rejected = action.whom().map(|node| self.members.at(node).prints.clone());
         match action {
             Action::Timeout(node) => {
                 self.left.elections -= 1;
@@ -747,13 +747,13 @@ impl<S: Explored> explore::World for Cluster<S> {
                 self.left.breaks -= 1;
                 self.connect(*to, *from, true, seen);
             }
-            Action::Deliver { flying, late, refused } => self.deliver(flying, *late, *refused, seen),
+            Action::Deliver { flying, late, rejected } => self.deliver(flying, *late, *rejected, seen),
         }
         if let Some(node) = action.whom() {
             self.settle(node, *hangs, seen);
         }
         if let Action::Change(node, number) = *action
-            && refused.is_some_and(|prints| self.members.at(node).prints == prints)
+            && rejected.is_some_and(|prints| self.members.at(node).prints == prints)
         {
             // A rejected change does not count towards the limit.
             self.left.changes += 1;

@@ -18,7 +18,7 @@ pub enum Weight {
     /// Rejects an outbid leader or candidate. Dropped in scopes without refusals, where only its successor's messages
     /// depose it.
     #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "only Paxos has such messages"))]
-    Refusal,
+    Rejection,
     /// Everything else.
     Word,
 }

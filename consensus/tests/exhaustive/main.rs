@@ -154,7 +154,7 @@ fn crash_hints() -> Scope {
         read: ReadMode::Lease,
         rehearsals: true,
         heartbeats: true,
-        refusals: false,
+        rejections: false,
         copies: false,
         ..Scope::new(3, budget)
     }
@@ -233,7 +233,12 @@ mod multi_paxos {
 
     /// Scope S. A leader that is refused outbids, which is one more leader change than the scope has.
     pub(crate) fn scope_s() -> Scope {
-        Scope { refusals: false, copies: env("TRIUNE_SCOPE_COPIES", 0) == 1, shares: true, ..super::scope_s::<Paxos>() }
+        Scope {
+            rejections: false,
+            copies: env("TRIUNE_SCOPE_COPIES", 0) == 1,
+            shares: true,
+            ..super::scope_s::<Paxos>()
+        }
     }
 
     #[test]
@@ -330,14 +335,14 @@ mod zab_scopes {
 
     #[test]
     #[ignore = "minutes, in the sim profile"]
-    fn one_leader_change_one_command_one_crash_one_message_refused() {
+    fn one_leader_change_one_command_one_crash_one_message_rejected() {
         let sometimes = ["messages refused"].into_iter().chain(CHANGED_LEADERS);
         proved("scope S, one command", led::<Zab>(&less(1, 1)), &sometimes.collect::<Vec<_>>());
     }
 
     #[test]
     #[ignore = "by hand: many minutes"]
-    fn by_hand_one_leader_change_two_commands_one_crash_one_message_refused() {
+    fn by_hand_one_leader_change_two_commands_one_crash_one_message_rejected() {
         proved("scope S", led::<Zab>(&scope_s::<Zab>()), &CHANGED_LEADERS);
     }
 

@@ -111,11 +111,11 @@ impl<M: Hashed + PartialEq> Net<M> {
         (0..self.0.len()).filter(move |at| !sessions || is_first(*at)).map(|at| &self.0[at])
     }
 
-    /// What would arrive next if some before it in its queue were refused, up to `refused_max`; with how many.
-    pub fn behind(&self, refused_max: u8) -> impl Iterator<Item = (u8, &Rc<InFlight<M>>)> {
+    /// What would arrive next if some before it in its queue were refused, up to `rejected_max`; with how many.
+    pub fn behind(&self, rejected_max: u8) -> impl Iterator<Item = (u8, &Rc<InFlight<M>>)> {
         let before = |at: usize| self.0.iter().take(at).filter(|other| other.link() == self.0[at].link()).count();
         let placed = (0..self.0.len()).map(move |at| (u8::try_from(before(at)).unwrap_or(u8::MAX), &self.0[at]));
-        placed.filter(move |(before, _)| (1..=refused_max).contains(before))
+        placed.filter(move |(before, _)| (1..=rejected_max).contains(before))
     }
 
     /// The fingerprint under naming `n`. `in_order`: it matters what is older on a link.

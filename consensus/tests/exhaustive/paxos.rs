@@ -19,7 +19,7 @@ impl Explored for Paxos {
             PaxosMsg::BeatRequest { .. } | PaxosMsg::BeatReply { .. } => Weight::Rehearsal,
             PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Weight::Beat,
             // One that names a stop-sign hands a decision over.
-            PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Weight::Refusal,
+            PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Weight::Rejection,
             _ => Weight::Word,
         }
     }

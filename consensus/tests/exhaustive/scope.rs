@@ -34,7 +34,7 @@ pub struct Scope {
     /// Enables the pull rule. Otherwise its messages are dropped.
     pub pulls: bool,
     /// Refusals of what is outbid arrive; without, they are lost.
-    pub refusals: bool,
+    pub rejections: bool,
     #[cfg(feature = "mutants")]
     pub mutant: Option<triune_consensus::Mutant>,
 }
@@ -81,7 +81,7 @@ impl Scope {
             slow: false,
             rehearsals: false,
             heartbeats: false,
-            refusals: true,
+            rejections: true,
             pulls: false,
             copies: true,
             shares: false,

@@ -35,7 +35,7 @@ async fn content(visit: &Visit, kind: Option<AuditKind>) -> Result<Markup, Failu
     }
     let filter = AuditFilter { kind, text: visit.text("find"), limit: ENTRIES_MAX };
     let audit = filter.read(&visit.site.logins).await;
-    let audit = audit.map_err(|refusal| Failure::unavailable(format!("Cannot read the audit log: {refusal}.")))?;
+    let audit = audit.map_err(|error| Failure::unavailable(format!("Cannot read the audit log: {error}.")))?;
     let entries = &audit.entries;
     let (shown, pager) = visit.paginate(entries);
     let columns =

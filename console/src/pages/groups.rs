@@ -16,7 +16,7 @@ pub(super) async fn groups(visit: Visit) -> Response {
 async fn content(visit: &Visit) -> Result<Markup, Failure> {
     visit.require_monitor()?;
     let groups = visit.site.status_poll.recorder.groups().await;
-    let groups = groups.map_err(|refusal| Failure::unavailable(format!("Cannot list the groups: {refusal}.")))?;
+    let groups = groups.map_err(|error| Failure::unavailable(format!("Cannot list the groups: {error}.")))?;
     let columns = Group::COLUMNS.map(|heading| if heading == "Move" { Text(heading) } else { Name(heading) });
     Ok(html! {
         p.dim { (groups.summary().replace('`', "")) }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use maud::{Markup, Render as _, html};
 use triune_kv::mvcc::{KeyValue, RangeOp, prefix_end};
 use triune_kv::store::{KvReply, KvStore, Query};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, RequestError};
 use triune_member::users::Permission;
 
 use super::visit::{Failure, Page, ROWS_MAX, Visit, link, text_field};
@@ -33,8 +33,8 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
         Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
         Ok(_) => unreachable!("the store answers a range with a range"),
-        Err(Refusal::Auth(_) | Refusal::Denied { .. }) => return denied(visit),
-        Err(refusal) => return Err(Failure::unavailable(format!("Cannot read the keys: {refusal}."))),
+        Err(RequestError::Auth(_) | RequestError::Denied { .. }) => return denied(visit),
+        Err(error) => return Err(Failure::unavailable(format!("Cannot read the keys: {error}."))),
     };
     let next = pairs.last().filter(|_| total != Some(pairs.len() as i64)).map(|last| [&last.key[..], &[0]].concat());
     let shown = pairs.len();

@@ -12,7 +12,7 @@ use tonic::codegen::http;
 use tonic::{Request, Response, Status};
 use triune_listener::http::remote_ip;
 use triune_listener::login::{Logins, Verifiers as _};
-use triune_member::api::{AuthError, Header, Refusal};
+use triune_member::api::{AuthError, Header, RequestError};
 use triune_member::users::{Op, Password, Permission, Principal, ROOT, Role, User};
 
 use super::errors::login_status;
@@ -64,7 +64,7 @@ impl Auth<'_> {
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
-    ) -> Result<pb::AuthenticateResponse, Refusal> {
+    ) -> Result<pb::AuthenticateResponse, RequestError> {
         if !self.logins.catch_up().await.is_enabled() {
             // A member whose table may have missed a change answers `NotReady` instead, so that the client tries
             // another.
@@ -138,7 +138,7 @@ impl Auth<'_> {
         }
     }
 
-    async fn add_user(&self, request: pb::AuthUserAddRequest) -> Result<Header, Refusal> {
+    async fn add_user(&self, request: pb::AuthUserAddRequest) -> Result<Header, RequestError> {
         let password = match request.options {
             Some(options) if options.no_password => None,
             _ => Some(self.password(request.password, &request.hashed_password, Vec::new()).await?),
@@ -146,7 +146,7 @@ impl Auth<'_> {
         self.edit(&request.name, Edit::Create(password)).await
     }
 
-    async fn change_password(&self, request: pb::AuthUserChangePasswordRequest) -> Result<Header, Refusal> {
+    async fn change_password(&self, request: pb::AuthUserChangePasswordRequest) -> Result<Header, RequestError> {
         // As in etcd, an empty password leaves the user without one.
         let is_empty = request.password.is_empty() && request.hashed_password.is_empty();
         let accounts = self.logins.catch_up().await;
@@ -160,17 +160,17 @@ impl Auth<'_> {
     }
 
     /// Hashes `plain` as the successor of the `earlier` passwords, or else takes the client's own bcrypt hash.
-    async fn password(&self, plain: String, hashed: &str, earlier: Vec<Password>) -> Result<Password, Refusal> {
+    async fn password(&self, plain: String, hashed: &str, earlier: Vec<Password>) -> Result<Password, RequestError> {
         if hashed.is_empty() || !plain.is_empty() {
             return Ok(self.logins.blocking(move || Password::hash_after(plain.as_bytes(), &earlier)).await);
         }
         let password = BASE64_STANDARD.decode(hashed).ok().and_then(|hash| Password::from_bcrypt(&hash));
         password.ok_or_else(|| {
-            Refusal::Invalid("hashedPassword must be a bcrypt hash of cost 16 or less, in base64".into())
+            RequestError::Invalid("hashedPassword must be a bcrypt hash of cost 16 or less, in base64".into())
         })
     }
 
-    async fn edit(&self, name: &str, edit: Edit) -> Result<Header, Refusal> {
+    async fn edit(&self, name: &str, edit: Edit) -> Result<Header, RequestError> {
         self.logins.edit_user(&self.caller, name, |user| Ok(edit.clone().apply(user)?)).await
     }
 }
@@ -206,7 +206,7 @@ fn operation(method: &str, request: Request<Bytes>) -> Result<Op, Status> {
         "RoleGrantPermission" => {
             let pb::AuthRoleGrantPermissionRequest { name, perm } = parse(request)?;
             let perm = perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
-            check_named(&perm.key).map_err(|reason| status(Refusal::Invalid(reason.into())))?;
+            check_named(&perm.key).map_err(|reason| status(RequestError::Invalid(reason.into())))?;
             let permission =
                 Permission { kind: perm.perm_type, key: perm.key.into(), range_end: perm.range_end.into() };
             Op::Grant(Role { name, permissions: vec![permission] })

@@ -43,9 +43,9 @@ async fn compact(member_client: &MemberClient, revision: i64) -> bool {
         }
         Err(error) => {
             // A client that compacts more often, such as kube-apiserver, is always ahead.
-            let done = matches!(error.refusal.as_own(), Some(KvError::Compacted { .. }));
+            let done = matches!(error.rejection.as_own(), Some(KvError::Compacted { .. }));
             if !done {
-                tracing::warn!(revision, reason = %error.refusal, "auto-compaction failed; it will be retried");
+                tracing::warn!(revision, reason = %error.rejection, "auto-compaction failed; it will be retried");
             }
             done
         }

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_connection_with_unread_answers_is_refused_until_it_reads_one() {
+    async fn only_the_connection_with_unread_answers_is_rejected_until_it_reads_one() {
         let buffers = Buffers::new(&Gauges::default());
         let stalled = "127.0.0.1:1".parse().ok();
         let answer = |owner| {

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 use triune_member::Gauges;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::limits::{Limit, SHARE};
 
 use super::buffers::Owner;
@@ -60,7 +60,7 @@ impl Calls {
                 self.watching.admit(owner).ok_or_else(|| Status::unavailable("etcdserver: too many watch streams"))?
             }
             ("/etcdserverpb.Maintenance" | "/grpc.health.v1.Health", _) | (_, "LeaseKeepAlive") => return Ok(None),
-            _ => self.short.admit(owner).ok_or_else(|| status_of(&Refusal::Busy))?,
+            _ => self.short.admit(owner).ok_or_else(|| status_of(&RequestError::Busy))?,
         }))
     }
 }

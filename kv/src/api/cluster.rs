@@ -3,7 +3,7 @@
 //! Unlike in etcd, every new member is a learner until it has caught up, and a member has exactly one peer address.
 
 use tonic::{Request, Response, Status};
-use triune_member::api::{Consistency, Header, Refusal};
+use triune_member::api::{Consistency, Header, RequestError};
 use triune_member::calls::{self, TypedCall};
 use triune_member::system::MemberRecord;
 
@@ -128,9 +128,9 @@ fn member(record: MemberRecord, peer_scheme: &str) -> pb::Member {
 
 /// The one address in etcd's list of peer URLs.
 fn peer_addr(urls: &[String]) -> Result<String, Status> {
-    let [url] = urls else { return Err(status_of(&Refusal::BadPeerUrl)) };
+    let [url] = urls else { return Err(status_of(&RequestError::BadPeerUrl)) };
     let addr = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let addr = addr.ok_or_else(|| status_of(&Refusal::BadPeerUrl))?;
+    let addr = addr.ok_or_else(|| status_of(&RequestError::BadPeerUrl))?;
     Ok(addr.strip_suffix('/').unwrap_or(addr).to_owned())
 }
 

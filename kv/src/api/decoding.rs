@@ -4,7 +4,7 @@
 //! an upgrade changes either.
 
 use tonic::{Code, Status};
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::status_of;
 use crate::store::KvError;
@@ -19,7 +19,7 @@ pub(super) fn translate(status: Status) -> Status {
         }
         // The transaction is the only recursive request.
         Code::Internal if status.message().ends_with("recursion limit reached") => {
-            status_of(&Refusal::from(KvError::TooManyOps { max: 0 }))
+            status_of(&RequestError::from(KvError::TooManyOps { max: 0 }))
         }
         _ => status,
     }

@@ -1,62 +1,62 @@
 //! Maps each refusal to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
 //! `api/v3rpc/rpctypes/error.go` of etcd 3.5 exactly.
 //!
-//! A `Refusal` is the member's error for a call. Every handler of the port passes it through `status_of`.
+//! A `RequestError` is the member's error for a call. Every handler of the port passes it through `status_of`.
 
 use std::error::Error as _;
 use std::sync::Arc;
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
-use triune_member::api::{AuthError, Refusal, TokenError};
+use triune_member::api::{AuthError, RequestError, TokenError};
 
 use crate::store::KvError;
 
 /// The status a client of etcd expects for this refusal. The refusal is kept as its `source`, which is not sent.
-pub fn status_of(refusal: &Refusal) -> Status {
-    caused_by(wire_status(refusal), refusal.clone())
+pub fn status_of(error: &RequestError) -> Status {
+    caused_by(wire_status(error), error.clone())
 }
 
 /// Whether a status that a client has received stands for this refusal. etcd's protocol has no error numbers: the code
 /// and the exact text together identify an error.
-pub fn is_status_of(status: &Status, refusal: impl Into<Refusal>) -> bool {
-    let expected = wire_status(&refusal.into());
+pub fn is_status_of(status: &Status, error: impl Into<RequestError>) -> bool {
+    let expected = wire_status(&error.into());
     status.code() == expected.code() && status.message() == expected.message()
 }
 
 /// Returns the refusal from which this server has made `status`.
-pub(super) fn refusal_of(status: &Status) -> Option<&Refusal> {
+pub(super) fn rejection_of(status: &Status) -> Option<&RequestError> {
     status.source()?.downcast_ref()
 }
 
-fn caused_by(mut status: Status, refusal: Refusal) -> Status {
-    status.set_source(Arc::new(refusal));
+fn caused_by(mut status: Status, error: RequestError) -> Status {
+    status.set_source(Arc::new(error));
     status
 }
 
-fn wire_status(refusal: &Refusal) -> Status {
-    if let Refusal::Auth(error) = refusal {
+fn wire_status(rejection: &RequestError) -> Status {
+    if let RequestError::Auth(error) = rejection {
         return auth_status(error.clone());
     }
-    if let Refusal::Denied(_) = refusal {
+    if let RequestError::Denied(_) = rejection {
         return auth_status(AuthError::PermissionDenied);
     }
-    if let Refusal::Reserved { .. } | Refusal::Invalid(_) | Refusal::NoSuchGroup { .. } = refusal {
-        return Status::invalid_argument(format!("etcdserver: {refusal}"));
+    if let RequestError::Reserved { .. } | RequestError::Invalid(_) | RequestError::NoSuchGroup { .. } = rejection {
+        return Status::invalid_argument(format!("etcdserver: {rejection}"));
     }
-    if let Refusal::Exhausted(_) = refusal {
-        return Status::resource_exhausted(format!("etcdserver: {refusal}"));
+    if let RequestError::Exhausted(_) = rejection {
+        return Status::resource_exhausted(format!("etcdserver: {rejection}"));
     }
-    if let Refusal::Defragment(_) = refusal {
-        return Status::failed_precondition(format!("etcdserver: {refusal}"));
+    if let RequestError::Defragment(_) = rejection {
+        return Status::failed_precondition(format!("etcdserver: {rejection}"));
     }
-    let (code, text) = code_and_text(refusal);
+    let (code, text) = code_and_text(rejection);
     Status::new(code, text)
 }
 
 /// Like [`status_of`], for `map_err`.
-pub fn status(refusal: impl Into<Refusal>) -> Status {
-    status_of(&refusal.into())
+pub fn status(error: impl Into<RequestError>) -> Status {
+    status_of(&error.into())
 }
 
 fn auth_status(error: AuthError) -> Status {
@@ -87,62 +87,62 @@ fn token_status(reason: TokenError) -> Status {
 }
 
 /// Like [`status_of`], for `Authenticate`. There a token is the password, and another login would not help.
-pub(super) fn login_status(refusal: Refusal) -> Status {
-    match refusal {
-        Refusal::Auth(AuthError::Token(reason)) if reason != TokenError::KeysUnavailable => {
+pub(super) fn login_status(error: RequestError) -> Status {
+    match error {
+        RequestError::Auth(AuthError::Token(reason)) if reason != TokenError::KeysUnavailable => {
             let status = Status::invalid_argument(format!("etcdserver: authentication failed: {reason}"));
             caused_by(status, AuthError::Failed.into())
         }
-        refusal => status_of(&refusal),
+        error => status_of(&error),
     }
 }
 
 /// The code and the text of a refusal that carries no text of its own.
-fn code_and_text(refusal: &Refusal) -> (Code, &'static str) {
-    match refusal {
+fn code_and_text(error: &RequestError) -> (Code, &'static str) {
+    match error {
         // `Own` carries the error of a store, which on this port is a `KvError`.
-        Refusal::Own(_) => kv(refusal.as_own().unwrap_or(&KvError::Unnamed)),
-        Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+        RequestError::Own(_) => kv(error.as_own().unwrap_or(&KvError::Unnamed)),
+        RequestError::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         // The write timed out before it reached a leader, and has no effect. etcd's Go client repeats a write after
         // this code, so it must never stand for an unknown outcome.
-        Refusal::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
-        Refusal::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
-        Refusal::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
-        Refusal::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        RequestError::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
+        RequestError::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
+        RequestError::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
+        RequestError::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
         // With the text of `NoSpace`, an operator would look for an alarm and a full disk.
-        Refusal::NoMemory => {
+        RequestError::NoMemory => {
             (Code::ResourceExhausted, "etcdserver: a member is near its memory budget; delete and compact keys")
         }
-        Refusal::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
-        Refusal::TooLarge { .. } => (Code::InvalidArgument, "etcdserver: request is too large"),
-        Refusal::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
-        Refusal::TransferTimedOut => {
+        RequestError::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
+        RequestError::TooLarge { .. } => (Code::InvalidArgument, "etcdserver: request is too large"),
+        RequestError::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
+        RequestError::TransferTimedOut => {
             (Code::Unavailable, "etcdserver: request timed out, leader transfer took too long")
         }
-        Refusal::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
-        Refusal::NotAdded => (Code::NotFound, "etcdserver: member not found"),
-        Refusal::MemberExists => (Code::FailedPrecondition, "etcdserver: member ID already exist"),
-        Refusal::PeerUrlExists => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
-        Refusal::BadPeerUrl => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
-        Refusal::TooManyLearners { .. } => {
+        RequestError::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
+        RequestError::NotAdded => (Code::NotFound, "etcdserver: member not found"),
+        RequestError::MemberExists => (Code::FailedPrecondition, "etcdserver: member ID already exist"),
+        RequestError::PeerUrlExists => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
+        RequestError::BadPeerUrl => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+        RequestError::TooManyLearners { .. } => {
             (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
         }
         // etcd has no such error, because it does not limit the number of voters.
-        Refusal::TooManyVoters { .. } => (
+        RequestError::TooManyVoters { .. } => (
             Code::FailedPrecondition,
             "etcdserver: too many voting members in cluster: at most five vote; remove one first",
         ),
-        Refusal::NotLearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
-        Refusal::LearnerNotReady => {
+        RequestError::NotLearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
+        RequestError::LearnerNotReady => {
             (Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader")
         }
-        Refusal::NotEnoughStarted => {
+        RequestError::NotEnoughStarted => {
             (Code::FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members")
         }
-        Refusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
-        Refusal::DiskIsGone => (Code::FailedPrecondition, "etcdserver: this disk was removed from the cluster"),
+        RequestError::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
+        RequestError::DiskIsGone => (Code::FailedPrecondition, "etcdserver: this disk was removed from the cluster"),
         // After `Ended` the outcome is unknown, which is what `Unavailable` means to etcd clients.
-        Refusal::Stopped | Refusal::Ended => (Code::Unavailable, "etcdserver: server stopped"),
+        RequestError::Stopped | RequestError::Ended => (Code::Unavailable, "etcdserver: server stopped"),
         // The outcome is unknown, so the text must not suggest that the request had no effect.
         _ => (Code::Unavailable, "etcdserver: request timed out"),
     }
@@ -176,49 +176,49 @@ const fn kv(error: &KvError) -> (Code, &'static str) {
 mod tests {
     use super::*;
 
-    fn check(refusal: Refusal, code: Code, text: &str) {
-        let status = status_of(&refusal);
+    fn check(error: RequestError, code: Code, text: &str) {
+        let status = status_of(&error);
         assert_eq!(status.code(), code);
         assert_eq!(status.message(), text);
-        assert_eq!(refusal_of(&status), Some(&refusal));
-        assert!(is_status_of(&Status::new(code, text), refusal));
+        assert_eq!(rejection_of(&status), Some(&error));
+        assert!(is_status_of(&Status::new(code, text), error));
     }
 
     #[test]
-    fn refusals_have_the_codes_and_texts_of_etcd() {
-        check(Refusal::from(KvError::EmptyKey), Code::InvalidArgument, "etcdserver: key is not provided");
+    fn rejections_have_the_codes_and_texts_of_etcd() {
+        check(RequestError::from(KvError::EmptyKey), Code::InvalidArgument, "etcdserver: key is not provided");
         check(
-            Refusal::from(KvError::Compacted { compacted: 7 }),
+            RequestError::from(KvError::Compacted { compacted: 7 }),
             Code::OutOfRange,
             "etcdserver: mvcc: required revision has been compacted",
         );
-        check(Refusal::from(KvError::LeaseNotFound), Code::NotFound, "etcdserver: requested lease not found");
-        check(Refusal::denied("read the key", b"k"), Code::PermissionDenied, "etcdserver: permission denied");
-        check(Refusal::NoSpace, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+        check(RequestError::from(KvError::LeaseNotFound), Code::NotFound, "etcdserver: requested lease not found");
+        check(RequestError::denied("read the key", b"k"), Code::PermissionDenied, "etcdserver: permission denied");
+        check(RequestError::NoSpace, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     }
 
     #[test]
     fn an_unknown_outcome_never_maps_to_a_definite_failure() {
-        for refusal in [Refusal::Unknown, Refusal::TimedOut] {
-            check(refusal, Code::Unavailable, "etcdserver: request timed out");
+        for error in [RequestError::Unknown, RequestError::TimedOut] {
+            check(error, Code::Unavailable, "etcdserver: request timed out");
         }
-        check(Refusal::Ended, Code::Unavailable, "etcdserver: server stopped");
+        check(RequestError::Ended, Code::Unavailable, "etcdserver: server stopped");
     }
 
     #[test]
-    fn membership_refusals_have_the_codes_and_texts_of_etcd() {
-        let refused = Code::FailedPrecondition;
-        check(Refusal::MemberNotFound, Code::NotFound, "etcdserver: member not found");
-        check(Refusal::MemberExists, refused, "etcdserver: member ID already exist");
-        check(Refusal::PeerUrlExists, refused, "etcdserver: Peer URLs already exists");
-        check(Refusal::BadPeerUrl, Code::InvalidArgument, "etcdserver: given member URLs are invalid");
-        check(Refusal::TooManyLearners { max: 1 }, refused, "etcdserver: too many learner members in cluster");
-        check(Refusal::NotLearner, refused, "etcdserver: can only promote a learner member");
+    fn membership_rejections_have_the_codes_and_texts_of_etcd() {
+        let rejected = Code::FailedPrecondition;
+        check(RequestError::MemberNotFound, Code::NotFound, "etcdserver: member not found");
+        check(RequestError::MemberExists, rejected, "etcdserver: member ID already exist");
+        check(RequestError::PeerUrlExists, rejected, "etcdserver: Peer URLs already exists");
+        check(RequestError::BadPeerUrl, Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+        check(RequestError::TooManyLearners { max: 1 }, rejected, "etcdserver: too many learner members in cluster");
+        check(RequestError::NotLearner, rejected, "etcdserver: can only promote a learner member");
         let lags = "etcdserver: can only promote a learner member which is in sync with leader";
-        check(Refusal::LearnerNotReady, refused, lags);
+        check(RequestError::LearnerNotReady, rejected, lags);
         let few = "etcdserver: re-configuration failed due to not enough started members";
-        check(Refusal::NotEnoughStarted, refused, few);
-        check(Refusal::Unhealthy, Code::Unavailable, "etcdserver: unhealthy cluster");
-        check(Refusal::Stopped, Code::Unavailable, "etcdserver: server stopped");
+        check(RequestError::NotEnoughStarted, rejected, few);
+        check(RequestError::Unhealthy, Code::Unavailable, "etcdserver: unhealthy cluster");
+        check(RequestError::Stopped, Code::Unavailable, "etcdserver: server stopped");
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use tonic::{Request, Status};
-use triune_member::api::{Call, Header, Refusal};
+use triune_member::api::{Call, Header, RequestError};
 
 use super::streams::Responses;
 use super::{CallOptions, EtcdApi};
@@ -27,7 +27,7 @@ pub trait Extension: fmt::Debug + Send + Sync {
     fn needs_sync(&self, call: &Call) -> bool;
 
     /// Waits until no copy of a key from before this revision is served any more.
-    async fn sync(&self, revision: mvcc::Revision) -> Result<(), Refusal>;
+    async fn sync(&self, revision: mvcc::Revision) -> Result<(), RequestError>;
 
     /// Starts to stream a backup.
     ///

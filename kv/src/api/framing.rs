@@ -23,7 +23,7 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 use triune_listener::http::client;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::buffers::{Buffers, Owner};
 use super::large::{Encoded, StreamEncoder, Streamed};
@@ -49,7 +49,7 @@ impl Incoming {
                 // Without a known length, as for a compressed message, reserve the maximum.
                 let bytes = first.as_ref().and_then(Frame::data_ref).and_then(announced_bytes).unwrap_or(usize::MAX);
                 let limit = bytes.min(self.message_bytes_max);
-                let _charge = buffers.charge(self.owner(), limit).ok_or_else(|| status(Refusal::Busy))?;
+                let _charge = buffers.charge(self.owner(), limit).ok_or_else(|| status(RequestError::Busy))?;
                 let body = Rewound { first, rest: self.body };
                 // tonic applies `limit` to each message of the body. A second message is an error anyway, whatever its
                 // size.

@@ -4,7 +4,7 @@
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
-use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
+use triune_member::api::{Call, Consistency, RequestError, WaitPolicy};
 use triune_member::users::{Access, Account, Resource};
 
 use super::large::Encoded;
@@ -143,7 +143,7 @@ impl EtcdApi {
                 .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)))
                 .wait_policy(WaitPolicy { timeout: None, ..options.wait })
                 .start()
-                .map_err(|error| error.refusal)
+                .map_err(|error| error.rejection)
         };
         let (h, reply) = retry_busy(attempt).await?;
         match reply.answer() {
@@ -155,24 +155,24 @@ impl EtcdApi {
     }
 
     /// Checks that the caller may write the keys of the lease.
-    async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), Refusal> {
+    async fn check_renewal(&self, id: i64, options: &CallOptions) -> Result<(), RequestError> {
         let check = |consistency: Consistency| {
             let call = Call::read_with::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), consistency);
             self.member_client
                 .call(call.by(options.principal.clone()))
                 .wait_policy(WaitPolicy { timeout: None, ..options.wait })
                 .start()
-                .map_err(|error| error.refusal)
+                .map_err(|error| error.rejection)
         };
-        let refusal = match check(Consistency::Linearizable).await {
-            Err(refusal @ (Refusal::NoLeader | Refusal::TimedOut)) => refusal,
+        let rejection = match check(Consistency::Linearizable).await {
+            Err(rejection @ (RequestError::NoLeader | RequestError::TimedOut)) => rejection,
             result => return result.map(drop),
         };
 
         // A member whose disk hangs applies nothing, but still reaches the leader. So its own state decides, as for a
         // serializable read. A lease that it does not know may have anybody's keys.
         let (_, reply) = check(Consistency::Local).await?;
-        if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(refusal) }
+        if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(rejection) }
     }
 }
 

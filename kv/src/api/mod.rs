@@ -49,7 +49,7 @@ use tonic::Request;
 use triune_listener::login::Logins;
 use triune_listener::requests::{Recorder, TraceContext};
 use triune_listener::{HostPort, Listeners, ServeError};
-use triune_member::api::{Call, Consistency, Header, Refusal, Reply, WaitPolicy};
+use triune_member::api::{Call, Consistency, Header, Reply, RequestError, WaitPolicy};
 use triune_member::calls::TypedCall;
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
@@ -222,7 +222,7 @@ impl EtcdApi {
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let start = Instant::now();
-        self.call_member(options, call).await.map_err(|refusal| options.status(start, &refusal))
+        self.call_member(options, call).await.map_err(|error| options.status(start, &error))
     }
 
     /// Like [`Self::ask`], for a call that knows its response type.
@@ -231,16 +231,16 @@ impl EtcdApi {
         Ok((header, (typed.response)(reply)))
     }
 
-    fn open_watch(&self, require_leader: bool) -> Result<WatchStream, Refusal> {
+    fn open_watch(&self, require_leader: bool) -> Result<WatchStream, RequestError> {
         self.watches.open(&self.member_client, require_leader)
     }
 
     /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
-    async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), Refusal> {
+    async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), RequestError> {
         let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
         let (header, reply) =
-            self.member_client.call(call).wait_policy(options.wait).await.map_err(|error| error.refusal)?;
+            self.member_client.call(call).wait_policy(options.wait).await.map_err(|error| error.rejection)?;
         if let Some(extension) = waits_for {
             extension.sync(header.revision).await?;
         }
@@ -248,7 +248,7 @@ impl EtcdApi {
     }
 
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
-    async fn ping(&self) -> Result<(), Refusal> {
+    async fn ping(&self) -> Result<(), RequestError> {
         let call = Call::MemberList(Consistency::Local);
         self.member_client.ask(call).await.map(drop)
     }
@@ -280,13 +280,13 @@ impl CallOptions {
     }
 
     /// Like [`status_of`], for a call that began at `start`. It tells the client's own time limit from the member's.
-    pub fn status(&self, start: Instant, refusal: &Refusal) -> tonic::Status {
-        if *refusal == Refusal::TimedOut
+    pub fn status(&self, start: Instant, error: &RequestError) -> tonic::Status {
+        if *error == RequestError::TimedOut
             && self.wait.timeout.is_some_and(|timeout| Nanos::from(start.elapsed()) >= timeout)
         {
             return tonic::Status::deadline_exceeded("context deadline exceeded");
         }
-        status_of(refusal)
+        status_of(error)
     }
 }
 
@@ -335,13 +335,13 @@ mod tests {
     /// A member in which every call times out.
     struct Stalled {
         member_client: std::sync::Weak<MemberClient>,
-        refusal: Refusal,
+        rejection: RequestError,
     }
 
     impl Port for Stalled {
         fn request(&self, request: api::Request) -> Result<(), PortError> {
             if let api::Request::Call { id, .. } = request {
-                let result = Err(self.refusal.clone());
+                let result = Err(self.rejection.clone());
                 self.member_client.upgrade().unwrap().deliver(Output::Reply {
                     id,
                     header: Header::default(),
@@ -360,14 +360,19 @@ mod tests {
     #[tokio::test]
     async fn a_timeout_is_deadline_exceeded_for_a_write_that_was_never_proposed_and_at_the_clients_deadline() {
         let put = || Call::write(kv::Op::Put(pb::PutRequest::default()));
-        for (call, refusal, timeout, code) in [
-            (put(), Refusal::NeverProposed, None, Code::DeadlineExceeded),
-            (put(), Refusal::TimedOut, Some(Nanos::MAX), Code::Unavailable),
-            (Call::read::<KvStore>(kv::Query::Leases), Refusal::TimedOut, None, Code::Unavailable),
-            (Call::read::<KvStore>(kv::Query::Leases), Refusal::TimedOut, Some(Nanos::ZERO), Code::DeadlineExceeded),
+        for (call, rejection, timeout, code) in [
+            (put(), RequestError::NeverProposed, None, Code::DeadlineExceeded),
+            (put(), RequestError::TimedOut, Some(Nanos::MAX), Code::Unavailable),
+            (Call::read::<KvStore>(kv::Query::Leases), RequestError::TimedOut, None, Code::Unavailable),
+            (
+                Call::read::<KvStore>(kv::Query::Leases),
+                RequestError::TimedOut,
+                Some(Nanos::ZERO),
+                Code::DeadlineExceeded,
+            ),
         ] {
             let member_client = Arc::new(MemberClient::default());
-            member_client.connect(Box::new(Stalled { member_client: Arc::downgrade(&member_client), refusal }));
+            member_client.connect(Box::new(Stalled { member_client: Arc::downgrade(&member_client), rejection }));
             let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
             let wait = WaitPolicy { timeout, ..WaitPolicy::default() };
             assert_eq!(etcd.ask(&CallOptions { wait, ..CallOptions::default() }, call).await.unwrap_err().code(), code);

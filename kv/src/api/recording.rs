@@ -9,9 +9,9 @@ use tonic::body::Body;
 use tonic::codegen::http::{Response, header};
 use tonic::{Code, Request, Status};
 use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record, Recorder, Subject, TraceContext};
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, RequestError};
 
-use super::errors::refusal_of;
+use super::errors::rejection_of;
 use super::framing::Incoming;
 use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::{METHODS, etcdserverpb as pb};
@@ -63,7 +63,7 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
     // Tools delete a role before they add it, in case it exists. That is no change, and would alarm an auditor.
     if let Err(status) = result
         && record.operation == "RoleDelete"
-        && matches!(refusal_of(status), Some(Refusal::Auth(AuthError::RoleNotFound)))
+        && matches!(rejection_of(status), Some(RequestError::Auth(AuthError::RoleNotFound)))
     {
         record.audit = None;
     }
@@ -74,7 +74,8 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
 
 fn is_denial(status: &Status) -> bool {
     // etcd reports a missing login and a wrong password as `InvalidArgument`, so the code does not show them.
-    let is_failed_login = matches!(refusal_of(status), Some(Refusal::Auth(AuthError::UserEmpty | AuthError::Failed)));
+    let is_failed_login =
+        matches!(rejection_of(status), Some(RequestError::Auth(AuthError::UserEmpty | AuthError::Failed)));
     is_failed_login || matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
 

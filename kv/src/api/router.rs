@@ -18,7 +18,7 @@ use tonic::codegen::{BoxFuture, Service};
 use triune_listener::http::{Audience, remote_ip};
 use triune_listener::login::{Guest, Logins, has_expired};
 use triune_listener::requests::{Name, Record};
-use triune_member::api::{AuthError, Refusal, TokenError};
+use triune_member::api::{AuthError, RequestError, TokenError};
 use triune_member::users::Principal;
 
 use super::auditing::{mark_change, mark_deletion, weigh_deletion};
@@ -64,7 +64,11 @@ impl Service<Request<Body>> for Router {
 }
 
 /// Adds the caller to the request's extensions: a `Principal`, or else a `Guest` and the reason why its login failed.
-async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> Result<Option<Arc<Guest>>, Refusal> {
+async fn admit(
+    logins: &Logins,
+    audience: Audience,
+    incoming: &mut Incoming,
+) -> Result<Option<Arc<Guest>>, RequestError> {
     match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
         Ok(Some(principal)) => {
             incoming.extensions.insert(principal);
@@ -88,7 +92,7 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
         }
     }
 
-    let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(Refusal::Busy)?);
+    let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(RequestError::Busy)?);
     incoming.extensions.insert(Arc::clone(&guest));
     incoming.message_bytes_max = logins.login_bytes_max();
     Ok(Some(guest))
@@ -106,7 +110,7 @@ async fn serve(
     // A guest counts against its limit until the handler has returned.
     let admitted = admit(&etcd.logins, audience, &mut incoming).await;
     // The login is valid, but the method needs `root`. The record of the refusal should name the user.
-    if matches!(admitted, Err(Refusal::Auth(AuthError::PermissionDenied)))
+    if matches!(admitted, Err(RequestError::Auth(AuthError::PermissionDenied)))
         && let Ok(Some(principal)) = Audience::Users.admit(&etcd.logins, &incoming.headers, &incoming.extensions).await
     {
         record.caller.user = Name::new(&principal.name);

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use triune_listener::login::{Logins, time_left};
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::status_of;
 
@@ -108,13 +108,13 @@ pub(super) fn token_expired() -> Status {
 /// Repeats `attempt`, with growing pauses, for as long as the member is too busy to accept it.
 pub(super) async fn retry_busy<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Status>
 where
-    F: Future<Output = Result<T, Refusal>>,
+    F: Future<Output = Result<T, RequestError>>,
 {
     let mut pause = BUSY_PAUSE_MIN;
     loop {
         match attempt().await {
-            Err(Refusal::Busy) => {}
-            result => return result.map_err(|refusal| status_of(&refusal)),
+            Err(RequestError::Busy) => {}
+            result => return result.map_err(|error| status_of(&error)),
         }
         tokio::time::sleep(pause).await;
         pause = BUSY_PAUSE_MAX.min(pause * 2);

@@ -11,7 +11,7 @@ use std::future::ready;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 use triune_listener::http::client;
 use triune_listener::requests::{AuditKind, Caller, Outcome, Record};
-use triune_member::api::{AuthError, Header, Refusal};
+use triune_member::api::{AuthError, Header, RequestError};
 use triune_member::clock::boot_time;
 
 use super::errors::status_of;
@@ -52,8 +52,8 @@ impl pb::watch_server::Watch for EtcdApi {
             return match logins.if_ready(extensions.get().cloned().unwrap_or(error)) {
                 AuthError::NotReady => Err(status(AuthError::NotReady)),
                 error => {
-                    audit_refusal(self, &extensions);
-                    Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out))))
+                    audit_rejection(self, &extensions);
+                    Ok(streams::holding(extensions, streams::spawn(1, |out| reject(requests, error, out))))
                 }
             };
         }
@@ -70,22 +70,22 @@ pub(super) const fn is_large(response: &pb::WatchResponse) -> bool {
 }
 
 /// Makes the entry for a stream without a valid login. The call itself succeeds, so its record makes none.
-fn audit_refusal(etcd: &EtcdApi, extensions: &Extensions) {
+fn audit_rejection(etcd: &EtcdApi, extensions: &Extensions) {
     let caller =
         Caller { addr: client(extensions).map_or(Caller::default().addr, |it| it.remote), ..Caller::default() };
     let record = Record { outcome: Outcome::Denied, ..Record::new("Watch", caller, boot_time()) };
-    etcd.recorder.audit(AuditKind::Refusal, &record);
+    etcd.recorder.audit(AuditKind::Denial, &record);
 }
 
 /// Serves a client without a valid login. As in etcd, it learns the reason when it creates a watch.
-async fn refuse(
+async fn reject(
     mut requests: Streaming<pb::WatchRequest>,
     error: AuthError,
     out: Responder<pb::WatchResponse>,
 ) -> Result<(), Status> {
     while let Some(request) = requests.message().await.map_err(decoding::translate)? {
         let Some(WatchRequest::Create(_)) = decode(request) else { return Err(status(error)) };
-        out.send(refusal(error.clone())).await?;
+        out.send(rejection(error.clone())).await?;
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ async fn run(
                     return Err(streams::token_expired());
                 }
                 if let WatchRequest::Create(create) = &request && !admit(&etcd, &mut watched, create).await {
-                    send_refusals(&mut watched, &out).await?;
+                    send_rejections(&mut watched, &out).await?;
                     continue;
                 }
                 retry_busy(|| ready(stream.send(request.clone()))).await?;
@@ -130,7 +130,7 @@ async fn run(
                     tokio::task::yield_now().await;
                 }
             }
-            item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {
+            item = stream.next() => match item.unwrap_or(WatchItem::End(RequestError::Stopped)) {
                 WatchItem::Responses { header: h, responses } => {
                     // The member publishes a change of the table before the events that follow it.
                     if accounts.borrow_and_update().has_changed() {
@@ -140,11 +140,11 @@ async fn run(
                     for (response, message) in large::offload_if(bytes >= LARGE_BYTES, move || build(h, responses)).await? {
                         watched.on_response(&response);
                         out.send(message).await?;
-                        send_refusals(&mut watched, &out).await?;
+                        send_rejections(&mut watched, &out).await?;
                     }
                     stream.taken(bytes).await;
                 }
-                WatchItem::End(refusal) => return Err(status_of(&refusal)),
+                WatchItem::End(rejection) => return Err(status_of(&rejection)),
             },
         }
     }
@@ -162,15 +162,15 @@ async fn admit(etcd: &EtcdApi, watched: &mut Watched, create: &mvcc::WatchCreate
     is_allowed
 }
 
-async fn send_refusals(watched: &mut Watched, out: &Responder<pb::WatchResponse>) -> Result<(), Status> {
-    while let Some(error) = watched.next_refusal() {
-        out.send(refusal(error)).await?;
+async fn send_rejections(watched: &mut Watched, out: &Responder<pb::WatchResponse>) -> Result<(), Status> {
+    while let Some(error) = watched.next_rejection() {
+        out.send(rejection(error)).await?;
     }
     Ok(())
 }
 
 /// The response that refuses a watch. Its reason is the text of a Go gRPC error, which etcd's clients compare.
-fn refusal(error: AuthError) -> pb::WatchResponse {
+fn rejection(error: AuthError) -> pb::WatchResponse {
     let status = status(error);
     pb::WatchResponse {
         header: header(Header::default()),

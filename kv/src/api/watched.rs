@@ -69,7 +69,7 @@ impl Watched {
     }
 
     /// Returns the refusal of the oldest pending request, if it was refused. Later ones must wait, to keep the order.
-    pub(super) fn next_refusal(&mut self) -> Option<AuthError> {
+    pub(super) fn next_rejection(&mut self) -> Option<AuthError> {
         self.pending.pop_front_if(|request| request.is_err())?.err()
     }
 }

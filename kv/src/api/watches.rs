@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use triune_member::api::{Header, Output, Refusal};
+use triune_member::api::{Header, Output, RequestError};
 use triune_member::{MemberClient, Observer};
 
 use crate::mvcc;
@@ -30,7 +30,7 @@ pub(super) enum WatchItem {
         responses: mvcc::Outgoing,
     },
     /// The stream ends with this error.
-    End(Refusal),
+    End(RequestError),
 }
 
 /// The open streams of one port.
@@ -45,7 +45,7 @@ impl Watches {
         self: &Arc<Self>,
         member_client: &Arc<MemberClient>,
         require_leader: bool,
-    ) -> Result<WatchStream, Refusal> {
+    ) -> Result<WatchStream, RequestError> {
         // A member may have several ports, and their streams must not share an id.
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
@@ -55,7 +55,7 @@ impl Watches {
         let stream = WatchStream { watches: Arc::clone(self), member_client: Arc::clone(member_client), id, items };
         match stream.send(WatchRequest::Open { require_leader }) {
             // Before the member runs, a stream ends as it does without a leader.
-            Err(Refusal::NoLeader) => self.push(id, WatchItem::End(Refusal::NoLeader)),
+            Err(RequestError::NoLeader) => self.push(id, WatchItem::End(RequestError::NoLeader)),
             result => result?,
         }
         Ok(stream)
@@ -80,7 +80,7 @@ impl Observer for Watches {
         match output {
             Output::Store { header, event, .. } if is_ours(event.get::<KvStore>()) => match event.take::<KvStore>()? {
                 Event::Responses { stream, responses } => self.push(stream, WatchItem::Responses { header, responses }),
-                Event::End { stream, refusal } => self.push(stream, WatchItem::End(refusal)),
+                Event::End { stream, rejection } => self.push(stream, WatchItem::End(rejection)),
                 Event::Changed { .. } | Event::AnyChanged => {}
             },
             other => return Some(other),
@@ -103,7 +103,7 @@ pub(super) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(super) fn send(&self, request: WatchRequest) -> Result<(), Refusal> {
+    pub(super) fn send(&self, request: WatchRequest) -> Result<(), RequestError> {
         self.member_client.request(store::watch(self.id, request))
     }
 
@@ -125,7 +125,7 @@ impl Drop for WatchStream {
         self.watches.streams.lock().remove(&self.id);
 
         // A busy member refuses the request, so a task repeats it. Without a runtime, the member is ending too.
-        if matches!(self.send(WatchRequest::Close), Err(Refusal::Busy))
+        if matches!(self.send(WatchRequest::Close), Err(RequestError::Busy))
             && let Ok(runtime) = Handle::try_current()
         {
             let member_client = Arc::clone(&self.member_client);
@@ -192,6 +192,6 @@ mod tests {
     #[tokio::test]
     async fn a_stream_gets_no_leader_before_the_member_starts() {
         let (mut stream, _) = open(Some(PortError::NotStarted));
-        assert!(matches!(stream.next().await, Some(WatchItem::End(Refusal::NoLeader))));
+        assert!(matches!(stream.next().await, Some(WatchItem::End(RequestError::NoLeader))));
     }
 }

@@ -2,12 +2,12 @@
 //! write. Only a disk failure can differ between members, and it stops the member.
 //!
 //! Each method takes the entry's log index, and ends with `end` (keys have changed), `seal` (something else has) or
-//! `refuse`. All three record that index and add the entry to the *digest*, a hash that members compare.
+//! `reject`. All three record that index and add the entry to the *digest*, a hash that members compare.
 
 use triune_storage::{Index, StoreError};
 
 use super::budget::Budget;
-use super::error::{ApplyError, CompactError, LeaseGrantError, NoRefusal, PutError, TxnError};
+use super::error::{ApplyError, CompactError, LeaseGrantError, NoRejection, PutError, TxnError};
 use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, PutOp, TxnOp};
 use super::outcome::{
     Applied, CompactResult, DeleteRangeResult, Events, LeaseCheckpointResult, LeaseGrantResult, PutResult, TxnResult,
@@ -26,9 +26,9 @@ impl Store {
     /// # Errors
     /// [`PutError`], or a storage error.
     pub fn apply_put(&mut self, index: Index, op: &PutOp) -> ApplyResult<PutResult, PutError> {
-        if let Err(refusal) = self.check_put_state(op) {
-            self.refuse(index);
-            return Err(ApplyError::Refused(refusal));
+        if let Err(error) = self.check_put_state(op) {
+            self.reject(index);
+            return Err(ApplyError::Rejected(error));
         }
         let mut write = self.begin(index);
         let result = self.put_in(&mut write, op)?;
@@ -44,7 +44,7 @@ impl Store {
         &mut self,
         index: Index,
         op: &DeleteRangeOp,
-    ) -> ApplyResult<DeleteRangeResult, NoRefusal> {
+    ) -> ApplyResult<DeleteRangeResult, NoRejection> {
         let mut write = DeleteWrite::new(self, index, op.clone());
         self.apply_whole(|store, budget| {
             let Some((mut result, mut pairs)) = write.step(store, budget) else { return Ok(None) };
@@ -73,16 +73,16 @@ impl Store {
     /// # Errors
     /// [`CompactError`].
     pub fn apply_compact(&mut self, index: Index, op: &CompactOp) -> ApplyResult<CompactResult, CompactError> {
-        let refusal = if op.revision <= self.compacted {
+        let error = if op.revision <= self.compacted {
             Some(CompactError::Compacted { compacted: self.compacted })
         } else if op.revision > self.revision {
             Some(CompactError::FutureRev { current: self.revision })
         } else {
             None
         };
-        if let Some(refusal) = refusal {
-            self.refuse(index);
-            return Err(ApplyError::Refused(refusal));
+        if let Some(error) = error {
+            self.reject(index);
+            return Err(ApplyError::Rejected(error));
         }
         self.set_compacted(op.revision);
         self.seal(index, &[TAG_COMPACT, op.revision]);
@@ -98,9 +98,9 @@ impl Store {
         index: Index,
         op: &LeaseGrantOp,
     ) -> ApplyResult<LeaseGrantResult, LeaseGrantError> {
-        if let Err(refusal) = self.leases.grant(op.id, op.ttl_s, index) {
-            self.refuse(index);
-            return Err(ApplyError::Refused(refusal));
+        if let Err(error) = self.leases.grant(op.id, op.ttl_s, index) {
+            self.reject(index);
+            return Err(ApplyError::Rejected(error));
         }
         self.seal(index, &[TAG_GRANT, op.id, op.ttl_s]);
         let result = LeaseGrantResult { revision: self.revision, id: op.id, ttl_s: op.ttl_s };
@@ -129,7 +129,7 @@ impl Store {
         &mut self,
         index: Index,
         op: &LeaseCheckpointOp,
-    ) -> ApplyResult<LeaseCheckpointResult, NoRefusal> {
+    ) -> ApplyResult<LeaseCheckpointResult, NoRejection> {
         let mut effect = vec![TAG_CHECKPOINT];
         for checkpoint in &op.checkpoints {
             if self.leases.checkpoint(checkpoint.id, checkpoint.remaining_s, checkpoint.granted) {

@@ -44,7 +44,7 @@ impl Digest {
     }
 
     /// Adds an entry that was refused.
-    pub(crate) fn refusal(&mut self, index: Index) {
+    pub(crate) fn rejection(&mut self, index: Index) {
         self.effect(index, &[-1]);
     }
 

@@ -130,14 +130,14 @@ pub(crate) enum LeaseRevokeError {
 
 /// The error type of operations that are never rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoRefusal {}
+pub enum NoRejection {}
 
 /// Why an operation of the log had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError<E: std::error::Error + 'static> {
     /// Every member rejects it in the same way. Answer the client and continue with the log.
     #[error(transparent)]
-    Refused(E),
+    Rejected(E),
     /// The underlying store failed on this member. Stop; recover by opening again.
     #[error(transparent)]
     Store(StoreError),

@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_are_refused_as_etcd_does() {
+    fn grants_are_rejected_as_etcd_does() {
         let mut table = table(&[(7, 10)]);
         assert_eq!(table.grant(0, 10, Index(1)), Err(LeaseGrantError::LeaseNotFound));
         assert_eq!(table.grant(7, 10, Index(1)), Err(LeaseGrantError::LeaseExists));

@@ -14,7 +14,7 @@
 // | validate a request | `check_put`, `check_range`, `check_delete_range`, `check_txn`, `floor_ttl` |
 // | apply an entry | `Store::apply_put` and its like, then `WatcherHub::notify`; or `Store::skip` |
 // | read | `Store::range`, `Store::hash_kv` |
-// | flush | `Store::take_flush`, commit the batch, then `Store::flushed` or `Store::flush_refused` |
+// | flush | `Store::take_flush`, commit the batch, then `Store::flushed` or `Store::flush_rejected` |
 // | watch | `WatcherHub::open_stream`, `WatcherHub::create`, `WatcherHub::catch_up`, `WatcherHub::poll` |
 // | expire leases | `LeaseClock::promote` at the leader, `LeaseClock::renew`, `LeaseClock::expired` |
 // | install a snapshot | import the rows of `Store::tables`, open again, then `WatcherHub::resync` |
@@ -60,7 +60,7 @@ mod write;
 mod tests;
 
 pub use error::{
-    ApplyError, CompactError, LeaseGrantError, NoRefusal, OpenError, PutError, RangeError, RequestError, TxnError,
+    ApplyError, CompactError, LeaseGrantError, NoRejection, OpenError, PutError, RangeError, RequestError, TxnError,
 };
 pub use history::etcd_rows;
 pub use op::{

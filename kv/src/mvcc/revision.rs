@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_row_keys_are_refused() {
+    fn foreign_row_keys_are_rejected() {
         let good = Rev::new(7, 3).tombstone_row_key();
         for len in 0..17 {
             assert_eq!(Rev::parse(&good[..len]), None);

@@ -104,7 +104,7 @@ pub struct Store {
     /// The batch that was taken, and is not yet reported as flushed or refused.
     in_flight: Option<FlushMark>,
     /// Whether the last batch was refused, and nothing was flushed since.
-    was_flush_refused: bool,
+    was_flush_rejected: bool,
     /// The contents of the mark row on disk.
     durable: Durable,
 }
@@ -217,7 +217,7 @@ impl Store {
             },
             flush_seq: 0,
             in_flight: None,
-            was_flush_refused: false,
+            was_flush_rejected: false,
             durable: Durable { applied, swept: mark.swept },
         };
         store.restore_leases(&*view)?;
@@ -386,7 +386,7 @@ impl Store {
     pub fn flushed(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is flushed once, in order");
         self.in_flight = None;
-        self.was_flush_refused = false;
+        self.was_flush_rejected = false;
         self.durable = Durable { applied: mark.applied, swept: mark.swept };
         self.tail.finish_flush(self.limits.cache_bytes_max);
     }
@@ -396,10 +396,10 @@ impl Store {
     ///
     /// # Panics
     /// If `mark` does not belong to the outstanding batch.
-    pub(crate) fn flush_refused(&mut self, mark: FlushMark) {
+    pub(crate) fn flush_rejected(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is out");
         self.in_flight = None;
-        self.was_flush_refused = true;
+        self.was_flush_rejected = true;
     }
 
     /// The last entry known to be on disk: the log may be cut up to here.
@@ -457,10 +457,10 @@ impl Store {
     }
 
     /// Adds a rejection to the digest, because all members must reject the same entries.
-    pub(super) fn refuse(&mut self, index: Index) {
+    pub(super) fn reject(&mut self, index: Index) {
         assert!(index >= self.applied, "entries are applied in order");
         self.applied = index;
-        self.digest.refusal(index);
+        self.digest.rejection(index);
     }
 
     /// Records an entry that changed something other than keys.
@@ -571,7 +571,7 @@ impl Store {
     /// complete once those are gone.
     fn sweep_slice(&mut self, removed: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
-        let keys_max = if self.was_flush_refused {
+        let keys_max = if self.was_flush_rejected {
             SWEEP_KEYS_FULL.min(self.limits.sweep_keys_max)
         } else {
             self.limits.sweep_keys_max
@@ -591,7 +591,7 @@ impl Store {
         }
         let is_walking = matches!(stage, SweepStage::Index(_));
         // A full disk needs the space at once.
-        let gathered_max = if is_walking && !self.was_flush_refused { GATHERED_VERSIONS_MAX } else { 0 };
+        let gathered_max = if is_walking && !self.was_flush_rejected { GATHERED_VERSIONS_MAX } else { 0 };
         let excess = self.sweep.obsolete.len().saturating_sub(gathered_max);
         for _ in 0..excess.min(keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY)) {
             removed.extend(self.sweep.obsolete.pop().map(|Reverse(point)| point));

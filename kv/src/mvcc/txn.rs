@@ -106,7 +106,7 @@ impl TxnScan {
     ) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
         // The rows of a later compaction are being removed, and this transaction may need them.
         if self.0.compacted < store.intact_from() {
-            return Err(ApplyError::Refused(TxnError::Compacted { compacted: store.compacted }));
+            return Err(ApplyError::Rejected(TxnError::Compacted { compacted: store.compacted }));
         }
         match self.0.advance(store, self.0.revision, budget)? {
             Next::Paused => Ok(None),
@@ -142,7 +142,7 @@ impl Store {
         // etcd checks all puts first, then all ranges.
         let mut range_error = None;
         self.check_steps(branch, &mut range_error)?;
-        range_error.map_or(Ok(()), |error| Err(ApplyError::Refused(error)))
+        range_error.map_or(Ok(()), |error| Err(ApplyError::Rejected(error)))
     }
 
     /// Fails at the first put of the path that cannot run, and notes the error of the first such range. The depth of
@@ -150,7 +150,7 @@ impl Store {
     fn check_steps(&self, steps: &[RequestOp], range_error: &mut Option<TxnError>) -> Result<(), ApplyError<TxnError>> {
         for request in steps.iter().filter_map(|step| step.request.as_ref()) {
             match request {
-                Request::Put(op) => check_put(op, self).map_err(ApplyError::Refused)?,
+                Request::Put(op) => check_put(op, self).map_err(ApplyError::Rejected)?,
                 Request::Range(op) => {
                     *range_error = range_error.or(check_range(op, self.revision, self.compacted).err());
                 }
@@ -204,7 +204,7 @@ impl TxnRun {
             self.branches.push(branch.into_iter());
             self.choice = self.extend_path();
             if self.choice.is_none() {
-                self.check_path(store).map_err(ApplyError::Refused)?;
+                self.check_path(store).map_err(ApplyError::Rejected)?;
             }
         }
         Ok(())

@@ -98,8 +98,8 @@ impl TxnWrite {
                 self.deletion = None;
             }
             let next = self.run.advance(store, self.write.current(), budget);
-            if let Err(ApplyError::Refused(_)) = next {
-                store.refuse(self.write.index);
+            if let Err(ApplyError::Rejected(_)) = next {
+                store.reject(self.write.index);
             }
             match next? {
                 Next::Paused => return Ok(None),
@@ -136,8 +136,8 @@ impl RevokeWrite {
     ) -> WriteStep<LeaseRevokeResult, LeaseRevokeError> {
         let LeaseRevokeOp { id, granted } = self.op;
         if !store.leases.get(id).is_some_and(|lease| lease.is_of(granted)) {
-            store.refuse(self.write.index);
-            return Err(ApplyError::Refused(LeaseRevokeError::LeaseNotFound));
+            store.reject(self.write.index);
+            return Err(ApplyError::Rejected(LeaseRevokeError::LeaseNotFound));
         }
         if !self.deletion.step(store, &mut self.write, budget) {
             return Ok(None);

@@ -1,6 +1,6 @@
 //! The errors with which the key-value store refuses a request.
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use crate::mvcc;
 
@@ -53,7 +53,7 @@ pub enum KvError {
     Unnamed,
 }
 
-impl From<KvError> for Refusal {
+impl From<KvError> for RequestError {
     fn from(error: KvError) -> Self {
         Self::own(error)
     }
@@ -73,8 +73,8 @@ impl From<mvcc::RequestError> for KvError {
     }
 }
 
-impl From<mvcc::NoRefusal> for KvError {
-    fn from(never: mvcc::NoRefusal) -> Self {
+impl From<mvcc::NoRejection> for KvError {
+    fn from(never: mvcc::NoRejection) -> Self {
         match never {}
     }
 }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Body, CommandError, Operation, Payload, Rng, Space, Weight};
 use triune_member::users::Access;
 use triune_transport::Nanos;
@@ -217,12 +217,12 @@ impl Operation for Op {
 
 impl Op {
     /// Validates the operation before it is proposed. Gives a new lease its id and its minimum time to live.
-    pub(super) fn admit(&mut self, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
+    pub(super) fn admit(&mut self, limits: &Limits, rng: &mut Rng) -> Result<(), RequestError> {
         match self {
-            Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
-            Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
+            Self::Put(op) => mvcc::check_put(op).map_err(rejection).and_then(|()| check_new_key(&op.key)),
+            Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(rejection).and_then(|()| check_key(&op.key)),
             Self::Txn(op) => check_txn(op, limits),
-            Self::Sequence(op) => mvcc::check_sequence(op).map_err(refusal).and_then(|()| check_txn_keys(op)),
+            Self::Sequence(op) => mvcc::check_sequence(op).map_err(rejection).and_then(|()| check_txn_keys(op)),
             Self::LeaseGrant(op) => {
                 while op.id == 0 {
                     op.id = (rng.draw() >> 1).cast_signed();
@@ -234,33 +234,33 @@ impl Op {
         }
     }
 
-    pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, Refusal> {
+    pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, RequestError> {
         match self {
             Self::Txn(txn) | Self::Sequence(txn) => Ok(txn),
-            _ => Err(Refusal::Invalid("only a transaction can commit together with other stores".into())),
+            _ => Err(RequestError::Invalid("only a transaction can commit together with other stores".into())),
         }
     }
 }
 
 impl Query {
     /// Validates the query. While the alarm `CORRUPT` is raised (`corrupt`), keys cannot be read.
-    pub(super) fn admit(&self, limits: &Limits, corrupt: bool) -> Result<(), Refusal> {
+    pub(super) fn admit(&self, limits: &Limits, corrupt: bool) -> Result<(), RequestError> {
         match self {
-            Self::Range(op) => mvcc::check_range(op).map_err(refusal).and_then(|()| check_key(&op.key))?,
+            Self::Range(op) => mvcc::check_range(op).map_err(rejection).and_then(|()| check_key(&op.key))?,
             Self::Txn(op) => check_txn(op, limits)?,
             Self::RangeRest(_) => {}
             // Operators need these to investigate the alarm.
             Self::HashKv(_) | Self::Leases | Self::CheckLease(..) => return Ok(()),
         }
-        if corrupt { Err(Refusal::Corrupt) } else { Ok(()) }
+        if corrupt { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 }
 
 /// Refuses keys that address another store.
-pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check_key(key: &[u8]) -> Result<(), RequestError> {
     for (store, prefix) in [("the cache", CACHE_PREFIX), ("the queue", QUEUE_PREFIX), ("the queue", OFFSET_PREFIX)] {
         if key.starts_with(prefix.as_bytes()) {
-            return Err(Refusal::Reserved { store, prefix });
+            return Err(RequestError::Reserved { store, prefix });
         }
     }
     Ok(())
@@ -268,22 +268,22 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
 
 /// Checks the key of a put. A mistyped store name must not become an ordinary key: the commit would succeed without
 /// its cache entry or event.
-fn check_new_key(key: &[u8]) -> Result<(), Refusal> {
+fn check_new_key(key: &[u8]) -> Result<(), RequestError> {
     check_key(key)?;
     if key.starts_with(b".triune/") {
-        return Err(Refusal::Invalid(
+        return Err(RequestError::Invalid(
             format!("a key under .triune/ must begin with {CACHE_PREFIX}, {QUEUE_PREFIX} or {OFFSET_PREFIX}").into(),
         ));
     }
     Ok(())
 }
 
-fn check_txn(txn: &mvcc::TxnOp, limits: &Limits) -> Result<(), Refusal> {
-    mvcc::check_txn(txn, &limits.of_requests()).map_err(refusal)?;
+fn check_txn(txn: &mvcc::TxnOp, limits: &Limits) -> Result<(), RequestError> {
+    mvcc::check_txn(txn, &limits.of_requests()).map_err(rejection)?;
     check_txn_keys(txn)
 }
 
-fn check_txn_keys(txn: &mvcc::TxnOp) -> Result<(), Refusal> {
+fn check_txn_keys(txn: &mvcc::TxnOp) -> Result<(), RequestError> {
     for compare in &txn.compares {
         check_key(&compare.key)?;
     }
@@ -307,6 +307,6 @@ fn has_put(txn: &mvcc::TxnOp) -> bool {
     })
 }
 
-fn refusal(error: mvcc::RequestError) -> Refusal {
+fn rejection(error: mvcc::RequestError) -> RequestError {
     KvError::from(error).into()
 }

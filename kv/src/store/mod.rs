@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Consistency, FIRST_GROUP, Refusal, Status};
+use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, Status};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
@@ -178,11 +178,11 @@ impl Engine for KvStore {
         self.work_max = limits.len(limits::WORK);
     }
 
-    fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
+    fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), RequestError> {
         op.admit(limits, rng)
     }
 
-    fn admit_query(query: &Query, limits: &Limits, corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(query: &Query, limits: &Limits, corrupt: bool) -> Result<(), RequestError> {
         query.admit(limits, corrupt)
     }
 
@@ -190,7 +190,7 @@ impl Engine for KvStore {
         matches!(query, Query::RangeRest(_))
     }
 
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         rights::Checker { account, store: &self.store }.may_apply(op)
     }
 
@@ -307,7 +307,7 @@ impl Engine for KvStore {
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
         match self.flush_in_flight.take() {
             Some(mark) if outcome == FlushOutcome::Durable => self.store.flushed(mark),
-            Some(mark) => self.store.flush_refused(mark),
+            Some(mark) => self.store.flush_rejected(mark),
             None => {}
         }
 
@@ -351,12 +351,12 @@ impl Engine for KvStore {
 
 impl KvStore {
     /// Refuses a writing transaction that reads too much, because every later entry waits for it.
-    fn check_work(&self, op: &Op) -> Result<(), Refusal> {
+    fn check_work(&self, op: &Op) -> Result<(), RequestError> {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { return Ok(()) };
         let work =
             self.store.reading_work(txn, self.work_max.saturating_mul(UNITS_PER_LIMIT)).div_ceil(UNITS_PER_LIMIT);
         self.peak_work.update(|peak| peak.max(work));
-        if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
+        if work > self.work_max { Err(RequestError::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
     }
 
     /// Passes all revisions that clients can have seen before a rewind. The compaction ends their watches with an error,
@@ -409,7 +409,7 @@ impl KvStore {
 impl<E: std::error::Error + Into<KvError>> From<mvcc::ApplyError<E>> for Failure {
     fn from(error: mvcc::ApplyError<E>) -> Self {
         match error {
-            mvcc::ApplyError::Refused(error) => Self::Refused(Into::<KvError>::into(error).into()),
+            mvcc::ApplyError::Rejected(error) => Self::Rejected(Into::<KvError>::into(error).into()),
             mvcc::ApplyError::Store(error) => Self::Store(error),
         }
     }

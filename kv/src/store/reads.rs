@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Deferrable, Failure, Ticket};
 use triune_storage::StoreError;
 
@@ -74,7 +74,7 @@ impl Reads {
             Query::RangeRest(rest) => (Scan::Range(rest.scan), rest.pin),
             Query::Txn(op) => {
                 let scan =
-                    mvcc::TxnScan::new(store, op).ok_or_else(|| Refusal::Invalid("a read cannot write".into()))?;
+                    mvcc::TxnScan::new(store, op).ok_or_else(|| RequestError::Invalid("a read cannot write".into()))?;
                 (Scan::Txn(scan), Some(store.pin()))
             }
             Query::Leases => return Ok(Some(KvReply::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
@@ -93,7 +93,7 @@ impl Reads {
         let reply = self.step(store, Read { ticket, scan, pin }, &mut budget)?;
         if reply.is_none() && !may_queue {
             self.queue.pop_back();
-            return Err(Failure::Refused(Refusal::Busy));
+            return Err(Failure::Rejected(RequestError::Busy));
         }
         Ok(reply)
     }
@@ -107,7 +107,7 @@ impl Reads {
     pub(super) fn turn(
         &mut self,
         store: &Store,
-        mut answer: impl FnMut(Ticket, Result<KvReply, Refusal>),
+        mut answer: impl FnMut(Ticket, Result<KvReply, RequestError>),
     ) -> Result<(), StoreError> {
         let mut budget = Budget::new(self.limits.slice_work);
         while !budget.is_spent()
@@ -117,7 +117,7 @@ impl Reads {
             match self.step(store, read, &mut budget) {
                 Ok(None) => {}
                 Ok(Some(reply)) => answer(ticket, Ok(reply)),
-                Err(Failure::Refused(refusal)) => answer(ticket, Err(refusal)),
+                Err(Failure::Rejected(rejection)) => answer(ticket, Err(rejection)),
                 Err(Failure::Store(error)) => return Err(error),
             }
         }
@@ -161,7 +161,7 @@ impl Reads {
         if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
             // A snapshot has replaced the store, and lacks the history that this read needs. The client did nothing
             // wrong, so it gets an error that makes it retry.
-            return Err(Failure::Refused(Refusal::Unknown));
+            return Err(Failure::Rejected(RequestError::Unknown));
         }
 
         let paused = match scan {
@@ -183,7 +183,7 @@ impl Reads {
             // A deletion is never refused, so only its answer can give way. Values stay on disk, and may be many times
             // the member's memory.
             Scan::Deleted(answer) if answer.pairs_bytes() > self.limits.deleted_pairs_bytes_max => {
-                return Err(Failure::Refused(KvError::DeletedPairsTooLarge.into()));
+                return Err(Failure::Rejected(KvError::DeletedPairsTooLarge.into()));
             }
             Scan::Deleted(mut answer) => match answer.step(store, budget)? {
                 true => return Ok(Some(answer.reply)),
@@ -213,7 +213,7 @@ impl Reads {
 
 impl From<mvcc::RangeError> for Failure {
     fn from(error: mvcc::RangeError) -> Self {
-        Self::Refused(Refusal::from(match error {
+        Self::Rejected(RequestError::from(match error {
             mvcc::RangeError::Store(error) => return Self::Store(error),
             mvcc::RangeError::Compacted { compacted } => KvError::Compacted { compacted },
             mvcc::RangeError::FutureRev { current } => KvError::FutureRev { current },

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, RequestError};
 use triune_member::users::Access::{Read, Write};
 use triune_member::users::{Access, Account, Resource};
 
@@ -18,7 +18,7 @@ pub(super) struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    pub(super) fn may_apply(&self, op: &Op) -> Result<(), Refusal> {
+    pub(super) fn may_apply(&self, op: &Op) -> Result<(), RequestError> {
         match op {
             Op::Put(op) => self.put(op),
             Op::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
@@ -29,7 +29,7 @@ impl Checker<'_> {
         }
     }
 
-    pub(super) fn may_read(&self, query: &Query) -> Result<(), Refusal> {
+    pub(super) fn may_read(&self, query: &Query) -> Result<(), RequestError> {
         match query {
             Query::Range(op) => self.keys(Read, &op.key, &op.range_end),
             Query::Txn(op) => self.txn(op),
@@ -41,7 +41,7 @@ impl Checker<'_> {
     }
 
     /// As in etcd, both branches need their rights.
-    fn txn(&self, txn: &mvcc::TxnOp) -> Result<(), Refusal> {
+    fn txn(&self, txn: &mvcc::TxnOp) -> Result<(), RequestError> {
         for compare in &txn.compares {
             self.keys(Read, &compare.key, &compare.range_end)?;
         }
@@ -58,18 +58,18 @@ impl Checker<'_> {
     }
 
     /// Checks the key and its lease. A key on another user's lease would keep that user from renewing or revoking it.
-    fn put(&self, op: &mvcc::PutOp) -> Result<(), Refusal> {
+    fn put(&self, op: &mvcc::PutOp) -> Result<(), RequestError> {
         self.change(&op.key, &[], op.prev_kv)?;
         self.lease(Write, op.lease)
     }
 
-    fn change(&self, key: &[u8], range_end: &[u8], returns_previous: bool) -> Result<(), Refusal> {
+    fn change(&self, key: &[u8], range_end: &[u8], returns_previous: bool) -> Result<(), RequestError> {
         self.keys(Write, key, range_end)?;
         if returns_previous { self.keys(Read, key, range_end) } else { Ok(()) }
     }
 
     /// Checks every key of a lease. The cost is linear in the granted ranges that the keys fall into, not in the keys.
-    fn lease(&self, access: Access, id: mvcc::LeaseId) -> Result<(), Refusal> {
+    fn lease(&self, access: Access, id: mvcc::LeaseId) -> Result<(), RequestError> {
         let leases = self.store.leases();
         let Some(lease) = leases.get(id) else { return Ok(()) };
         if self.account.allows_each(access, &lease.keys) {
@@ -84,10 +84,10 @@ impl Checker<'_> {
             }
         }
         // The user has not named these keys, and must not learn their names.
-        Err(Refusal::Denied(format!("use the lease {id:x}, which has other keys").into()))
+        Err(RequestError::Denied(format!("use the lease {id:x}, which has other keys").into()))
     }
 
-    fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Refusal> {
+    fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), RequestError> {
         self.account.require(access, Resource::Keys(key, range_end))
     }
 }

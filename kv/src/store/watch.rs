@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Context, Setup};
 use triune_storage::StoreError;
 use triune_transport::Nanos;
@@ -57,7 +57,7 @@ pub enum Event {
     /// Write the responses in order, then return their bytes with [`WatchRequest::Taken`].
     Responses { stream: StreamId, responses: mvcc::Outgoing },
     /// The stream has ended with this error.
-    End { stream: StreamId, refusal: Refusal },
+    End { stream: StreamId, rejection: RequestError },
     /// This revision has set or deleted these keys of [`Limits::followed`].
     Changed { revision: mvcc::Revision, changes: Vec<(Bytes, Option<Bytes>)> },
     /// Any followed key may have changed.
@@ -130,7 +130,7 @@ impl Watches {
             WatchRequest::Open { .. } => {}
             WatchRequest::Create(create) => match check_key(&create.key) {
                 Ok(()) => self.hub.create(key, store, &create),
-                Err(refusal) => return self.end(cx, id, refusal),
+                Err(rejection) => return self.end(cx, id, rejection),
             },
             WatchRequest::Cancel { watch_id } => self.hub.cancel(key, store, watch_id),
             WatchRequest::Progress => self.hub.request_progress(key),
@@ -138,7 +138,7 @@ impl Watches {
             WatchRequest::Close => return self.close(id),
         }
         if self.hub.control_len(key) > CONTROL_MAX {
-            self.end(cx, id, Refusal::Busy);
+            self.end(cx, id, RequestError::Busy);
         }
     }
 
@@ -153,13 +153,13 @@ impl Watches {
     pub(super) fn set_following(&mut self, cx: &mut Context<KvStore>, is_following: bool) {
         self.is_following = is_following;
         if !is_following {
-            self.end_all(cx, |stream| stream.require_leader, &Refusal::NoLeader);
+            self.end_all(cx, |stream| stream.require_leader, &RequestError::NoLeader);
         }
     }
 
     pub(super) fn stop(&mut self, cx: &mut Context<KvStore>) {
         self.stopped = true;
-        self.end_all(cx, |_| true, &Refusal::Stopped);
+        self.end_all(cx, |_| true, &RequestError::Stopped);
     }
 
     /// Gives the watches that are behind a slice of history, and sends what all watches have.
@@ -200,11 +200,11 @@ impl Watches {
 
     fn open(&mut self, cx: &mut Context<KvStore>, id: StreamId, require_leader: bool) {
         if self.stopped {
-            self.end(cx, id, Refusal::Stopped);
+            self.end(cx, id, RequestError::Stopped);
         } else if self.streams.len() >= self.limits.streams_max {
-            self.end(cx, id, Refusal::Busy);
+            self.end(cx, id, RequestError::Busy);
         } else if require_leader && !(self.has_leader && self.is_following) {
-            self.end(cx, id, Refusal::NoLeader);
+            self.end(cx, id, RequestError::NoLeader);
         } else {
             let key = self.hub.open_stream();
             self.streams.insert(id, Stream { key, require_leader, bytes_in_flight: 0 });
@@ -219,15 +219,15 @@ impl Watches {
         }
     }
 
-    fn end(&mut self, cx: &mut Context<KvStore>, stream: StreamId, refusal: Refusal) {
+    fn end(&mut self, cx: &mut Context<KvStore>, stream: StreamId, rejection: RequestError) {
         self.close(stream);
-        cx.emit(Event::End { stream, refusal });
+        cx.emit(Event::End { stream, rejection });
     }
 
-    fn end_all(&mut self, cx: &mut Context<KvStore>, which: impl Fn(&Stream) -> bool, refusal: &Refusal) {
+    fn end_all(&mut self, cx: &mut Context<KvStore>, which: impl Fn(&Stream) -> bool, error: &RequestError) {
         let ids: Vec<_> = self.streams.iter().filter(|(_, stream)| which(stream)).map(|(id, _)| *id).collect();
         for id in ids {
-            self.end(cx, id, refusal.clone());
+            self.end(cx, id, error.clone());
         }
     }
 

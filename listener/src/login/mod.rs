@@ -31,7 +31,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, watch};
-use triune_member::api::{AuthError, Call, Consistency, Header, Output, Refusal, TokenError};
+use triune_member::api::{AuthError, Call, Consistency, Header, Output, RequestError, TokenError};
 use triune_member::calls::{self, TypedCall};
 use triune_member::clock::boot_time;
 use triune_member::system::{UserEvent, UserStore};
@@ -315,11 +315,11 @@ impl Logins {
         issuer.remember(token, verified, &*self.catch_up().await)
     }
 
-    /// Returns `refusal` if this member's table has been current, and otherwise [`AuthError::NotReady`].
+    /// Returns `rejection` if this member's table has been current, and otherwise [`AuthError::NotReady`].
     ///
     /// Clients take a refusal as final, so a member that may have missed a change sends them elsewhere instead.
-    pub fn if_ready(&self, refusal: AuthError) -> AuthError {
-        if self.is_ready() { refusal } else { AuthError::NotReady }
+    pub fn if_ready(&self, rejection: AuthError) -> AuthError {
+        if self.is_ready() { rejection } else { AuthError::NotReady }
     }
 
     /// Reserves a place for a call from a client that has not logged in. `None` if its address has too many such calls.
@@ -369,7 +369,7 @@ impl Logins {
     pub(crate) fn audit_failure(&self, from: IpAddr, target: Option<&str>) {
         let subject = target.map(|text| Subject::Text(Name::new(text.as_bytes())));
         let record = Record::new("login", Caller { addr: (from, 0).into(), ..Caller::default() }, boot_time());
-        self.state.audit_log.add(AuditKind::Refusal, None, &Record { subject, outcome: Outcome::Denied, ..record });
+        self.state.audit_log.add(AuditKind::Denial, None, &Record { subject, outcome: Outcome::Denied, ..record });
     }
 
     /// Runs work on passwords, such as [`Verifiers::hash`], without blocking the runtime.
@@ -391,8 +391,8 @@ impl Logins {
     /// Changes the table on behalf of `by`, who needs the role `root` if authentication is enabled.
     ///
     /// # Errors
-    /// [`Refusal::Auth`] if the change is not allowed, and the refusals of any write.
-    pub async fn change(&self, by: &Principal, op: Op) -> Result<Header, Refusal> {
+    /// [`RequestError::Auth`] if the change is not allowed, and the refusals of any write.
+    pub async fn change(&self, by: &Principal, op: Op) -> Result<Header, RequestError> {
         Ok(self.call(Call::write(op).by(by.clone())).await?.0)
     }
 
@@ -400,7 +400,7 @@ impl Logins {
     ///
     /// # Errors
     /// Those of `edit` and of [`Self::change`].
-    pub async fn edit_user<E: From<Refusal>>(
+    pub async fn edit_user<E: From<RequestError>>(
         &self,
         by: &Principal,
         name: &str,
@@ -410,12 +410,12 @@ impl Logins {
         loop {
             let accounts = self.read().await?.1;
             // No right of a role is enough, so only `root` passes.
-            accounts.authorize(by, |_| false).map_err(Refusal::from)?;
+            accounts.authorize(by, |_| false).map_err(RequestError::from)?;
             let new = || User { name: name.into(), ..User::default() };
             let mut user = accounts.user(name).map_or_else(new, |account| account.user.clone());
             edit(&mut user)?;
             match self.change(by, Op::PutUser(user.into())).await {
-                Err(Refusal::Auth(AuthError::Conflict)) => {}
+                Err(RequestError::Auth(AuthError::Conflict)) => {}
                 result => return Ok(result?),
             }
         }
@@ -425,7 +425,7 @@ impl Logins {
     ///
     /// # Errors
     /// The refusals of any read.
-    pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
+    pub async fn read(&self) -> Result<(Header, Arc<Accounts>), RequestError> {
         self.call(calls::accounts(Consistency::Linearizable)).await
     }
 
@@ -433,7 +433,7 @@ impl Logins {
     ///
     /// # Errors
     /// If the member cannot sign a JWT, or does not answer. Also for a subject, whose login must end with its own token.
-    pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), Refusal> {
+    pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), RequestError> {
         if principal.claims.is_some() {
             return Err(AuthError::PermissionDenied.into());
         }
@@ -442,10 +442,10 @@ impl Logins {
         let header = self.call(calls::accounts(Consistency::Local)).await?.0;
         if let Some(jwt) = &tokens.jwt {
             if !jwt.can_sign() {
-                return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
+                return Err(RequestError::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
             }
             let expires_ms = self.member_client.clock.now().day_ms() + tokens.ttl_ms;
-            return Ok((header, jwt.sign(&principal, expires_ms).ok_or(Refusal::Busy)?));
+            return Ok((header, jwt.sign(&principal, expires_ms).ok_or(RequestError::Busy)?));
         }
 
         // Only the digest goes into the log, so the log holds no usable token.
@@ -500,7 +500,7 @@ impl Logins {
         }
     }
 
-    async fn enable_if_required(&self) -> Result<(), Refusal> {
+    async fn enable_if_required(&self) -> Result<(), RequestError> {
         let (_, accounts) = self.read().await?;
         if !accounts.is_enabled()
             && let Some(password) = &self.state.root_password
@@ -515,8 +515,8 @@ impl Logins {
         Ok(())
     }
 
-    async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<(Header, T), Refusal> {
-        self.member_client.call(call).await.map_err(|error| error.refusal)
+    async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<(Header, T), RequestError> {
+        self.member_client.call(call).await.map_err(|error| error.rejection)
     }
 }
 

@@ -172,7 +172,7 @@ impl Recorder {
     fn record_under(&self, record: &Record, parents: &Parents) {
         let Some(port) = &self.0 else { return };
         port.record(record);
-        if let Some(kind) = if record.outcome == Outcome::Denied { Some(AuditKind::Refusal) } else { record.audit } {
+        if let Some(kind) = if record.outcome == Outcome::Denied { Some(AuditKind::Denial) } else { record.audit } {
             self.audit(kind, record);
         }
         if let Some(traces) = &port.traces {

@@ -100,19 +100,19 @@ pub enum AuditKind {
     /// A request that deletes much at once.
     Deletion = 1,
     /// A request that was [denied](Outcome::Denied).
-    Refusal = 2,
+    Denial = 2,
 }
 
 impl AuditKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 3] = [Self::Administration, Self::Deletion, Self::Refusal];
+    pub const ALL: [Self; 3] = [Self::Administration, Self::Deletion, Self::Denial];
 
     /// Returns the word that entries and commands use.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Administration => "administration",
             Self::Deletion => "deletion",
-            Self::Refusal => "refusal",
+            Self::Denial => "refusal",
         }
     }
 }

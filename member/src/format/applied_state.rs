@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_applied_state_of_an_older_format_is_refused() {
+    fn an_applied_state_of_an_older_format_is_rejected() {
         let older = AppliedStateRow { format: u32::from(ClusterVersion::OLDEST.0) - 1, ..AppliedStateRow::default() }
             .encode_to_vec();
         assert_eq!(check_format(META_TABLE, APPLIED_STATE_KEY, &older), Err(OlderFormat));

@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_or_cut_is_refused() {
+    fn any_flipped_bit_or_cut_is_rejected() {
         let (_, bytes) = bytes_of(&sample(5));
         for at in 0..bytes.len() {
             assert!(read(&bytes[..at], 64).is_err(), "cut at {at}");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_an_older_format_is_refused_at_its_applied_state() {
+    fn a_snapshot_of_an_older_format_is_rejected_at_its_applied_state() {
         let older = AppliedState { version: crate::ClusterVersion(12), ..AppliedState::default() };
         let store = MemStore::new();
         store.commit(StoreBatch { ops: vec![older.row()] }).unwrap();

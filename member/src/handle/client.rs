@@ -33,7 +33,7 @@ use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
-use crate::api::{Header, Output, Refusal, Reply, Request, RequestId, Resend, Status, Timeline, WaitPolicy};
+use crate::api::{Header, Output, Reply, Request, RequestError, RequestId, Resend, Status, Timeline, WaitPolicy};
 use crate::calls::{self, TypedCall};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
@@ -95,12 +95,12 @@ pub struct CallError {
     /// The header, if the member made one.
     pub header: Header,
     /// The API maps this to its protocol's error.
-    pub refusal: Refusal,
+    pub rejection: RequestError,
 }
 
-impl From<Refusal> for CallError {
-    fn from(refusal: Refusal) -> Self {
-        Self { header: Header::default(), refusal }
+impl From<RequestError> for CallError {
+    fn from(rejection: RequestError) -> Self {
+        Self { header: Header::default(), rejection }
     }
 }
 
@@ -108,7 +108,7 @@ impl From<Refusal> for CallError {
 #[derive(Debug)]
 struct CallResult {
     header: Header,
-    result: Result<Reply, Refusal>,
+    result: Result<Reply, RequestError>,
     timeline: Timeline,
     replied_at: Nanos,
 }
@@ -204,7 +204,7 @@ impl Default for MemberClient {
 }
 
 impl MemberClient {
-    /// Creates an unconnected client. Calls fail with [`Refusal::Stopped`] until [`MemberClient::connect`].
+    /// Creates an unconnected client. Calls fail with [`RequestError::Stopped`] until [`MemberClient::connect`].
     pub(crate) fn new(limits: LimitValues) -> Self {
         Self {
             clock: Arc::default(),
@@ -340,17 +340,17 @@ impl MemberClient {
     /// Runs `wait`, which waits for a change in the group.
     ///
     /// # Errors
-    /// Those of `wait`, or [`Refusal::NoLeader`] as soon as this member does not follow the group's log.
+    /// Those of `wait`, or [`RequestError::NoLeader`] as soon as this member does not follow the group's log.
     pub async fn while_following<T>(
         &self,
         group: GroupId,
-        wait: impl Future<Output = Result<T, Refusal>>,
-    ) -> Result<T, Refusal> {
+        wait: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
         let mut topology = self.topology();
         tokio::select! {
             biased;
             result = wait => result,
-            _ = topology.wait_for(|topology| topology.not_following.contains(&group)) => Err(Refusal::NoLeader),
+            _ = topology.wait_for(|topology| topology.not_following.contains(&group)) => Err(RequestError::NoLeader),
         }
     }
 
@@ -361,19 +361,19 @@ impl MemberClient {
     /// Queues a one-way request for the member.
     ///
     /// # Errors
-    /// [`Refusal::Busy`], [`Refusal::NoLeader`] before the member runs, or [`Refusal::Stopped`]. The request is dropped.
-    pub fn request(&self, request: Request) -> Result<(), Refusal> {
-        let port = self.port.get().ok_or(Refusal::Stopped)?;
+    /// [`RequestError::Busy`], [`RequestError::NoLeader`] before the member runs, or [`RequestError::Stopped`]. The request is dropped.
+    pub fn request(&self, request: Request) -> Result<(), RequestError> {
+        let port = self.port.get().ok_or(RequestError::Stopped)?;
         port.request(request).map_err(|error| match error {
-            PortError::Busy => Refusal::Busy,
-            PortError::NotStarted => Refusal::NoLeader,
-            PortError::Stopped => Refusal::Stopped,
+            PortError::Busy => RequestError::Busy,
+            PortError::NotStarted => RequestError::NoLeader,
+            PortError::Stopped => RequestError::Stopped,
         })
     }
 
     /// Like [`Self::request`], but retries while the member is busy.
     pub async fn tell(&self, request: impl Fn() -> Request) {
-        while self.request(request()) == Err(Refusal::Busy) {
+        while self.request(request()) == Err(RequestError::Busy) {
             tokio::time::sleep(BUSY_PAUSE).await;
         }
     }
@@ -381,7 +381,7 @@ impl MemberClient {
     /// Prepares a call. Await it for the reply, after setting any options of [`CallBuilder`].
     ///
     /// # Errors
-    /// The member's refusal; [`Refusal::Unknown`] if it ended before it answered.
+    /// The member's refusal; [`RequestError::Unknown`] if it ended before it answered.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
@@ -393,8 +393,8 @@ impl MemberClient {
     ///
     /// # Errors
     /// As [`MemberClient::call`].
-    pub async fn ask<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, Refusal> {
-        self.call(call).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
+    pub async fn ask<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
+        self.call(call).await.map(|(_, reply)| reply).map_err(|error| error.rejection)
     }
 
     /// Delivers an output to its caller or to the observers. Returns it if it is meant for the host.
@@ -459,7 +459,7 @@ impl<'a, T> CallBuilder<'a, T> {
         self
     }
 
-    /// Fails with [`Refusal::NoLeader`] instead of waiting for an election.
+    /// Fails with [`RequestError::NoLeader`] instead of waiting for an election.
     pub const fn require_leader(mut self) -> Self {
         self.wait.require_leader = true;
         self
@@ -479,7 +479,7 @@ impl<'a, T> CallBuilder<'a, T> {
         client.calls.lock().insert(id.0, (sender, DisconnectSignal::current()));
         let state = match client.request(Request::Call { id, wait, call }) {
             Ok(()) => CallState::Queued(receiver),
-            Err(refusal) => CallState::Rejected(refusal),
+            Err(error) => CallState::Rejected(error),
         };
         PendingCall { client, id, state, response }
     }
@@ -508,7 +508,7 @@ pub struct PendingCall<'a, T> {
 enum CallState {
     Queued(oneshot::Receiver<CallResult>),
     /// The [`Port`] did not accept the call.
-    Rejected(Refusal),
+    Rejected(RequestError),
     /// The call has left the client's table, so there is nothing to cancel.
     Completed,
 }
@@ -526,13 +526,13 @@ impl<T> Future for PendingCall<'_, T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let received = match &mut self.state {
             CallState::Queued(receiver) => ready!(Pin::new(receiver).poll(cx)),
-            CallState::Rejected(refusal) => return Poll::Ready(Err(refusal.clone().into())),
+            CallState::Rejected(rejection) => return Poll::Ready(Err(rejection.clone().into())),
             CallState::Completed => panic!("a call was polled after it completed"),
         };
         self.state = CallState::Completed;
-        let CallResult { header, result, timeline, replied_at } = received.map_err(|_| Refusal::Unknown)?;
+        let CallResult { header, result, timeline, replied_at } = received.map_err(|_| RequestError::Unknown)?;
         Stopwatch::add_to_current(timeline, replied_at);
-        let reply = result.map_err(|refusal| CallError { header, refusal })?;
+        let reply = result.map_err(|rejection| CallError { header, rejection })?;
         Poll::Ready(Ok((header, (self.response)(reply))))
     }
 }

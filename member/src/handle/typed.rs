@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use triune_transport::GroupId;
 
 use super::MemberClient;
-use crate::api::{Call, FIRST_GROUP, Refusal};
+use crate::api::{Call, FIRST_GROUP, RequestError};
 use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
 use crate::users::Principal;
 
@@ -19,8 +19,8 @@ use crate::users::Principal;
 /// A call that has certainly had no effect, because the member is busy or has no leader, is repeated for up to 10 s.
 ///
 /// # Errors
-/// Each call returns the store's own refusal or the member's. After [`Refusal::TimedOut`], [`Refusal::Unknown`] and
-/// [`Refusal::Ended`], a write may or may not have taken effect.
+/// Each call returns the store's own refusal or the member's. After [`RequestError::TimedOut`], [`RequestError::Unknown`] and
+/// [`RequestError::Ended`], a write may or may not have taken effect.
 ///
 /// # Cancel safety
 /// Dropping a call ends the wait. A write that is on its way may still be applied.
@@ -53,27 +53,27 @@ impl<E: LeaderState> Handle<E> {
     }
 
     /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    pub async fn write(&self, op: E::Op) -> Result<E::Answer, Refusal> {
+    pub async fn write(&self, op: E::Op) -> Result<E::Answer, RequestError> {
         self.call(Call::write(op)).await
     }
 
     /// Reads a state that has every write that was acknowledged before, at any member.
-    pub async fn read(&self, query: E::Query) -> Result<E::Answer, Refusal> {
+    pub async fn read(&self, query: E::Query) -> Result<E::Answer, RequestError> {
         self.call(Call::read::<E>(query)).await
     }
 
     /// Reads this member's state, which may be old. It needs no leader.
-    pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, Refusal> {
+    pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, RequestError> {
         self.call(Call::read_local::<E>(query)).await
     }
 
     /// Asks the group's leader. See [`LeaderState::request`].
-    pub async fn ask(&self, request: E::Request) -> Result<E::Answer, Refusal> {
+    pub async fn ask(&self, request: E::Request) -> Result<E::Answer, RequestError> {
         let call = Call::ask::<E>(&request);
         self.call(call).await
     }
 
-    async fn call(&self, call: Call) -> Result<E::Answer, Refusal> {
+    async fn call(&self, call: Call) -> Result<E::Answer, RequestError> {
         let mut call = call.in_group(self.group);
         if let Some(principal) = &self.principal {
             call = call.by(principal.clone());
@@ -83,8 +83,9 @@ impl<E: LeaderState> Handle<E> {
         loop {
             match self.member_client.ask(call.clone()).await {
                 Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
-                Err(Refusal::Busy | Refusal::NoLeader | Refusal::NeverProposed) if Instant::now() < deadline => {}
-                Err(refusal) => return Err(refusal),
+                Err(RequestError::Busy | RequestError::NoLeader | RequestError::NeverProposed)
+                    if Instant::now() < deadline => {}
+                Err(error) => return Err(error),
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -114,17 +115,17 @@ impl<S: PlainStore> PlainHandle<S> {
     }
 
     /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    pub async fn write(&self, op: S::Op) -> Result<S::Answer, Refusal> {
+    pub async fn write(&self, op: S::Op) -> Result<S::Answer, RequestError> {
         self.engine.write(PlainOp(op)).await.map(unwrap_answer)
     }
 
     /// Reads a state that has every write that was acknowledged before, at any member.
-    pub async fn read(&self, query: S::Query) -> Result<S::Answer, Refusal> {
+    pub async fn read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.engine.read(query).await.map(unwrap_answer)
     }
 
     /// Reads this member's state, which may be old. It needs no leader.
-    pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, Refusal> {
+    pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.engine.read_local(query).await.map(unwrap_answer)
     }
 }

@@ -30,7 +30,7 @@ use triune_transport::{ClusterId, NodeId, Transport};
 use super::data_dir;
 use super::end::End;
 use super::settings::Settings;
-use crate::api::Refusal;
+use crate::api::RequestError;
 use crate::calls;
 use crate::formation::{
     Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
@@ -165,10 +165,12 @@ impl Responder {
         let call = calls::replace_disk(name.clone(), NodeId(disk), peer_addr);
         match self.member_client.call(call).timeout(REQUEST_TIMEOUT).await {
             Ok((_, members)) => Response::Members(Members { members, cluster }),
-            Err(error) => match error.refusal {
-                permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
-                refusal @ Refusal::StillHere { .. } => Response::Retry(refusal.to_string()),
-                refusal => Response::Retry(self.note_loss(&name, disk).unwrap_or_else(|| refusal.to_string())),
+            Err(error) => match error.rejection {
+                permanent @ (RequestError::MemberNotFound | RequestError::DiskIsGone) => {
+                    Response::Denied(permanent.to_string())
+                }
+                rejection @ RequestError::StillHere { .. } => Response::Retry(rejection.to_string()),
+                rejection => Response::Retry(self.note_loss(&name, disk).unwrap_or_else(|| rejection.to_string())),
             },
         }
     }
@@ -216,11 +218,12 @@ impl Responder {
         let call = calls::join(request.name, NodeId(request.disk), request.peer_addr);
         match self.member_client.call(call).timeout(REQUEST_TIMEOUT).await {
             Ok((_, members)) => Response::Members(Members { members, cluster }),
-            Err(error) => match error.refusal {
-                permanent @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {
-                    Response::Denied(permanent.to_string())
-                }
-                refusal => Response::Retry(refusal.to_string()),
+            Err(error) => match error.rejection {
+                permanent @ (RequestError::NotAdded
+                | RequestError::DiskIsGone
+                | RequestError::MemberExists
+                | RequestError::BadPeerUrl) => Response::Denied(permanent.to_string()),
+                rejection => Response::Retry(rejection.to_string()),
             },
         }
     }
@@ -253,7 +256,7 @@ impl Bootstrap<'_> {
         // `replaces` is the ID of an earlier disk whose data was moved aside in this directory, or 0.
         let lost_data = identity.replaces != 0;
         if lost_data && self.peers(&identity).is_empty() {
-            return Err(End::refused(format!(
+            return Err(End::rejected(format!(
                 "the data in this directory was moved aside; list the other members with --initial-cluster or --join \
                  so that {} can rejoin",
                 identity.name
@@ -325,7 +328,7 @@ impl Bootstrap<'_> {
                     // An outsider takes no part in the formation, unless it reports a cluster. One that has saved a
                     // list of founders may be about to form one, so it must answer again.
                     if remote.formed || !outsiders.contains(&name) {
-                        formation.receive(remote).map_err(End::refused)?;
+                        formation.receive(remote).map_err(End::rejected)?;
                     } else if remote.listed.is_empty() {
                         may_have_cluster.remove(&name);
                     }
@@ -385,14 +388,20 @@ impl Bootstrap<'_> {
                     JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
                     // The cluster accepted this disk in an earlier run, and removed it before it had received the
                     // member table.
-                    JoinOutcome::Denied(reason) if identity.formed && reason == Refusal::DiskIsGone.to_string() => {
-                        data_dir::mark_removed(&**self.disk).map_err(End::refused)?;
+                    JoinOutcome::Denied(reason)
+                        if identity.formed && reason == RequestError::DiskIsGone.to_string() =>
+                    {
+                        data_dir::mark_removed(&**self.disk).map_err(End::rejected)?;
                         return Err(self.after_removal(&identity).await);
                     }
                     JoinOutcome::Denied(reason) => {
                         let text = format!("{peer} rejected the request of {name} to join: {reason}");
-                        let unknown = [Refusal::NotAdded, Refusal::MemberNotFound].map(|it| it.to_string());
-                        return Err(if unknown.contains(&reason) { End::NotAMember(text) } else { End::refused(text) });
+                        let unknown = [RequestError::NotAdded, RequestError::MemberNotFound].map(|it| it.to_string());
+                        return Err(if unknown.contains(&reason) {
+                            End::NotAMember(text)
+                        } else {
+                            End::rejected(text)
+                        });
                     }
                     JoinOutcome::Retry(reason) => missing.push(format!("{peer} ({reason})")),
                 }
@@ -507,9 +516,9 @@ mod tests {
     use crate::handle::{Port, PortError};
 
     /// A member that answers every call with this refusal.
-    struct Refuses(std::sync::Weak<MemberClient>, Refusal);
+    struct Rejects(std::sync::Weak<MemberClient>, RequestError);
 
-    impl Port for Refuses {
+    impl Port for Rejects {
         fn request(&self, request: MemberRequest) -> Result<(), PortError> {
             if let (MemberRequest::Call { id, .. }, Some(member_client)) = (request, self.0.upgrade()) {
                 let result = Err(self.1.clone());
@@ -527,9 +536,9 @@ mod tests {
         }
     }
 
-    async fn response(refusal: Refusal, request: Request) -> Response {
+    async fn response(error: RequestError, request: Request) -> Response {
         let member_client = Arc::new(MemberClient::default());
-        member_client.connect(Box::new(Refuses(Arc::downgrade(&member_client), refusal)));
+        member_client.connect(Box::new(Rejects(Arc::downgrade(&member_client), error)));
         let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
         let (responder, _announcements) = Responder::new(&identity, member_client);
         responder.answer(Some(request)).await
@@ -558,19 +567,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn permanent_refusals_are_denied_and_others_are_retried() {
+    async fn permanent_rejections_are_denied_and_others_are_retried() {
         let replace = || {
             let (name, peer_addr) = ("m2".to_owned(), "h:1".to_owned());
             Request::Replace(Replace { name, disk: 30, peer_addr, cluster: 7 })
         };
         let join = || Request::Join(Join { name: "m2".to_owned(), disk: 30, peer_addr: "h:1".to_owned() });
-        for permanent in [Refusal::MemberNotFound, Refusal::DiskIsGone] {
+        for permanent in [RequestError::MemberNotFound, RequestError::DiskIsGone] {
             assert_eq!(response(permanent.clone(), replace()).await, Response::Denied(permanent.to_string()));
         }
-        for permanent in [Refusal::NotAdded, Refusal::DiskIsGone, Refusal::MemberExists] {
+        for permanent in [RequestError::NotAdded, RequestError::DiskIsGone, RequestError::MemberExists] {
             assert_eq!(response(permanent.clone(), join()).await, Response::Denied(permanent.to_string()));
         }
-        for later in [Refusal::NoLeader, Refusal::TimedOut, Refusal::Unhealthy, Refusal::Busy] {
+        for later in [RequestError::NoLeader, RequestError::TimedOut, RequestError::Unhealthy, RequestError::Busy] {
             assert_eq!(response(later.clone(), replace()).await, Response::Retry(later.to_string()));
             assert_eq!(response(later.clone(), join()).await, Response::Retry(later.to_string()));
         }

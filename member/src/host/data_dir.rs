@@ -93,7 +93,7 @@ pub async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, 
     while !*stop.borrow() {
         match FileDisk::open(dir) {
             Err(LockError::InUse { .. }) if Instant::now() < deadline => {}
-            result => return result.map_err(|error| End::refused(lock_failed(dir, error))),
+            result => return result.map_err(|error| End::rejected(lock_failed(dir, error))),
         }
         if !logged {
             logged = true;
@@ -130,42 +130,42 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => {
-            OlderFormat::check(identity.format).map_err(|error| refuse_older(settings, error))?;
+            OlderFormat::check(identity.format).map_err(|error| reject_older(settings, error))?;
             identity
         }
-        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::refused)?,
+        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::rejected)?,
         // After `Damaged`, the data is moved aside and fetched from the others. A lone member has no other copy.
         Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
             return Err(End::Damaged(error.to_string()));
         }
         Err(IdentityError::Damaged) => {
-            return Err(End::refused(format!(
+            return Err(End::rejected(format!(
                 "the identity file in {} is damaged, and the data was left in place. Restore the directory from a \
                  backup, or list the other members with --initial-cluster or --join",
                 settings.data_dir.display()
             )));
         }
-        Err(error) => return Err(End::refused(error)),
+        Err(error) => return Err(End::rejected(error)),
     };
 
     let name = &settings.name;
     let dir = settings.data_dir.display();
     if identity.name != *name {
         let owner = &identity.name;
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "data directory {dir} belongs to member {owner}, not {name}: check --name and --data-dir"
         )));
     }
     // `triune recover` sets this while it rewrites the log.
     if identity.forcing.is_some() {
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
         )));
     }
     let stored = identity.protocols.clone();
     let configured = settings.consensus.protocols.to_string();
     if stored != configured && !is_new(&identity) {
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "data directory {dir} holds logs replicated by {stored}, which {configured} cannot read; start {name} with \
              --protocol {stored}"
         )));
@@ -176,7 +176,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
     // Until the list of founders is saved, the operator may still correct the settings.
     if !settings.is_founder() && !identity.listed.is_empty() {
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
              directory with --join"
         )));
@@ -187,7 +187,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
         return Ok(identity);
     }
     if !identity.listed.is_empty() {
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "data directory {dir} was first started with another --initial-cluster or --groups; use the original \
              values, or empty all data directories"
         )));
@@ -199,14 +199,14 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     Ok(identity)
 }
 
-fn refuse_older(settings: &Settings, error: OlderFormat) -> End {
-    End::refused(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
+fn reject_older(settings: &Settings, error: OlderFormat) -> End {
+    End::rejected(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
 }
 
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
     if !is_new(identity) {
-        return StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::refused);
+        return StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::rejected);
     }
     identity.stores = stores.ids();
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
@@ -277,7 +277,7 @@ pub fn retire(settings: &Settings) -> Result<(), DataDirError> {
 pub(super) fn retire_state(disk: &Arc<dyn Disk>, settings: &Settings, group: GroupId, reason: String) -> End {
     if let Err(error) = check_repairable(disk, settings) {
         let message = format!("a state file is corrupt ({reason}), and the data was left in place");
-        return End::refused(error.context(message));
+        return End::rejected(error.context(message));
     }
     match layout::retire_state(&**disk, group.0) {
         Ok(aside) => {
@@ -379,7 +379,7 @@ pub(super) fn open(
     let wal_config = wal_config(&**disk, identity, settings);
     let (wal, found) = Wal::open(Arc::clone(disk), layout::WAL, wal_config).map_err(|error| match error {
         OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
-        error => End::refused(error),
+        error => End::rejected(error),
     })?;
 
     if !identity.has_log || identity.is_newly_recovered {
@@ -427,7 +427,7 @@ pub(super) fn open(
         warn_of_missing_state(layout::SHARED_STATE);
     }
     let on_lost_state =
-        if can_fetch_state(stream, identity, settings) { OnLostState::Repair } else { OnLostState::Refuse };
+        if can_fetch_state(stream, identity, settings) { OnLostState::Repair } else { OnLostState::Reject };
     let mut files = StateFiles::open_first(disk, stores, &found.streams, on_lost_state)
         .map_err(|error| state_failed(FIRST_GROUP, &error))?;
     let (applied, members) =
@@ -484,9 +484,9 @@ mod tests {
 
     const LIST: &str = "m0=127.0.0.1:7001,m1=127.0.0.1:7002";
 
-    fn refusal(end: End) -> String {
+    fn rejection(end: End) -> String {
         match end {
-            end @ End::Refused(_) => end.to_string(),
+            end @ End::Rejected(_) => end.to_string(),
             other => panic!("{other}"),
         }
     }
@@ -498,7 +498,7 @@ mod tests {
         let (signal, stop) = watch::channel(false);
 
         let began = Instant::now();
-        let message = refusal(lock(&dir.0, &stop).await.unwrap_err());
+        let message = rejection(lock(&dir.0, &stop).await.unwrap_err());
         assert!(message.contains("in use") && message.contains("--data-dir"), "{message}");
         assert_eq!(began.elapsed().as_secs(), 15);
 
@@ -525,7 +525,7 @@ mod tests {
         let Ok(again) = identity(&*disk, &config) else { panic!("and keeps it") };
         assert_eq!(first, again);
         assert!(first.disk != 0 && !first.formed && first.replaces == 0);
-        let message = refusal(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
+        let message = rejection(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
         assert!(message.contains("belongs to member m0") && message.contains("--name"), "{message}");
     }
 
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_of_an_earlier_build_is_refused_and_left_unchanged() {
+    async fn a_directory_of_an_earlier_build_is_rejected_and_left_unchanged() {
         fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
             let mut files = BTreeMap::new();
             for entry in std::fs::read_dir(dir).unwrap() {
@@ -574,7 +574,7 @@ mod tests {
             drop(disk);
 
             let before = contents(&dir.0);
-            let message = refusal(crate::host::Host::open(config).await.unwrap_err());
+            let message = rejection(crate::host::Host::open(config).await.unwrap_err());
             assert!(message.contains("earlier build") && message.contains("empty data directory"), "{message}");
             assert!(contents(&dir.0) == before, "the directory was changed");
         }
@@ -590,7 +590,7 @@ mod tests {
         assert_ne!(saved.initial_cluster, changed.initial_cluster);
         saved.listed = vec![triune_storage::ListedMember { name: "m0".to_owned(), disk: saved.disk }];
         saved.save(&*disk).unwrap();
-        let message = refusal(identity(&*disk, &other).unwrap_err());
+        let message = rejection(identity(&*disk, &other).unwrap_err());
         assert!(message.contains("another --initial-cluster"), "{message}");
         saved.formed = true;
         saved.save(&*disk).unwrap();
@@ -608,7 +608,7 @@ mod tests {
         zab.save(&*disk).unwrap();
         assert_eq!(identity(&*disk, &config).ok(), Some(blank), "formation has not begun");
         Identity { formed: true, ..zab }.save(&*disk).unwrap();
-        let message = refusal(identity(&*disk, &config).unwrap_err());
+        let message = rejection(identity(&*disk, &config).unwrap_err());
         assert!(message.contains("replicated by zab") && message.contains("--protocol zab"), "{message}");
     }
 
@@ -621,7 +621,7 @@ mod tests {
         first.formed = true;
         first.forcing = Some(triune_storage::Forcing { disk: 1, cluster: 2 });
         first.save(&*disk).unwrap();
-        let message = refusal(identity(&*disk, &config).unwrap_err());
+        let message = rejection(identity(&*disk, &config).unwrap_err());
         assert!(message.contains("triune recover --force-new-cluster"), "{message}");
         first.forcing = None;
         first.save(&*disk).unwrap();

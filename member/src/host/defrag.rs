@@ -11,7 +11,7 @@ use std::time::Instant;
 use prometheus_client::metrics::histogram::Histogram;
 use triune_storage::{Defragmentation, Disk, DiskError, LsmStore, RedbStore, StoreError};
 
-use crate::api::{DEFRAGMENT_CALLS_MAX, Header, Output, Refusal, Reply, RequestId};
+use crate::api::{DEFRAGMENT_CALLS_MAX, Header, Output, Reply, RequestError, RequestId};
 use crate::handle::MemberClient;
 
 /// A call that waits for a defragmentation.
@@ -23,7 +23,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    fn answer(self, result: Result<Reply, Refusal>) {
+    fn answer(self, result: Result<Reply, RequestError>) {
         self.member_client.deliver(Output::Reply {
             id: self.id,
             header: self.header,
@@ -56,7 +56,7 @@ impl Defragmenter {
     /// Adds a caller to the current or the next run.
     pub(super) fn request(&mut self, caller: Caller) {
         if self.callers.len() >= DEFRAGMENT_CALLS_MAX {
-            return caller.answer(Err(Refusal::Busy));
+            return caller.answer(Err(RequestError::Busy));
         }
         self.callers.push(caller);
     }
@@ -104,11 +104,11 @@ impl Defragmenter {
     pub(super) fn fail(&mut self, reason: &str) {
         if !self.callers.is_empty() {
             tracing::warn!(reason, "defragmentation failed");
-            self.end(&Err(Refusal::Defragment(reason.into())));
+            self.end(&Err(RequestError::Defragment(reason.into())));
         }
     }
 
-    fn end(&mut self, result: &Result<Reply, Refusal>) {
+    fn end(&mut self, result: &Result<Reply, RequestError>) {
         self.run = None;
         self.has_resumed_merges = false;
         for caller in self.callers.drain(..) {

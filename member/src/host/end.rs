@@ -32,7 +32,7 @@ pub enum End {
     /// again, and it joins.
     AddedAgain,
     /// The member cannot run until the operator changes something.
-    Refused(BoxError),
+    Rejected(BoxError),
 }
 
 /// How the parts of a member stop.
@@ -45,15 +45,15 @@ pub(super) enum Shutdown {
 }
 
 impl End {
-    /// Makes [`Self::Refused`] from an error, or from a message for the operator.
-    pub fn refused(error: impl Into<BoxError>) -> Self {
-        Self::Refused(error.into())
+    /// Makes [`Self::Rejected`] from an error, or from a message for the operator.
+    pub fn rejected(error: impl Into<BoxError>) -> Self {
+        Self::Rejected(error.into())
     }
 
     /// Turns [`Self::Damaged`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
-            Self::Damaged(reason) if alone => Self::refused(format!(
+            Self::Damaged(reason) if alone => Self::rejected(format!(
                 "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
                  Restore the data directory from a backup, or start with an empty one. If members were added later, \
                  pass their peer addresses with --join to restore the data from them"
@@ -67,7 +67,7 @@ impl From<StartError> for End {
     fn from(error: StartError) -> Self {
         match error {
             StartError::Disk(error) => Self::Poisoned(error.to_string()),
-            error => Self::refused(error),
+            error => Self::rejected(error),
         }
     }
 }
@@ -85,7 +85,7 @@ impl fmt::Display for End {
             Self::Removed => f.write_str("removed from its cluster"),
             Self::NotAMember(advice) => f.write_str(advice),
             Self::AddedAgain => f.write_str("added again after its removal"),
-            Self::Refused(error) => f.write_str(&with_causes(&**error)),
+            Self::Rejected(error) => f.write_str(&with_causes(&**error)),
         }
     }
 }
@@ -94,10 +94,10 @@ impl fmt::Display for End {
 pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let reason = with_causes(error);
     match error {
-        MemberError::Settings(_) => End::refused(reason),
+        MemberError::Settings(_) => End::rejected(reason),
         MemberError::State { group, source } => state_failed(*group, source),
         // The log of another protocol is intact and must not be moved aside.
-        MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::refused(reason),
+        MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::rejected(reason),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => unrepairable(&reason),
         MemberError::Replica { .. } => End::Damaged(reason).fatal_if_alone(alone),
     }
@@ -109,7 +109,7 @@ pub(super) fn state_failed(group: GroupId, error: &StateError) -> End {
     match error {
         // The data is intact, but has another format. This can first show in any group: group 0 may be flushed later
         // than the others, so its own rows need not have the new cluster version yet.
-        StateError::Newer { .. } | StateError::Older(_) => End::refused(reason),
+        StateError::Newer { .. } | StateError::Older(_) => End::rejected(reason),
         StateError::Store(StoreError::Disk(_) | StoreError::Poisoned) => End::Poisoned(reason),
         _ => End::CorruptState(group, reason),
     }
@@ -117,7 +117,7 @@ pub(super) fn state_failed(group: GroupId, error: &StateError) -> End {
 
 /// The end of a member whose log is damaged, while the others have no quorum that would repair or replace it.
 pub(super) fn unrepairable(reason: &str) -> End {
-    End::refused(format!(
+    End::rejected(format!(
         "{reason}. The other members cannot elect a leader to repair it, so the data was left in place. Stop a member \
          with intact data, run `triune recover --force-new-cluster` there, and add this member again with an empty \
          directory. If no member has intact data, restore the data directory from a backup"

@@ -16,7 +16,7 @@ use crate::handle::Port as _;
 /// Reports every change until it is dropped.
 pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metrics>) {
     let mut reported = None;
-    let mut was_refused = false;
+    let mut was_rejected = false;
     loop {
         let disk = Arc::clone(&disk);
         if let Ok(Ok(Some(space))) = tokio::task::spawn_blocking(move || disk.space()).await {
@@ -26,9 +26,9 @@ pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metr
                 reported = Some(space);
             }
         }
-        let is_refused = metrics.snapshot_lacks_space.load(Ordering::Relaxed);
-        if is_refused != was_refused && port.request(Request::SnapshotRefused(is_refused)).is_ok() {
-            was_refused = is_refused;
+        let is_rejected = metrics.snapshot_lacks_space.load(Ordering::Relaxed);
+        if is_rejected != was_rejected && port.request(Request::SnapshotRejected(is_rejected)).is_ok() {
+            was_rejected = is_rejected;
         }
         tokio::time::sleep(INTERVAL).await;
     }

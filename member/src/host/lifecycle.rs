@@ -88,7 +88,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         Ok(transport) => transport,
         Err(error) => {
             host.abandon().await;
-            return End::refused(error);
+            return End::rejected(error);
         }
     };
     let signals = Signals {
@@ -266,7 +266,7 @@ impl Lifecycle {
         // The observers start with what the disk holds. The member reports only what changes from there.
         member_client.deliver(Output::Members(known));
 
-        let boot = random_id().map_err(End::refused)?;
+        let boot = random_id().map_err(End::rejected)?;
         let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
         member_client.update_topology(|topology| {
             topology.cluster_id = identity.cluster;
@@ -284,7 +284,7 @@ impl Lifecycle {
             Arc::clone(metrics),
             self.signals.corrupt.clone(),
         );
-        let store = self.store.insert(store.map_err(End::refused)?);
+        let store = self.store.insert(store.map_err(End::rejected)?);
         member_client.connect_files(store.file_jobs());
 
         let outputs = Outputs {
@@ -299,7 +299,7 @@ impl Lifecycle {
         // The driver shares the runtime with the sockets. On its own thread, every message would cost a wake-up.
         let here = tokio::runtime::Handle::current();
         let driver = driver.start_on(&here, member, stored.wal.into(), Arc::clone(&self.transport), outputs);
-        let driver = driver.map_err(End::refused)?;
+        let driver = driver.map_err(End::rejected)?;
         port.set(driver.clone());
         self.driver = Some(driver);
 
@@ -351,7 +351,7 @@ impl Lifecycle {
         if removed {
             if let Err(error) = self.leave().await {
                 self.end(Shutdown::Abort).await;
-                return End::refused(error.context("cannot record the removal in the data directory"));
+                return End::rejected(error.context("cannot record the removal in the data directory"));
             }
         } else if first_fatal.is_none() && driver.exit().is_none() {
             let last_tasks = std::mem::take(self.host.last_tasks.get_mut());
@@ -371,7 +371,7 @@ impl Lifecycle {
             (Some(fatal @ Fatal::Corrupt(group)), _) => End::CorruptState(group, fatal.to_string()),
             (Some(fatal @ Fatal::LogLost(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
             (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
-            (Some(fatal), _) => End::refused(fatal),
+            (Some(fatal), _) => End::rejected(fatal),
             (None, _) => End::Stopped,
         }
     }

@@ -27,7 +27,7 @@ impl<T> LocalCluster<T> {
     /// # Errors
     /// If `add` or a member fails.
     pub async fn start(mut add: impl AsyncFnMut(&mut Host) -> Result<T, BoxError>) -> Result<Self, End> {
-        let dir = TempDir(std::env::temp_dir().join(format!("triune-{:016x}", random_id().map_err(End::refused)?)));
+        let dir = TempDir(std::env::temp_dir().join(format!("triune-{:016x}", random_id().map_err(End::rejected)?)));
         let network = MemNetwork::default();
         // On this network, a member's name is also its address.
         let names = ["a", "b", "c"].map(|name| (name, name));
@@ -35,7 +35,7 @@ impl<T> LocalCluster<T> {
         let mut added = Vec::new();
         for (name, _) in names {
             let mut host = Host::open(Settings::new(name, dir.0.join(name), &names)).await?;
-            added.push(add(&mut host).await.map_err(End::refused)?);
+            added.push(add(&mut host).await.map_err(End::rejected)?);
             running.push(host.start(network.clone()));
         }
         let ready = Running::all_ready(running).await?;

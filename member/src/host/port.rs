@@ -1,6 +1,6 @@
 //! Passes requests from the member client and the store thread to the member's driver.
 //!
-//! The client listeners open before the member runs. Until then, calls fail with `Refusal::NoLeader`, as they do
+//! The client listeners open before the member runs. Until then, calls fail with `RequestError::NoLeader`, as they do
 //! without a quorum.
 //!
 //! The *member client* carries the calls of the process's tasks, and the *store thread* writes the state files. The *driver*
@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use triune_consensus::driver::{DriverHandle, DriverStats, RequestError};
+use triune_consensus::driver::{self, DriverHandle, DriverStats};
 
 use crate::api::Request;
 use crate::handle::{MemberClient, Port, PortError};
@@ -36,7 +36,7 @@ impl MemberPort {
 impl Port for MemberPort {
     fn request(&self, request: Request) -> Result<(), PortError> {
         self.driver.get().ok_or(PortError::NotStarted)?.request(request).map_err(|error| match error {
-            RequestError::Busy(_) => PortError::Busy,
+            driver::RequestError::Busy(_) => PortError::Busy,
             _ => PortError::Stopped,
         })
     }
@@ -53,12 +53,12 @@ impl Port for MemberPort {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Call, Refusal};
+    use crate::api::{Call, RequestError};
 
     #[tokio::test]
     async fn calls_get_no_leader_before_the_member_starts() {
         let member_client = MemberClient::default();
         let _port = MemberPort::connect(&member_client);
-        assert_eq!(member_client.ask(Call::Health).await, Err(Refusal::NoLeader));
+        assert_eq!(member_client.ask(Call::Health).await, Err(RequestError::NoLeader));
     }
 }

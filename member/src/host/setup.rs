@@ -29,7 +29,7 @@ use crate::system::ClientAddrs;
 
 /// A member that is about to start. Add its stores and ports, then call [`Host::start`] or [`Host::run`].
 ///
-/// Until the member runs, calls fail with `Refusal::NoLeader`, as they do without a quorum.
+/// Until the member runs, calls fail with `RequestError::NoLeader`, as they do without a quorum.
 pub struct Host {
     /// The URLs that the member table lists for this member.
     pub client_urls: Vec<String>,

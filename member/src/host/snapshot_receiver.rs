@@ -27,7 +27,7 @@ pub(super) struct SnapshotReceiver {
     /// The snapshots that did not fit, each with the end of its pause.
     paused: BTreeMap<GroupId, (Position, Instant)>,
     /// When each group's last snapshot did not fit, unless one was installed since.
-    refused_at: BTreeMap<GroupId, Instant>,
+    rejected_at: BTreeMap<GroupId, Instant>,
 }
 
 struct Transfer {
@@ -65,10 +65,10 @@ impl SnapshotReceiver {
         self.abandon(files, group);
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
-            // `refused_at` makes the whole member count as short of space. A *data group*, which only some members
+            // `rejected_at` makes the whole member count as short of space. A *data group*, which only some members
             // have, does not cause that: a member that cannot take one still serves the others.
             if !is_data_group(group) {
-                self.refused_at.insert(group, Instant::now());
+                self.rejected_at.insert(group, Instant::now());
             }
             return None;
         }
@@ -77,7 +77,7 @@ impl SnapshotReceiver {
 
     /// Whether a snapshot did not fit lately. This lasts beyond the pause, until the next attempt has had its time.
     pub(super) fn lacks_space(&self, now: Instant) -> bool {
-        self.refused_at.values().any(|at| now.duration_since(*at) < STALL_MAX)
+        self.rejected_at.values().any(|at| now.duration_since(*at) < STALL_MAX)
     }
 
     /// Returns the failures whose pause has ended.
@@ -97,7 +97,7 @@ impl SnapshotReceiver {
         match self.finish(files, group, &meta) {
             Ok(Received { received_bytes, kept_bytes }) => {
                 tracing::info!(%group, received_bytes, kept_bytes, "stored a snapshot");
-                self.refused_at.remove(&group);
+                self.rejected_at.remove(&group);
                 Ok(SnapshotEvent::Installed(meta.mark))
             }
             Err(ReceiveError::Store(error @ StoreError::Corrupt { .. })) => Err(error),

@@ -314,7 +314,7 @@ impl Worker {
         match job {
             Job::Flush(flush) => Some(match self.commit(&flush) {
                 Ok(()) => Request::Flushed(flush.file),
-                Err(error) if error.is_full() => Request::FlushRefused(flush),
+                Err(error) if error.is_full() => Request::FlushRejected(flush),
                 Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),

@@ -14,7 +14,7 @@ use prost::Message as _;
 use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::{GroupId, Nanos};
 
-use crate::error::{AuthError, Refusal};
+use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
@@ -87,7 +87,7 @@ impl<E: LeaderState> Loaded for LoadedStore<E> {
 pub(super) trait Instance: Any + fmt::Debug + Send {
     fn unload(&mut self);
     fn set_limits(&mut self, limits: &LimitValues);
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal>;
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError>;
     fn may_read(&self, account: &Account, query: &Query) -> bool;
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply>;
     fn before_entry(&mut self);
@@ -134,7 +134,7 @@ impl<E: LeaderState> Instance for E {
         Engine::set_limits(self, limits);
     }
 
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         Engine::may_apply(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
     }
 

@@ -16,7 +16,7 @@ use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Instance, Loaded, Outbox};
-use crate::error::{AuthError, Refusal};
+use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
@@ -94,7 +94,7 @@ impl Stores {
         &self,
         principal: &Principal,
         ops: impl IntoIterator<Item = &'a Op>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         let mut verdict = Ok(());
         let authorized = self.authorize(principal, |account| {
             verdict = self.may_apply_all(account, ops);
@@ -105,7 +105,7 @@ impl Stores {
         authorized
     }
 
-    fn may_apply_all<'a>(&self, account: &Account, ops: impl IntoIterator<Item = &'a Op>) -> Result<(), Refusal> {
+    fn may_apply_all<'a>(&self, account: &Account, ops: impl IntoIterator<Item = &'a Op>) -> Result<(), RequestError> {
         for op in ops {
             let store = self.find(op.store()).or(Err(AuthError::PermissionDenied))?;
             store.may_apply(account, op)?;
@@ -113,7 +113,7 @@ impl Stores {
         Ok(())
     }
 
-    pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {
+    pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), RequestError> {
         // A continuation fetches the next part of a read, whose first query has passed this check.
         if query.is_continuation() {
             return Ok(());
@@ -297,15 +297,15 @@ impl Stores {
     }
 
     /// Checks a principal against the user table, which only group 0 has.
-    fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), Refusal> {
+    fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), RequestError> {
         Ok(self.get::<UserStore>().ok_or(AuthError::PermissionDenied)?.accounts.authorize(principal, allowed)?)
     }
 
-    fn find(&self, store: u32) -> Result<&dyn Instance, Refusal> {
+    fn find(&self, store: u32) -> Result<&dyn Instance, RequestError> {
         self.0.iter().find(|slot| slot.id == store).map(|slot| &*slot.store).ok_or_else(absent)
     }
 
-    fn find_mut(&mut self, store: u32) -> Result<&mut dyn Instance, Refusal> {
+    fn find_mut(&mut self, store: u32) -> Result<&mut dyn Instance, RequestError> {
         self.0.iter_mut().find(|slot| slot.id == store).map(Slot::wake).ok_or_else(absent)
     }
 
@@ -340,6 +340,6 @@ impl Slot {
     }
 }
 
-fn absent() -> Refusal {
-    Refusal::Invalid("this group does not have the store".into())
+fn absent() -> RequestError {
+    RequestError::Invalid("this group does not have the store".into())
 }

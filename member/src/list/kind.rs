@@ -16,7 +16,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Loaded, LoadedStore, Outbox};
 use super::instances::Stores;
-use crate::error::{Refusal, StateError};
+use crate::error::{RequestError, StateError};
 use crate::format::command::{CommandError, Payload};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::rng::Rng;
@@ -51,8 +51,8 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
         disk: &Arc<dyn Disk>,
     ) -> Result<Option<Arc<dyn StateFile>>, StoreError>;
     fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError>;
-    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), Refusal>;
-    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal>;
+    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), RequestError>;
+    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), RequestError>;
     fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError>;
     fn decode_response(&self, response: Bytes) -> Option<Reply>;
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool;
@@ -106,11 +106,11 @@ impl<E: LeaderState> Kind for Typed<E> {
         Ok(Box::new(LoadedStore::<E> { stored: E::load(rows)?, settings: Arc::clone(&self.settings) }))
     }
 
-    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), Refusal> {
+    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), RequestError> {
         E::admit(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
     }
 
-    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), RequestError> {
         E::admit_query(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
     }
 
@@ -132,8 +132,8 @@ impl<E: LeaderState> Kind for Typed<E> {
 }
 
 /// The refusal for a store that the member lacks, even if one of its stores has the same numbers.
-pub(super) fn no_such_store() -> Refusal {
-    Refusal::Invalid("this member does not have the store".into())
+pub(super) fn no_such_store() -> RequestError {
+    RequestError::Invalid("this member does not have the store".into())
 }
 
 /// [`Groups`] for any store. The state machine implements it.

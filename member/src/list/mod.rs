@@ -23,7 +23,7 @@ pub(crate) use self::instances::Stores;
 pub(crate) use self::kind::AllGroups;
 use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::format::applied_state::{META_TABLE, SESSION_TABLE};
 use crate::format::command::{
     CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
@@ -122,7 +122,7 @@ impl StoreList {
     }
 
     /// Fails unless the member has the store with this id.
-    pub(crate) fn require(&self, store: u32) -> Result<(), Refusal> {
+    pub(crate) fn require(&self, store: u32) -> Result<(), RequestError> {
         self.kind(store).map(drop)
     }
 
@@ -156,13 +156,13 @@ impl StoreList {
     }
 
     /// Lets each store validate and complete its operation. See `Engine::admit`.
-    pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), RequestError> {
         let ops = match ops {
             Ops::One(op) => std::slice::from_mut(op),
             Ops::All(ops) => ops,
         };
         if ops.is_empty() || !are_of_distinct_stores(ops) {
-            return Err(Refusal::Invalid("a commit takes one operation each of one or more stores".into()));
+            return Err(RequestError::Invalid("a commit takes one operation each of one or more stores".into()));
         }
         for op in ops {
             self.kind(op.store())?.admit(op, rng)?;
@@ -170,7 +170,7 @@ impl StoreList {
         Ok(())
     }
 
-    pub(crate) fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal> {
+    pub(crate) fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), RequestError> {
         self.kind(query.store)?.admit_query(query, corrupt)
     }
 
@@ -224,8 +224,8 @@ impl StoreList {
     }
 
     /// Decodes the leader's response to `request`.
-    pub(crate) fn reply(&self, request: &LeaderRequest, response: Bytes) -> Result<Reply, Refusal> {
-        self.kind(request.store)?.decode_response(response).ok_or(Refusal::Unknown)
+    pub(crate) fn reply(&self, request: &LeaderRequest, response: Bytes) -> Result<Reply, RequestError> {
+        self.kind(request.store)?.decode_response(response).ok_or(RequestError::Unknown)
     }
 
     /// Whether a store has reached its own size limit over these groups, according to `Engine::is_full`.
@@ -253,7 +253,7 @@ impl StoreList {
         owner.map(Arc::as_ref).ok_or(CommandError::Unknown { op: number })
     }
 
-    fn kind(&self, store: u32) -> Result<&dyn Kind, Refusal> {
+    fn kind(&self, store: u32) -> Result<&dyn Kind, RequestError> {
         self.0.iter().find(|kind| kind.constants().id == store).map(Arc::as_ref).ok_or_else(no_such_store)
     }
 

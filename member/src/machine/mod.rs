@@ -40,7 +40,7 @@ use triune_consensus::{
 };
 use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos, NodeId};
 
-use crate::api::{FIRST_GROUP, Fatal, Output, Refusal, Request};
+use crate::api::{FIRST_GROUP, Fatal, Output, Request, RequestError};
 use crate::error::StateError;
 use crate::ids::is_data_group;
 use crate::list::StoredState;
@@ -195,7 +195,7 @@ impl Member {
             // A member that has left its cluster still refuses calls, so that their clients go elsewhere. After any
             // other fatal error, it ignores all inputs.
             (Some(Fatal::Removed | Fatal::Replaced), MachineInput::Request(request)) => {
-                refuse(&mut turn, &mut self.state, request)
+                reject(&mut turn, &mut self.state, request)
             }
             (Some(_), _) => {}
         }
@@ -300,11 +300,11 @@ impl Member {
         self.state.stop(turn);
         for message in std::mem::take(&mut turn.queues.replicator) {
             if let ToReplicator::Status(id, _) | ToReplicator::GroupList(id) | ToReplicator::Cut(id, _) = message {
-                turn.reply(id, self.state.first().header(), Err(Refusal::Stopped));
+                turn.reply(id, self.state.first().header(), Err(RequestError::Stopped));
             }
         }
         for message in std::mem::take(&mut turn.queues.state) {
-            self.state.refuse(turn, message);
+            self.state.reject(turn, message);
         }
     }
 }
@@ -582,7 +582,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
         Request::Call { id, wait, call } => match state.authorize_for_others(call) {
             Ok(call) => turn.queues.frontend.push_back(ToFrontend::Call { id, wait, call }),
-            Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
+            Err(error) => turn.reply(id, state.first().header(), Err(error)),
         },
         Request::Cancel(id) => turn.queues.frontend.push_back(ToFrontend::Cancel(id)),
         Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
@@ -592,10 +592,12 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flush => turn.queues.state.push_back(ToState::Flush),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
-        Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
+        Request::FlushRejected(flush) => turn.queues.state.push_back(ToState::FlushRejected(flush)),
         Request::DiskSpace(space) => turn.queues.replicator.push_back(ToReplicator::DiskSpace(space)),
         Request::Memory(used) => turn.queues.replicator.push_back(ToReplicator::Memory(used)),
-        Request::SnapshotRefused(refused) => turn.queues.replicator.push_back(ToReplicator::SnapshotRefused(refused)),
+        Request::SnapshotRejected(rejected) => {
+            turn.queues.replicator.push_back(ToReplicator::SnapshotRejected(rejected))
+        }
         Request::StoreFailed { group, corrupt } => {
             state.fail(if corrupt { Fatal::Corrupt(group) } else { Fatal::Storage })
         }
@@ -635,10 +637,10 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
 }
 
 /// Answers a request to a member that has left its cluster.
-fn refuse(turn: &mut Turn<'_>, state: &mut State, request: Request) {
+fn reject(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        Request::Call { id, .. } => turn.reply(id, state.first().header(), Err(Refusal::Stopped)),
-        Request::Store { group, input } => state.refuse(turn, ToState::Group(group, ToGroup::Input(input))),
+        Request::Call { id, .. } => turn.reply(id, state.first().header(), Err(RequestError::Stopped)),
+        Request::Store { group, input } => state.reject(turn, ToState::Group(group, ToGroup::Input(input))),
         Request::Drain => turn.output(Output::Drained),
         _ => {}
     }

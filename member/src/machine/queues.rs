@@ -35,8 +35,8 @@ use super::data_log::Owner;
 use super::forward::{self, CutFrame, Forward, LeaderGossip, Rejection};
 use super::peer_status::PeerStatus;
 use crate::api::{
-    Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile, Timeline,
-    WaitPolicy,
+    Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, Room, Status, StoreFile,
+    Timeline, WaitPolicy,
 };
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
@@ -88,7 +88,7 @@ impl Turn<'_> {
     }
 
     /// Answers a call that has reached neither a log nor a store.
-    pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, Refusal>) {
+    pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, RequestError>) {
         self.reply_timed(id, header, result, Timeline::default());
     }
 
@@ -96,7 +96,7 @@ impl Turn<'_> {
         &mut self,
         id: RequestId,
         header: Header,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         timeline: Timeline,
     ) {
         self.output(Output::Reply { id, header, result, timeline });
@@ -132,7 +132,7 @@ pub(super) enum ToReplicator {
     Timeout,
     DiskSpace(DiskSpace),
     /// Whether the disk lacks the room for a snapshot that this member needs.
-    SnapshotRefused(bool),
+    SnapshotRejected(bool),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
     /// The host has measured the memory of the process.
@@ -284,7 +284,7 @@ pub(super) enum ToState {
     /// Somebody waits for the next flush.
     Flush,
     Flushed(StoreFile),
-    FlushRefused(Flush),
+    FlushRejected(Flush),
     /// The log has found the disk full, or can write again.
     LogSpace {
         full: bool,
@@ -467,7 +467,7 @@ pub(super) enum ToLane {
     Answered {
         id: CommandId,
         header: Header,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         /// The lane adds when the command was sent.
         timeline: Timeline,
     },

@@ -246,7 +246,7 @@ fn force_log(
     // No log entry records the first configuration. It consists of the founders, which a later member does not know.
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
-    let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Refuse)
+    let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Reject)
         .map_err(ContentsError::StateUnreadable)?;
     // The log has one *stream* for each group, under the group's number. Those of the data groups are the highest.
     let mut streams = found.streams;
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_refused_leaves_the_old_member() {
+    fn a_log_that_is_rejected_leaves_the_old_member() {
         let disk = survivor();
         let before = Identity::load(&disk).unwrap();
         let path = disk.list(layout::WAL).unwrap().into_iter().map(|name| format!("{}/{name}", layout::WAL));

@@ -50,7 +50,7 @@ pub struct StateFiles {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnLostState {
     /// Fail, and leave its chunks in place.
-    Refuse,
+    Reject,
     /// Move its chunks aside and open it, so that another member can send a snapshot.
     Repair,
 }
@@ -70,7 +70,7 @@ impl StateFiles {
     /// # Errors
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
-        let mut files = Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Refuse)?;
+        let mut files = Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Reject)?;
         if groups > 1 {
             files.open_shared(groups)?;
         }
@@ -314,7 +314,7 @@ fn is_state_lost(rows: &dyn OrderedStore, log_base: Index) -> Result<bool, State
 /// Keeps the chunks of groups that have lost their state. Opening a group deletes the chunks that its rows do not list,
 /// and these may be the last copy.
 fn preserve_chunks(disk: &dyn Disk, groups: &[u32], on_lost_state: OnLostState) -> Result<(), StateError> {
-    if on_lost_state == OnLostState::Refuse {
+    if on_lost_state == OnLostState::Reject {
         return Err(StateError::Invalid("the state file is missing or empty".to_owned()));
     }
     if let Some(aside) = layout::retire_segments(disk, groups).map_err(StoreError::from)? {

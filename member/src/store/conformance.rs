@@ -95,7 +95,7 @@ struct Replica<E: Engine> {
     store: E,
     rows: Arc<dyn OrderedStore>,
     /// The rows of the flushes that found the disk full.
-    refused: StoreBatch,
+    rejected: StoreBatch,
     now: Nanos,
 }
 
@@ -103,7 +103,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn open(rows: Arc<dyn OrderedStore>, now: Nanos) -> Self {
         let setup = Setup { group: crate::ids::FIRST_GROUP, groups: 1, now, election_min: Nanos::from_secs(1) };
         let store = E::new(E::load(&rows).unwrap(), &E::Settings::default(), &setup);
-        Self { store, rows, refused: StoreBatch::default(), now }
+        Self { store, rows, rejected: StoreBatch::default(), now }
     }
 
     /// `others_hold` is the verdict of the other stores in the entry, or `None` if the operation is alone.
@@ -139,7 +139,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
             Effect::Answer(to, result) if to == ticket => Some(result),
             _ => None,
         });
-        answer.transpose().map_err(Failure::Refused)
+        answer.transpose().map_err(Failure::Rejected)
     }
 
     fn flush(&mut self, upto: Index, outcome: FlushOutcome) {
@@ -147,9 +147,9 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         self.store.take_rows(upto, &mut batch);
         assert!(batch.ops.iter().all(|(table, ..)| E::TABLES.contains(table)), "a row is outside the store's tables");
         batch.ops.push(AppliedState { position: Position::new(1, upto.0), ..AppliedState::default() }.row());
-        self.refused = std::mem::take(&mut self.refused).followed_by(batch);
+        self.rejected = std::mem::take(&mut self.rejected).followed_by(batch);
         if outcome == FlushOutcome::Durable {
-            self.rows.commit(std::mem::take(&mut self.refused)).unwrap();
+            self.rows.commit(std::mem::take(&mut self.rejected)).unwrap();
         }
         self.store.rows_done(&mut Context::new(self.now), outcome);
     }
@@ -174,7 +174,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
 
     fn install(&mut self, snapshot: StoreBatch) {
         self.rows = Arc::new(MemStore::new());
-        self.refused = StoreBatch::default();
+        self.rejected = StoreBatch::default();
         self.rows.commit(snapshot).unwrap();
         self.store.install(&mut Context::new(self.now), E::load(&self.rows).unwrap());
     }

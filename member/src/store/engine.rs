@@ -18,7 +18,7 @@ use bytes::Bytes;
 use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::error::{AuthError, Refusal, StateError};
+use crate::error::{AuthError, RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
@@ -39,7 +39,7 @@ use crate::version::ClusterVersion;
 /// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
 /// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
 ///
-/// [`conformance`](super::conformance) tests rules 1 to 4. A [`Failure::Refused`] goes to the client, and any other
+/// [`conformance`](super::conformance) tests rules 1 to 4. A [`Failure::Rejected`] goes to the client, and any other
 /// error stops the member.
 #[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub trait Engine: Sized + fmt::Debug + Send + 'static {
@@ -108,12 +108,12 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn set_limits(&mut self, limits: &LimitValues) {}
 
     /// Validates and completes an operation at the member that the client called, before it is proposed.
-    fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), Refusal> {
+    fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), RequestError> {
         Ok(())
     }
     /// Validates a query. `corrupt` is true while the CORRUPT alarm is active.
-    fn admit_query(query: &Self::Query, settings: &Self::Settings, corrupt: bool) -> Result<(), Refusal> {
-        if corrupt { Err(Refusal::Corrupt) } else { Ok(()) }
+    fn admit_query(query: &Self::Query, settings: &Self::Settings, corrupt: bool) -> Result<(), RequestError> {
+        if corrupt { Err(RequestError::Corrupt) } else { Ok(()) }
     }
     /// Whether the query continues an earlier one. Those are still served during a shutdown.
     fn is_continuation(query: &Self::Query) -> bool {
@@ -122,7 +122,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Refuses `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`].
     /// It is asked at apply, so it is part of the log's format.
-    fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), RequestError> {
         Err(AuthError::PermissionDenied.into())
     }
     /// Whether a user without the role `root` may make a read. It is asked at the answer, and not for a continuation.
@@ -461,7 +461,7 @@ pub enum Step<A> {
 pub enum Failure {
     /// The client gets this error.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] RequestError),
     /// The member must stop.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -509,7 +509,7 @@ type EffectOf<E> = Effect<<E as Engine>::Answer, <E as Engine>::Op, <E as Engine
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each is documented at its method")]
 pub enum Effect<A, O, V, I> {
-    Answer(Ticket, Result<A, Refusal>),
+    Answer(Ticket, Result<A, RequestError>),
     Emit(V),
     Propose(O),
     Prepared(CommandId, O),
@@ -546,7 +546,7 @@ impl<E: Engine> Context<E> {
     }
 
     /// Gives a deferred answer. It is dropped if nobody waits for it.
-    pub fn answer(&mut self, ticket: Ticket, result: Result<E::Answer, Refusal>) {
+    pub fn answer(&mut self, ticket: Ticket, result: Result<E::Answer, RequestError>) {
         self.effects.push(Effect::Answer(ticket, result));
     }
 

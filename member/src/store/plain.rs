@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_no_snapshot_can_carry_is_refused() {
+    fn a_row_that_no_snapshot_can_carry_is_rejected() {
         let mut rows = Rows::default();
         rows.insert("key", "small").unwrap();
         assert_eq!(rows.insert("key", vec![0; ROW_BYTES_MAX + 1]), Err(RowTooLarge));

@@ -22,7 +22,7 @@ use triune_transport::NodeId;
 use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use super::record::{Intent, MemberRecord};
 use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System};
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::placement::{MEMBERS_MAX, VOTERS_MAX};
 use crate::rng::mix;
 
@@ -33,34 +33,34 @@ impl System {
     /// ask again, so it must not be displaced. A request is therefore valid only while the member has the disks that it
     /// had when the request was made.
     ///
-    /// [`Refusal::MemberNotFound`] and [`Refusal::DiskIsGone`] are permanent, so they are returned only after the first
+    /// [`RequestError::MemberNotFound`] and [`RequestError::DiskIsGone`] are permanent, so they are returned only after the first
     /// member table is written.
-    pub(crate) fn request_replacement(&mut self, request: &MemberReplace) -> Result<(), Refusal> {
+    pub(crate) fn request_replacement(&mut self, request: &MemberReplace) -> Result<(), RequestError> {
         if self.members.is_empty() {
-            return Err(Refusal::Unhealthy);
+            return Err(RequestError::Unhealthy);
         }
-        let record = self.members.values().find(|it| it.name == request.name).ok_or(Refusal::MemberNotFound)?;
+        let record = self.members.values().find(|it| it.name == request.name).ok_or(RequestError::MemberNotFound)?;
         let has_disk = |member: &MemberRecord| member.current_disks().contains(&request.disk);
         let is_repeated = has_disk(record);
         let is_taken = self.members.values().any(|it| it.name != request.name && has_disk(it));
         // The disk must be new to the cluster. One that was replaced is never accepted again, even if a late duplicate
         // of its own request names it.
         if is_taken || self.is_former(request.disk) || request.disk == 0 {
-            return Err(Refusal::MemberNotFound);
+            return Err(RequestError::MemberNotFound);
         }
         // The incoming disk already votes. Its replacement must finish, or the table would lose a voter.
         if !is_repeated && self.config.is_voter(NodeId(record.joining_disk)) {
-            return Err(Refusal::StillHere { name: request.name.clone() });
+            return Err(RequestError::StillHere { name: request.name.clone() });
         }
         if self.is_gone(request.disk) {
-            return Err(Refusal::DiskIsGone);
+            return Err(RequestError::DiskIsGone);
         }
         // An unstarted member has no disk to replace. Its process must join instead.
         if !record.is_started() {
-            return Err(Refusal::NotAdded);
+            return Err(RequestError::NotAdded);
         }
         if !is_repeated && record.current_disks() != request.expected_disks {
-            return Err(Refusal::Overtaken { name: request.name.clone() });
+            return Err(RequestError::Overtaken { name: request.name.clone() });
         }
 
         let mut next = record.clone();
@@ -85,22 +85,22 @@ impl System {
     /// Adds a member that has not started. Its id comes from the command's seed, its number is the next one.
     ///
     /// Refused until the first member table is written, because only an empty table can be initialised.
-    pub(crate) fn add(&mut self, add: &MemberAdd, seed: u64) -> Result<MemberRecord, Refusal> {
+    pub(crate) fn add(&mut self, add: &MemberAdd, seed: u64) -> Result<MemberRecord, RequestError> {
         if self.members.is_empty() {
-            return Err(Refusal::Unhealthy);
+            return Err(RequestError::Unhealthy);
         }
         if self.members.values().any(|member| member.uses_addr(&add.peer_addr)) {
-            return Err(Refusal::PeerUrlExists);
+            return Err(RequestError::PeerUrlExists);
         }
         if !add.name.is_empty() && self.members.values().any(|member| member.name == add.name) {
-            return Err(Refusal::MemberExists);
+            return Err(RequestError::MemberExists);
         }
 
         if self.members.len() >= MEMBERS_MAX {
-            return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
+            return Err(RequestError::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
         }
         if add.learner && self.members.values().filter(|member| member.stays_learner).count() >= LEARNERS_MAX {
-            return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
+            return Err(RequestError::TooManyLearners { max: LEARNERS_MAX });
         }
 
         // Skip 0, which means "no member" in etcd's API, and the IDs of current and remembered members.
@@ -122,19 +122,19 @@ impl System {
         Ok(record)
     }
 
-    fn has_room_for_voter(&self) -> Result<(), Refusal> {
+    fn has_room_for_voter(&self) -> Result<(), RequestError> {
         let voters = self.members.values().filter(|member| member.is_to_vote()).count();
-        if voters >= VOTERS_MAX { Err(Refusal::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
+        if voters >= VOTERS_MAX { Err(RequestError::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
     }
 
     /// Binds an added member to the name and disk of its process. A repeated request only updates the address.
-    pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), Refusal> {
+    pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), RequestError> {
         if self.is_gone(bind.disk) || self.is_former(bind.disk) {
-            return Err(Refusal::DiskIsGone);
+            return Err(RequestError::DiskIsGone);
         }
         if let Some(record) = self.by_disk(NodeId(bind.disk)) {
             if record.name != bind.name {
-                return Err(Refusal::MemberExists);
+                return Err(RequestError::MemberExists);
             }
             let record = MemberRecord { peer_addr: bind.peer_addr.clone(), ..record.clone() };
             self.put_member(record);
@@ -151,14 +151,14 @@ impl System {
         let is_valid = bind.disk != 0 && !bind.name.is_empty();
         let Some(record) = found.filter(|_| is_valid) else {
             let exists = self.members.values().any(|member| member.is_started() && member.name == bind.name);
-            return Err(if exists { Refusal::MemberExists } else { Refusal::NotAdded });
+            return Err(if exists { RequestError::MemberExists } else { RequestError::NotAdded });
         };
         let other = |member: &MemberRecord| member.ordinal != record.ordinal;
         if self.members.values().any(|member| other(member) && member.name == bind.name) {
-            return Err(Refusal::MemberExists);
+            return Err(RequestError::MemberExists);
         }
         if self.members.values().any(|member| other(member) && member.peers().any(|(_, addr)| addr == bind.peer_addr)) {
-            return Err(Refusal::PeerUrlExists);
+            return Err(RequestError::PeerUrlExists);
         }
 
         let mut next = record.clone();
@@ -170,18 +170,18 @@ impl System {
     }
 
     /// Records a request to promote, demote or remove a member. Returns whether it is already complete.
-    pub(crate) fn request_change(&mut self, op: MemberChange, index: Index) -> Result<bool, Refusal> {
+    pub(crate) fn request_change(&mut self, op: MemberChange, index: Index) -> Result<bool, RequestError> {
         let record = self.by_id(op.member)?.clone();
         match op.intent() {
             Intent::Promote => {
                 if !record.learner {
-                    return Err(Refusal::NotLearner);
+                    return Err(RequestError::NotLearner);
                 }
                 if !record.is_started() {
-                    return Err(Refusal::LearnerNotReady);
+                    return Err(RequestError::LearnerNotReady);
                 }
                 if record.intent() == Intent::Remove {
-                    return Err(Refusal::MemberNotFound);
+                    return Err(RequestError::MemberNotFound);
                 }
                 // An operator's request joins the one that is pending, which may be a swap.
                 if record.intent() == Intent::Promote {
@@ -205,7 +205,7 @@ impl System {
                     member.learner || member.intent() == Intent::Remove || member.ordinal == record.ordinal
                 };
                 if !record.learner && self.members.values().all(leaves) {
-                    return Err(Refusal::NotEnoughStarted);
+                    return Err(RequestError::NotEnoughStarted);
                 }
                 // The member that the client called checks more, but it may not know of a concurrent removal.
                 let stays = |member: &&MemberRecord| {
@@ -214,7 +214,7 @@ impl System {
                 };
                 let staying = self.members.values().filter(stays).count();
                 if !record.is_leaving() && self.placement.data_rows().any(|(_, row)| row.target().count() > staying) {
-                    return Err(Refusal::Invalid("too few members would remain for the data groups".into()));
+                    return Err(RequestError::Invalid("too few members would remain for the data groups".into()));
                 }
             }
             // Only the leader asks for this. If the table has changed since, it chooses again.
@@ -237,10 +237,10 @@ impl System {
     }
 
     /// Changes a member's peer address. At its next start, the member overwrites it with its own setting.
-    pub(crate) fn set_address(&mut self, op: &MemberAddress) -> Result<(), Refusal> {
+    pub(crate) fn set_address(&mut self, op: &MemberAddress) -> Result<(), RequestError> {
         let record = self.by_id(op.member)?.clone();
         if self.members.values().any(|member| member.ordinal != record.ordinal && member.uses_addr(&op.peer_addr)) {
-            return Err(Refusal::PeerUrlExists);
+            return Err(RequestError::PeerUrlExists);
         }
         self.put_member(MemberRecord { peer_addr: op.peer_addr.clone(), ..record });
         Ok(())

@@ -30,7 +30,7 @@ use prost::Message as _;
 use triune_consensus::Configuration;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use crate::error::{Refusal, StateError};
+use crate::error::{RequestError, StateError};
 use crate::format::applied_state::META_TABLE;
 use crate::ids::Ticket;
 use crate::rng::mix;
@@ -113,10 +113,10 @@ impl Engine for SystemStore {
         self.version += 1;
     }
 
-    fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), Refusal> {
+    fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), RequestError> {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         match op {
-            Op::SetName(name) if name.len() > NAME_BYTES_MAX || !is_plain(name) => Err(Refusal::Invalid(
+            Op::SetName(name) if name.len() > NAME_BYTES_MAX || !is_plain(name) => Err(RequestError::Invalid(
                 format!("a cluster's name has at most {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'").into(),
             )),
             _ => Ok(()),
@@ -124,7 +124,7 @@ impl Engine for SystemStore {
     }
 
     /// Admits every read, because an operator needs the members and the alarms while CORRUPT is active.
-    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), RequestError> {
         Ok(())
     }
 
@@ -143,7 +143,7 @@ impl Engine for SystemStore {
     }
 
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
-        Err(Refusal::Invalid("the system tables cannot commit together with other stores".into()).into())
+        Err(RequestError::Invalid("the system tables cannot commit together with other stores".into()).into())
     }
 
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<MembershipReply> {
@@ -153,7 +153,9 @@ impl Engine for SystemStore {
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<MembershipReply> {
         match query {
             // The first leader has not written the table yet.
-            Query::MemberList | Query::Versions if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
+            Query::MemberList | Query::Versions if self.tables.members.is_empty() => {
+                Err(RequestError::Unhealthy.into())
+            }
             Query::MemberList => Ok(Some(MembershipReply::MemberList(self.members()))),
             Query::Versions => {
                 Ok(Some(MembershipReply::Versions { cluster: self.cluster_version, members: self.members() }))
@@ -276,8 +278,8 @@ impl SystemStore {
         &mut self,
         cx: &mut Context<Self>,
         kind: u64,
-        change: impl FnOnce(&mut System) -> Result<(), Refusal>,
-    ) -> Result<MembershipReply, Refusal> {
+        change: impl FnOnce(&mut System) -> Result<(), RequestError>,
+    ) -> Result<MembershipReply, RequestError> {
         let result = change(&mut self.tables);
         self.record_result(cx, kind, result.is_ok().into());
         result?;
@@ -305,10 +307,11 @@ impl SystemStore {
         let withdrawn = self.tables.withdraw(op);
         self.record_result(cx, CHAIN_WITHDRAW, withdrawn.into());
         if withdrawn {
-            let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
+            let error =
+                if op.intent() == Intent::Promote { RequestError::LearnerNotReady } else { RequestError::Unhealthy };
             let is_withdrawn = |change: &MemberChange| change.member == op.member && change.intent == op.intent;
             for (ticket, _) in self.waiting_changes.extract_if(.., |(_, change)| is_withdrawn(change)) {
-                cx.answer(ticket, Err(refusal.clone()));
+                cx.answer(ticket, Err(error.clone()));
             }
         }
         MembershipReply::Done
@@ -319,7 +322,7 @@ impl SystemStore {
         for (ticket, change) in std::mem::take(&mut self.waiting_changes) {
             match (change.intent(), self.tables.by_id(change.member)) {
                 // The member was removed meanwhile.
-                (Intent::Promote, Err(refusal)) => cx.answer(ticket, Err(refusal)),
+                (Intent::Promote, Err(error)) => cx.answer(ticket, Err(error)),
                 // The configuration has not changed yet, so the client keeps waiting.
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
                     self.waiting_changes.push((ticket, change));

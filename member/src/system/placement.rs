@@ -18,14 +18,14 @@ use triune_transport::{GroupId, NodeId};
 
 use super::reconcile::goal_of_groups;
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::format::applied_state::META_TABLE;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, VOTERS_MAX, is_data_group};
 
 impl System {
     /// Applies a change at `index` of group 0's log. Returns how many rows have changed.
-    pub(super) fn place(&mut self, change: Change, Index(index): Index) -> Result<u64, Refusal> {
+    pub(super) fn place(&mut self, change: Change, Index(index): Index) -> Result<u64, RequestError> {
         let mut rows = Vec::new();
         match change {
             Change::Add(Targets(targets)) => rows = self.new_rows(targets)?,
@@ -52,7 +52,7 @@ impl System {
                 let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
                 let survivor = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
                 let Some((row, survivor)) = row.zip(survivor) else {
-                    return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
+                    return Err(RequestError::Invalid("the group has changed meanwhile; try again".into()));
                 };
                 rows.push((group, row.recovered_on(*survivor, index)));
                 self.recovered = Some((Index(index), group));
@@ -99,13 +99,13 @@ impl System {
     }
 
     /// Makes the rows of new data groups.
-    fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, Refusal> {
+    fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, RequestError> {
         let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
         // Groups that exist already are skipped. The others must continue the numbers without a gap.
         for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {
             if group != number || !is_data_group(GroupId(group)) || !self.is_valid_target(&disks, &Row::default()) {
-                return Err(Refusal::Invalid("the members have changed meanwhile; try again".into()));
+                return Err(RequestError::Invalid("the members have changed meanwhile; try again".into()));
             }
             rows.push((GroupId(group), Row::founded_by(disks)));
         }

@@ -19,7 +19,7 @@ use triune_transport::{GroupId, NodeId};
 
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
-use crate::error::{Refusal, StateError};
+use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE};
 use crate::placement::{Pace, Placement, Row, is_data_group};
 use crate::rng::mix;
@@ -148,8 +148,8 @@ impl System {
         self.members.values().find(|record| record.is_started() && record.disk == node.0)
     }
 
-    pub(super) fn by_id(&self, member: u64) -> Result<&MemberRecord, Refusal> {
-        self.members.values().find(|record| record.member_id == member).ok_or(Refusal::MemberNotFound)
+    pub(super) fn by_id(&self, member: u64) -> Result<&MemberRecord, RequestError> {
+        self.members.values().find(|record| record.member_id == member).ok_or(RequestError::MemberNotFound)
     }
 
     /// Whether a disk belonged to a member that was removed.

@@ -78,9 +78,9 @@ fn a_disk_cannot_join_under_two_names_nor_an_unknown_one() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
     let join = |name: &str, disk| MemberReplace { name: name.into(), disk, ..MemberReplace::default() };
-    assert_eq!(system.request_replacement(&join("x", 99)), Err(Refusal::MemberNotFound));
-    assert_eq!(system.request_replacement(&join("a", 20)), Err(Refusal::MemberNotFound));
-    assert_eq!(system.request_replacement(&join("a", 0)), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join("x", 99)), Err(RequestError::MemberNotFound));
+    assert_eq!(system.request_replacement(&join("a", 20)), Err(RequestError::MemberNotFound));
+    assert_eq!(system.request_replacement(&join("a", 0)), Err(RequestError::MemberNotFound));
 }
 
 #[test]
@@ -90,24 +90,24 @@ fn a_late_copy_of_an_old_request_brings_no_replaced_disk_back() {
     let join = |disk| MemberReplace { name: "b".into(), disk, peer_addr: "b:2380".into(), expected_disks: vec![20] };
     assert_eq!(system.request_replacement(&join(21)), Ok(()));
     system.apply_config(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(5));
-    assert_eq!(system.request_replacement(&join(20)), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&join(20)), Err(RequestError::MemberNotFound));
     assert_eq!(system.request_replacement(&join(21)), Ok(()));
     assert_eq!((system.members[&2].disk, system.members[&2].joining_disk), (21, 0));
 }
 
 #[test]
-fn before_the_first_table_no_refusal_is_permanent() {
+fn before_the_first_table_no_rejection_is_permanent() {
     let mut system = System::default();
-    assert_eq!(system.request_replacement(&join_b(21, &[])), Err(Refusal::Unhealthy));
+    assert_eq!(system.request_replacement(&join_b(21, &[])), Err(RequestError::Unhealthy));
     system.form(first_records(ClusterId(9), &formed()));
     assert_eq!(system.request_replacement(&join_b(21, &[20])), Ok(()));
     let stranger = MemberReplace { name: "z".into(), ..join_b(31, &[]) };
-    assert_eq!(system.request_replacement(&stranger), Err(Refusal::MemberNotFound));
+    assert_eq!(system.request_replacement(&stranger), Err(RequestError::MemberNotFound));
 }
 
 #[test]
 fn a_late_request_of_a_disk_lost_again_does_not_push_the_next_one_aside() {
-    let overtaken = Err(Refusal::Overtaken { name: "b".into() });
+    let overtaken = Err(RequestError::Overtaken { name: "b".into() });
     let coming = |system: &System| (system.members[&2].joining_disk, system.members[&2].next_disk);
     // Whether a copy of the late intent was logged in time as well, or not.
     for over in [&[20][..], &[20, 21]] {
@@ -134,7 +134,7 @@ fn a_disk_that_votes_already_is_not_pushed_aside_by_the_next() {
         ..Configuration::default()
     };
     system.apply_config(joint, &ConfigContext::default(), Index(5));
-    assert_eq!(system.request_replacement(&join_b(22, &[20, 21])), Err(Refusal::StillHere { name: "b".into() }));
+    assert_eq!(system.request_replacement(&join_b(22, &[20, 21])), Err(RequestError::StillHere { name: "b".into() }));
     system.apply_config(Configuration::of([10, 21, 30].map(NodeId)), &ConfigContext::default(), Index(6));
     assert_eq!(system.members[&2].disk, 21, "the table names every voter");
     assert_eq!(system.request_replacement(&join_b(22, &[21])), Ok(()));
@@ -224,11 +224,11 @@ fn an_added_member_starts_learns_and_votes() {
     let added = system.add(&add("d:2380", "", false), 77).unwrap();
     assert_eq!((added.ordinal, added.disk, added.learner, added.stays_learner), (4, 0, true, false));
     assert_eq!(added.peers().count(), 0, "there is no peer to dial yet");
-    assert_eq!(system.bind(&bind("x", 40, "e:2380")), Err(Refusal::NotAdded));
-    assert_eq!(system.bind(&bind("a", 40, "d:2380")), Err(Refusal::MemberExists), "the name is taken");
+    assert_eq!(system.bind(&bind("x", 40, "e:2380")), Err(RequestError::NotAdded));
+    assert_eq!(system.bind(&bind("a", 40, "d:2380")), Err(RequestError::MemberExists), "the name is taken");
     assert_eq!(system.bind(&bind("d", 40, "d:2380")), Ok(()));
     assert_eq!(system.bind(&bind("d", 40, "d:2380")), Ok(()), "asked again");
-    assert_eq!(system.bind(&bind("d", 41, "d:2380")), Err(Refusal::MemberExists));
+    assert_eq!(system.bind(&bind("d", 41, "d:2380")), Err(RequestError::MemberExists));
     let learns = Configuration { learners: [NodeId(40)].into(), ..Configuration::of([10, 20, 30].map(NodeId)) };
     system.apply_config(learns, &about(&system, 40), Index(5));
     assert!(system.members[&4].learner);
@@ -243,7 +243,7 @@ fn a_process_is_matched_by_its_address_or_by_the_name_it_was_added_with() {
     let mut system = of_three();
     system.add(&add("d:2380", "d", true), 1).unwrap();
     system.add(&add("e:2380", "", true), 2).unwrap();
-    assert_eq!(system.bind(&bind("z", 40, "d:2380")), Err(Refusal::NotAdded), "that one is d's");
+    assert_eq!(system.bind(&bind("z", 40, "d:2380")), Err(RequestError::NotAdded), "that one is d's");
     assert_eq!(system.bind(&bind("e", 50, "e:2380")), Ok(()));
     assert_eq!(system.bind(&bind("d", 40, "elsewhere:2380")), Ok(()));
     assert_eq!((system.members[&4].disk, system.members[&4].peer_addr.as_str()), (40, "elsewhere:2380"));
@@ -267,7 +267,7 @@ fn a_disk_that_came_later_replays_the_log_to_the_same_table() {
 #[test]
 fn no_member_is_added_before_the_first_table_is_written() {
     let mut system = System::default();
-    assert_eq!(system.add(&add("d:2380", "", false), 1), Err(Refusal::Unhealthy));
+    assert_eq!(system.add(&add("d:2380", "", false), 1), Err(RequestError::Unhealthy));
     assert!(system.form(first_records(ClusterId(9), &formed())));
     assert!(system.add(&add("d:2380", "", false), 1).is_ok());
 }
@@ -275,14 +275,14 @@ fn no_member_is_added_before_the_first_table_is_written() {
 #[test]
 fn invalid_additions_are_rejected() {
     let mut system = of_three();
-    assert_eq!(system.add(&add("a:2380", "", false), 1), Err(Refusal::PeerUrlExists));
-    assert_eq!(system.add(&add("d:2380", "a", false), 1), Err(Refusal::MemberExists));
+    assert_eq!(system.add(&add("a:2380", "", false), 1), Err(RequestError::PeerUrlExists));
+    assert_eq!(system.add(&add("d:2380", "a", false), 1), Err(RequestError::MemberExists));
     system.add(&add("d:2380", "", false), 1).unwrap();
     system.add(&add("e:2380", "", false), 2).unwrap();
     for n in 0..LEARNERS_MAX {
         system.add(&add(&format!("l{n}:2380"), "", true), 10 + n as u64).unwrap();
     }
-    assert_eq!(system.add(&add("f:2380", "", true), 3), Err(Refusal::TooManyLearners { max: LEARNERS_MAX }));
+    assert_eq!(system.add(&add("f:2380", "", true), 3), Err(RequestError::TooManyLearners { max: LEARNERS_MAX }));
     let ids: BTreeSet<u64> = system.members.values().map(|r| r.member_id).collect();
     assert_eq!(ids.len(), 5 + LEARNERS_MAX);
 }
@@ -298,7 +298,7 @@ fn a_sixth_member_is_added_but_votes_only_in_place_of_another() {
     });
     system.apply_config(Configuration::of([10, 20, 30, 40, 50].map(NodeId)), &ConfigContext::default(), Index(5));
     let promotion = intent(ids[2], Intent::Promote);
-    assert_eq!(system.request_change(promotion, Index(6)), Err(Refusal::TooManyVoters { max: 5 }));
+    assert_eq!(system.request_change(promotion, Index(6)), Err(RequestError::TooManyVoters { max: 5 }));
     assert_eq!(system.request_change(MemberChange { replaces: ids[0], ..promotion }, Index(7)), Ok(false));
     assert_eq!(system.request_change(promotion, Index(8)), Ok(false));
     assert_eq!(system.members[&6].replaces, ids[0], "it is still a swap");
@@ -313,20 +313,20 @@ fn an_id_drawn_twice_is_drawn_again() {
 }
 
 #[test]
-fn impossible_changes_are_refused() {
+fn impossible_changes_are_rejected() {
     let mut system = of_three();
     let voter = system.members[&1].member_id;
     let at = Index(9);
-    assert_eq!(system.request_change(intent(1, Intent::Remove), at), Err(Refusal::MemberNotFound));
-    assert_eq!(system.request_change(intent(1, Intent::Promote), at), Err(Refusal::MemberNotFound));
-    assert_eq!(system.request_change(intent(voter, Intent::Promote), at), Err(Refusal::NotLearner));
+    assert_eq!(system.request_change(intent(1, Intent::Remove), at), Err(RequestError::MemberNotFound));
+    assert_eq!(system.request_change(intent(1, Intent::Promote), at), Err(RequestError::MemberNotFound));
+    assert_eq!(system.request_change(intent(voter, Intent::Promote), at), Err(RequestError::NotLearner));
     let pending = system.add(&add("d:2380", "", true), 7).unwrap().member_id;
-    assert_eq!(system.request_change(intent(pending, Intent::Promote), at), Err(Refusal::LearnerNotReady));
+    assert_eq!(system.request_change(intent(pending, Intent::Promote), at), Err(RequestError::LearnerNotReady));
     let ids: Vec<u64> = system.members.values().filter(|r| !r.learner).map(|r| r.member_id).collect();
     assert_eq!(system.request_change(intent(ids[0], Intent::Remove), at), Ok(false));
     assert_eq!(system.request_change(intent(ids[0], Intent::Remove), at), Ok(false), "asked again");
     assert_eq!(system.request_change(intent(ids[1], Intent::Remove), at), Ok(false));
-    assert_eq!(system.request_change(intent(ids[2], Intent::Remove), at), Err(Refusal::NotEnoughStarted));
+    assert_eq!(system.request_change(intent(ids[2], Intent::Remove), at), Err(RequestError::NotEnoughStarted));
     assert!(system.withdraw(intent(ids[1], Intent::Remove)));
     assert!(!system.withdraw(intent(ids[1], Intent::Remove)));
     assert_eq!(system.request_change(intent(ids[2], Intent::Remove), at), Ok(false));
@@ -344,7 +344,7 @@ fn a_removed_member_is_remembered_and_its_number_is_not_given_again() {
     assert!(system.is_gone(30) && system.is_gone(31), "the coming disk goes with it");
     let mut read = reread(&mut system);
     assert_eq!((&read.members, &read.gone), (&system.members, &system.gone));
-    assert_eq!(read.bind(&bind("c", 30, "c:2380")), Err(Refusal::DiskIsGone));
+    assert_eq!(read.bind(&bind("c", 30, "c:2380")), Err(RequestError::DiskIsGone));
     assert_eq!(read.add(&add("c:2380", "c", false), 1).unwrap().ordinal, 4);
 }
 
@@ -385,10 +385,10 @@ fn an_address_belongs_to_one_member() {
     let mut system = of_three();
     let id = system.members[&1].member_id;
     let to = |addr: &str| MemberAddress { member: id, peer_addr: addr.into() };
-    assert_eq!(system.set_address(&to("b:2380")), Err(Refusal::PeerUrlExists));
+    assert_eq!(system.set_address(&to("b:2380")), Err(RequestError::PeerUrlExists));
     assert_eq!(system.set_address(&to("a2:2380")), Ok(()));
     assert_eq!(system.members[&1].peer_addr, "a2:2380");
-    assert_eq!(system.set_address(&MemberAddress { member: 1, ..to("x:1") }), Err(Refusal::MemberNotFound));
+    assert_eq!(system.set_address(&MemberAddress { member: 1, ..to("x:1") }), Err(RequestError::MemberNotFound));
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn a_forced_cluster_keeps_one_member_under_its_id_and_its_new_disk() {
     assert_eq!((after[0].former_disks.as_slice(), after[0].learner), (&[20][..], false));
     assert_eq!(system.alarms.iter().copied().collect::<Vec<_>>(), [(before.member_id, AlarmKind::NoSpace)]);
     let bind = MemberBind { name: "c".into(), disk: 30, peer_addr: "c:2380".into() };
-    assert_eq!(system.bind(&bind), Err(Refusal::DiskIsGone), "an old disk never comes back");
+    assert_eq!(system.bind(&bind), Err(RequestError::DiskIsGone), "an old disk never comes back");
     let read = reread(&mut system);
     assert_eq!((&read.members, &read.alarms), (&system.members, &system.alarms));
 }

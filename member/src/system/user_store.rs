@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use crate::error::{Refusal, StateError};
+use crate::error::{RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
@@ -91,7 +91,7 @@ impl Engine for UserStore {
     }
 
     /// Admits every read: an operator must be able to log in while an alarm is active, in order to clear it.
-    fn admit_query(_: &UserQuery, (): &(), _corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(_: &UserQuery, (): &(), _corrupt: bool) -> Result<(), RequestError> {
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl Engine for UserStore {
 
     /// A transaction across stores checks all its operations, and then executes them. `apply` is for one that is alone.
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
-        Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
+        Err(RequestError::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
 
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<UserReply> {

@@ -14,7 +14,7 @@ use std::ops::Bound::{Included, Unbounded};
 use bytes::Bytes;
 
 use super::records::{Permission, Role};
-use crate::error::{AuthError, Refusal};
+use crate::error::{AuthError, RequestError};
 
 /// What a user wants to do. Neither kind of access implies the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,7 @@ pub(crate) fn contain<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, keys
 
 impl Names {
     /// Validates a permission. Returns `None` if it is a range of keys.
-    pub(crate) fn of(Permission { kind, key, range_end }: &Permission) -> Result<Option<Self>, Refusal> {
+    pub(crate) fn of(Permission { kind, key, range_end }: &Permission) -> Result<Option<Self>, RequestError> {
         let is_range = matches!(range_end[..], [] | [0]) || key < range_end;
         if key.is_empty() || !is_range || !(Permission::READ..=Permission::READ_WRITE).contains(kind) {
             return Err(AuthError::InvalidChange.into());
@@ -168,13 +168,15 @@ impl Names {
         let Some(rest) = key.strip_prefix(b".triune/") else { return Ok(None) };
         let mut parts = rest.splitn(2, |byte| *byte == b'/');
         let (Some(namespace), Some(name)) = (parts.next(), parts.next()) else {
-            return Err(Refusal::Invalid("expected <namespace>/<name> after .triune/".into()));
+            return Err(RequestError::Invalid("expected <namespace>/<name> after .triune/".into()));
         };
         // A prefix is the range up to the key whose last byte is one higher.
         let successor = key.split_last().and_then(|(last, rest)| Some([rest, &[last.checked_add(1)?]].concat()));
         let is_prefix = !range_end.is_empty();
         if is_prefix && successor.as_ref() != Some(range_end) {
-            return Err(Refusal::Invalid("a permission under .triune/ has one name or a prefix, not a range".into()));
+            return Err(RequestError::Invalid(
+                "a permission under .triune/ has one name or a prefix, not a range".into(),
+            ));
         }
         Ok(Some(Self { namespace: namespace.into(), name: name.into(), is_prefix }))
     }

@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::permissions::{self, Access, Names, Resource, RolePermissions};
 use super::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, User};
-use crate::error::{AuthError, Refusal};
+use crate::error::{AuthError, RequestError};
 
 /// All users and roles at one revision. A clone shares them with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -79,17 +79,17 @@ impl Account {
     /// Like [`Self::allows`], with a refusal that names the resource.
     ///
     /// # Errors
-    /// [`Refusal::Denied`].
-    pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), Refusal> {
+    /// [`RequestError::Denied`].
+    pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), RequestError> {
         if self.allows(access, resource) {
             return Ok(());
         }
         let verb = if access == Access::Read { "read" } else { "write" };
         Err(match resource {
-            Resource::Keys(key, []) => Refusal::denied(&format!("{verb} the key"), key),
-            Resource::Keys(key, _) => Refusal::denied(&format!("{verb} the range of keys from"), key),
+            Resource::Keys(key, []) => RequestError::denied(&format!("{verb} the key"), key),
+            Resource::Keys(key, _) => RequestError::denied(&format!("{verb} the range of keys from"), key),
             // This is the key of the permission that an operator would grant.
-            Resource::Named(space, name) => Refusal::denied(verb, format!(".triune/{space}/{name}").as_bytes()),
+            Resource::Named(space, name) => RequestError::denied(verb, format!(".triune/{space}/{name}").as_bytes()),
         })
     }
 
@@ -236,7 +236,7 @@ impl Accounts {
     }
 
     /// Returns the table after `op`. The cost is linear in the number of users and roles.
-    pub(crate) fn after(&self, op: Op) -> Result<(Self, Changes), Refusal> {
+    pub(crate) fn after(&self, op: Op) -> Result<(Self, Changes), RequestError> {
         let mut next = Self { revision: self.revision + 1, ..self.clone() };
         let mut changes = match op {
             Op::Enable(enabled) => next.enable(enabled)?,
@@ -267,7 +267,7 @@ impl Accounts {
         require(root.is_root, AuthError::NoRootRole)
     }
 
-    fn bootstrap(&mut self, password: Password) -> Result<Changes, Refusal> {
+    fn bootstrap(&mut self, password: Password) -> Result<Changes, RequestError> {
         require(!self.enabled, AuthError::Conflict)?;
         self.enabled = true;
         let revision = self.user(ROOT).map_or(0, |root| root.user.revision);
@@ -276,7 +276,7 @@ impl Accounts {
         self.put_user(User { name: ROOT.into(), passwords, roles, revision, ..User::default() })
     }
 
-    fn put_user(&mut self, mut user: User) -> Result<Changes, Refusal> {
+    fn put_user(&mut self, mut user: User) -> Result<Changes, RequestError> {
         require(!user.name.is_empty(), AuthError::UserEmpty)?;
         let old = self.user(&user.name).map(|old| &old.user);
         // Revision 0 says that the user must not exist yet.
@@ -288,7 +288,7 @@ impl Accounts {
         if user.name.starts_with(SUBJECT_PREFIX) && !user.passwords.is_empty() {
             let reason =
                 format!("a user whose name begins with {SUBJECT_PREFIX} logs in with a token, and has no password");
-            return Err(Refusal::Invalid(reason.into()));
+            return Err(RequestError::Invalid(reason.into()));
         }
         at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
         at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
@@ -315,14 +315,14 @@ impl Accounts {
     }
 
     /// Refuses this table if it has more users or roles than `before` and than the limit.
-    pub(crate) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), Refusal> {
+    pub(crate) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), RequestError> {
         let [users, roles] = self.counts();
         let [old_users, old_roles] = before.counts();
         at_most("users", users, records_max.max(old_users))?;
         at_most("roles", roles, records_max.max(old_roles))
     }
 
-    fn add_role(&mut self, name: String) -> Result<Changes, Refusal> {
+    fn add_role(&mut self, name: String) -> Result<Changes, RequestError> {
         require(!name.is_empty(), AuthError::RoleEmpty)?;
         require(self.role(&name).is_none(), AuthError::RoleExists)?;
         at_most("bytes in a name", name.len(), NAME_BYTES_MAX)?;
@@ -343,7 +343,7 @@ impl Accounts {
         Ok(changes)
     }
 
-    fn grant(&mut self, added: Role) -> Result<Changes, Refusal> {
+    fn grant(&mut self, added: Role) -> Result<Changes, RequestError> {
         for permission in &added.permissions {
             // Only to validate it.
             Names::of(permission)?;
@@ -400,8 +400,12 @@ fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
     if condition { Ok(()) } else { Err(error) }
 }
 
-fn at_most(what: &str, count: usize, max: usize) -> Result<(), Refusal> {
-    if count > max { Err(Refusal::Exhausted(format!("too many {what}; the limit is {max}").into())) } else { Ok(()) }
+fn at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
+    if count > max {
+        Err(RequestError::Exhausted(format!("too many {what}; the limit is {max}").into()))
+    } else {
+        Ok(())
+    }
 }
 
 // These limits decide the result of an entry, so they are part of the log's format.

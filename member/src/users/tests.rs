@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::*;
-use crate::error::{AuthError, Refusal};
+use crate::error::{AuthError, RequestError};
 use crate::rng::Rng;
 use crate::store::conformance;
 use crate::system::{UserQuery, UserStore};
@@ -27,7 +27,7 @@ fn account(roles: &[&[Permission]]) -> Arc<Account> {
     Arc::clone(Accounts::new(true, 1, vec![user], roles).user("u").unwrap())
 }
 
-fn edit(accounts: &Accounts, name: &str, change: impl FnOnce(&mut User)) -> Result<Accounts, Refusal> {
+fn edit(accounts: &Accounts, name: &str, change: impl FnOnce(&mut User)) -> Result<Accounts, RequestError> {
     let mut user = accounts.user(name).map_or(User { name: name.into(), ..User::default() }, |a| a.user.clone());
     change(&mut user);
     Ok(accounts.after(Op::PutUser(user.into()))?.0)
@@ -119,7 +119,7 @@ fn a_permission_that_would_not_mean_what_it_says_is_rejected() {
 fn root_cannot_be_locked_out_or_bootstrapped_again() {
     assert_eq!(Accounts::default().after(Op::Enable(true)).unwrap_err(), AuthError::NoRootUser.into());
     let accounts = Accounts::default().after(Op::Bootstrap(password("p").into())).unwrap().0;
-    let invalid = Refusal::from(AuthError::InvalidChange);
+    let invalid = RequestError::from(AuthError::InvalidChange);
     assert_eq!(edit(&accounts, ROOT, |root| root.disabled = true).unwrap_err(), invalid);
     assert_eq!(edit(&accounts, ROOT, |root| root.roles.clear()).unwrap_err(), invalid);
     assert_eq!(edit(&accounts, ROOT, |root| root.passwords.clear()).unwrap_err(), invalid);

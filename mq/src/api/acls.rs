@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, RequestError};
 use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
 
 use super::KafkaApi;
@@ -164,19 +164,19 @@ impl KafkaApi {
     /// Adds `permissions` to the user's role for ACLs. Each step can be repeated.
     ///
     /// As in Kafka, an ACL may come before the user's password, so a missing user is created.
-    async fn grant_acls(&self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), Refusal> {
+    async fn grant_acls(&self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), RequestError> {
         let logins = &self.logins;
         let name = role_of(user);
         let (_, accounts) = logins.read().await?;
         let has_role = accounts.user(user).is_some_and(|account| account.has_role(&name));
         if !has_role {
             match logins.change(by, Op::AddRole(name.clone())).await {
-                Ok(_) | Err(Refusal::Auth(AuthError::RoleExists)) => {}
-                Err(refusal) => return Err(refusal),
+                Ok(_) | Err(RequestError::Auth(AuthError::RoleExists)) => {}
+                Err(error) => return Err(error),
             }
             let add_role = |user: &mut User| {
                 user.roles.push(name.clone());
-                Ok::<_, Refusal>(())
+                Ok::<_, RequestError>(())
             };
             logins.edit_user(by, user, add_role).await?;
         }
@@ -274,7 +274,7 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
     let user = user.ok_or("a principal must be User: and a name")?;
 
-    let refusals = [
+    let rejections = [
         (binding.permission_type != ALLOW, "only ALLOW is supported; a user has no rights but those that are allowed"),
         (binding.host != "*", "only the host * is supported, because rights do not depend on a client's address"),
         (user == "*", "User:* is not supported; create the ACL for each user"),
@@ -284,7 +284,7 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
         (target == Target::Cluster && name != CLUSTER_NAME, "the name of the cluster is kafka-cluster"),
         (!target.takes(need), "this operation on the cluster needs the role root; grant it with etcdctl"),
     ];
-    if let Some((_, reason)) = refusals.into_iter().find(|(applies, _)| *applies) {
+    if let Some((_, reason)) = rejections.into_iter().find(|(applies, _)| *applies) {
         return Err(reason);
     }
 

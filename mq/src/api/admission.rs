@@ -131,8 +131,8 @@ impl KafkaApi {
             appends.iter().map(of).collect()
         };
         let majority = i64::try_from(self.majority_in(group)).unwrap_or(i64::MAX);
-        let refusal = || Rejection::from(ErrorCode::NOT_ENOUGH_REPLICAS);
-        needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(refusal()) }).collect()
+        let rejection = || Rejection::from(ErrorCode::NOT_ENOUGH_REPLICAS);
+        needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(rejection()) }).collect()
     }
 
     /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use tokio::time::sleep;
 use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
-use triune_member::api::{Consistency, FIRST_GROUP, Refusal};
+use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection};
@@ -67,7 +67,7 @@ impl KafkaApi {
         }
         // "Nothing new" would keep the reader at a member that is cut off.
         if page.entries.is_empty() && !self.member_client.is_following(FIRST_GROUP) {
-            return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
+            return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
         // Evicted entries leave gaps, as in a compacted topic.
@@ -91,7 +91,7 @@ impl KafkaApi {
         let kind = AuditKind::ALL.into_iter().find(|kind| *kind as i32 == partition);
         let query = AuditQuery { kind: kind.ok_or(QueueError::UnknownTopicOrPartition)?, from, bytes_max };
         let page = AuditLog::read(&self.member_client, query, consistency).await;
-        page.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
+        page.map_err(|error| Rejection::rejected(&error, Kind::Read))
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use tokio::time::Instant;
 use triune_listener::requests::{AuditKind, Name, Outcome};
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, RequestError};
 use triune_member::store::Ops;
 
 use crate::consumer_group::ConsumerGroupReply;
@@ -170,7 +170,7 @@ pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
 /// try to create their topics at each start.
 pub(super) fn with_outcomes(
     changes: Vec<Change>,
-    result: &Result<QueueReply, Refusal>,
+    result: &Result<QueueReply, RequestError>,
 ) -> impl Iterator<Item = Change> {
     changes.into_iter().enumerate().filter_map(move |(at, change)| {
         let outcome = match result {
@@ -183,7 +183,7 @@ pub(super) fn with_outcomes(
                 (code == ErrorCode::NONE).then_some(Outcome::Ok)
             }
             Ok(_) => return Some(change),
-            Err(refusal) if refusal.is_outcome_unknown() => Some(Outcome::Unanswered),
+            Err(error) if error.is_outcome_unknown() => Some(Outcome::Unanswered),
             Err(_) => Some(Outcome::Failed),
         };
         outcome.map(|outcome| Change { outcome: Some(outcome), ..change })

@@ -8,10 +8,10 @@
 //! branch that it does not know with `NOT_JOINED`. It cannot tell whether the producer is fenced, so the coordinator is
 //! then asked for the reason.
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Results, all_refused, merge};
+use super::errors::{Kind, Results, all_rejected, merge};
 use super::produce::Author;
 use super::transactions::transaction_answer;
 use super::{KafkaApi, LEADER_WAIT_MAX};
@@ -31,8 +31,8 @@ impl KafkaApi {
     ) -> Results<Appended> {
         // Fail at once if this member lacks the group, or the group lacks a leader. The coordinator would otherwise log
         // a join for a write that cannot succeed here, and wait for its delivery.
-        if let Err(refusal) = self.check_data_group(group) {
-            return all_refused(appends.len(), &refusal, Kind::Produce);
+        if let Err(error) = self.check_data_group(group) {
+            return all_rejected(appends.len(), &error, Kind::Produce);
         }
         // There is no join if none of the batches is transactional. They are then appended without a sender.
         let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
@@ -42,8 +42,8 @@ impl KafkaApi {
         match self.join_branch(&mut join).await {
             JoinStep::Joined => {}
             // These are reported as for any Produce. As a coordinator's error, they would hide the cause.
-            JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::NoMemory | Refusal::Corrupt)) => {
-                return all_refused(appends.len(), &refusal, Kind::Produce);
+            JoinStep::Rejected(error @ (RequestError::NoSpace | RequestError::NoMemory | RequestError::Corrupt)) => {
+                return all_rejected(appends.len(), &error, Kind::Produce);
             }
             // Only the batches for partitions that do not exist fail. The others start again.
             JoinStep::Unknown(unknown) => {
@@ -56,11 +56,11 @@ impl KafkaApi {
         }
 
         let mut results = self.append(group, Author::Alone(Some(sender)), appends).await;
-        let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
-        let refused: Vec<_> = refused.filter(|rejection| rejection.code == NOT_JOINED).collect();
-        if !refused.is_empty() {
+        let rejected = results.iter_mut().filter_map(|result| result.as_mut().err());
+        let rejected: Vec<_> = rejected.filter(|rejection| rejection.code == NOT_JOINED).collect();
+        if !rejected.is_empty() {
             let code = for_produce(self.explain_not_joined(join).await);
-            for rejection in refused {
+            for rejection in rejected {
                 *rejection = code.into();
             }
         }
@@ -103,13 +103,13 @@ impl KafkaApi {
 fn code_of(failure: JoinStep) -> ErrorCode {
     match failure {
         JoinStep::Failed(code) => code,
-        JoinStep::Refused(refusal) => failure_of(Err(refusal)),
+        JoinStep::Rejected(error) => failure_of(Err(error)),
         _ => NOT_JOINED,
     }
 }
 
 /// Returns the error in the coordinator's answer. If it has none, the producer is valid and has only failed to join.
-fn failure_of(result: Result<TransactionReply, Refusal>) -> ErrorCode {
+fn failure_of(result: Result<TransactionReply, RequestError>) -> ErrorCode {
     if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::placement::DATA_VOTERS;
 use triune_member::system::MemberRecord;
 use triune_member::{Topology, calls};
@@ -275,7 +275,7 @@ impl KafkaApi {
 
     /// Sends a client to the group's leader, if this member has handed over because it is slow. It would still serve
     /// the request, but only at the pace of its own log, and a client looks for another broker only after an error.
-    pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), Refusal> {
+    pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), RequestError> {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         // While it leads any group, that group's clients must stay, and their transactions need the other groups here.
@@ -285,7 +285,7 @@ impl KafkaApi {
         }
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
         match leader.and_then(|leader| self.broker(&topology, leader)) {
-            Some((node, _)) if self.reaches(&topology, node) => Err(Refusal::NotLeader),
+            Some((node, _)) if self.reaches(&topology, node) => Err(RequestError::NotLeader),
             // Metadata would name this member again.
             _ => Ok(()),
         }

@@ -160,7 +160,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // A request that waits for its quota must not occupy memory that other clients need.
             if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
                 if self.session.has_expired() {
-                    record_refusal(self.kafka, &self.session, &header);
+                    record_rejection(self.kafka, &self.session, &header);
                     return Err(Closed::TokenExpired);
                 }
                 self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
@@ -201,7 +201,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let bytes = frame.len();
         match self.decode(frame) {
             Ok((header, _)) if needs_login(header.key) && self.session.has_expired() => {
-                record_refusal(self.kafka, &self.session, &header);
+                record_rejection(self.kafka, &self.session, &header);
                 Err(Closed::TokenExpired)
             }
             // Each pipeline has a record of its own.
@@ -239,7 +239,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             Err(error) => {
                 let key = ApiKey::SaslAuthenticate;
                 let header = RequestHeader { key, version: 0, correlation_id: 0, client_id: Bytes::new() };
-                record_refusal(self.kafka, &self.session, &header);
+                record_rejection(self.kafka, &self.session, &header);
                 Err(Closed::LoginFailed(error.code))
             }
         }
@@ -313,7 +313,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // has connections with nothing but Fetches: other clients begin with ApiVersions.
             Request::Fetch(request) if has_lost_member => {
                 authorize(&mut self.session, header.key)?;
-                self.output.writer.response(&header, &self.kafka.refuse_fetch(request).await);
+                self.output.writer.response(&header, &self.kafka.reject_fetch(request).await);
                 Ok(())
             }
             request => {
@@ -411,7 +411,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         ending: &mut Result<(), Closed>,
     ) -> Result<ProducePipeline, Closed> {
         let rights = authorize(&mut self.session, ApiKey::Produce);
-        let rights = rights.inspect_err(|_| record_refusal(self.kafka, &self.session, &header))?;
+        let rights = rights.inspect_err(|_| record_rejection(self.kafka, &self.session, &header))?;
         let mut throttle_time_ms = self.charge_produce(bucket, &request);
         let caller = recording::caller(&self.session, &header);
         let mut requests = vec![(header, request)];
@@ -799,7 +799,7 @@ const fn needs_login(api: ApiKey) -> bool {
 }
 
 /// Records a request that is refused before it has a record of its own.
-fn record_refusal(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHeader) {
+fn record_rejection(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHeader) {
     let mut request = kafka.recorder.open(header.key.name(), recording::caller(session, header));
     request.record.outcome = Outcome::Denied;
 }
@@ -842,7 +842,7 @@ mod tests {
     use triune_listener::login::AuthSettings;
 
     use triune_listener::User;
-    use triune_member::api::{Call, Output, Refusal, Reply, Request as MemberRequest, RequestId};
+    use triune_member::api::{Call, Output, Reply, Request as MemberRequest, RequestError, RequestId};
     use triune_member::{ClientStream, Port, PortError};
 
     use super::*;
@@ -895,7 +895,7 @@ mod tests {
         writer.to_bytes().to_vec()
     }
 
-    fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, Refusal>) {
+    fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, RequestError>) {
         kafka.member_client.deliver(Output::Reply {
             id,
             header: Default::default(),
@@ -950,7 +950,7 @@ mod tests {
             assert!(previous == Some(second) && began.elapsed() >= OVERLAP_AFTER);
 
             for id in [first, second, third] {
-                answer(&kafka, id, Err(Refusal::Busy));
+                answer(&kafka, id, Err(RequestError::Busy));
             }
             let mut retries = Vec::new();
             for _ in 0..3 {
@@ -983,7 +983,7 @@ mod tests {
 
             answer(&kafka, first, Ok(applied()));
             sleep(OVERLAP_AFTER).await;
-            answer(&kafka, second, Err(Refusal::Busy));
+            answer(&kafka, second, Err(RequestError::Busy));
             let (retry, _) = writes.recv().await.unwrap();
             answer(&kafka, retry, Ok(applied()));
             sleep(OVERLAP_AFTER).await;
@@ -1017,7 +1017,7 @@ mod tests {
                 drop(socket);
                 if acks_of_pipeline.len() == 1 {
                     let (second, _) = writes.try_recv().unwrap();
-                    answer(&kafka, second, Err(Refusal::Busy));
+                    answer(&kafka, second, Err(RequestError::Busy));
                 }
                 answer(&kafka, first, Ok(applied()));
                 assert_eq!(read_response(&mut producer).await, 0);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
@@ -319,8 +319,8 @@ impl KafkaApi {
     pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
         let mut groups = match self.list_all(|_| requests::list_consumer_groups()).await {
             Ok(groups) => groups,
-            Err(refusal) => {
-                let error_code = self.metrics.count(code_of(&refusal, Kind::ConsumerGroup));
+            Err(error) => {
+                let error_code = self.metrics.count(code_of(&error, Kind::ConsumerGroup));
                 return ListGroupsResponse { error_code, ..Default::default() };
             }
         };
@@ -430,8 +430,8 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn consumer_group_answer(answer: Result<ConsumerGroupReply, Refusal>) -> ConsumerGroupReply {
-    answer.unwrap_or_else(|refusal| ConsumerGroupReply::Code(code_of(&refusal, Kind::ConsumerGroup)))
+pub(super) fn consumer_group_answer(answer: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
+    answer.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
 }
 
 /// How long a heartbeat waits for the leader. Some consumers stop reading meanwhile. It must exceed two round trips

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
-use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_storage::layout;
 use triune_transport::GroupId;
 
@@ -274,8 +274,8 @@ impl KafkaApi {
             let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(found) => found,
                 // The group's replica has left this member since the check above.
-                Err(Refusal::NotHosted(_)) => continue,
-                Err(refusal) => return Err(Closed::Refused(refusal)),
+                Err(RequestError::NotHosted(_)) => continue,
+                Err(error) => return Err(Closed::Rejected(error)),
             };
             for ((known, topic), sizes) in all.iter_mut().zip(topics).zip(found) {
                 // A group reports a size for every partition of the topic. Only those that are placed in it count.

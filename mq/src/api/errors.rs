@@ -1,12 +1,12 @@
 //! Maps the errors of the member and of the queue to Kafka's codes.
 //!
-//! A `Refusal` is the member's error for a whole call, such as a missing leader. A `QueueError` is the queue's error
+//! A `RequestError` is the member's error for a whole call, such as a missing leader. A `QueueError` is the queue's error
 //! for one item. Both become a `Rejection`, which has Kafka's code.
 //!
 //! Most requests name many topics or partitions, and each gets a result of its own. A handler first makes its own
 //! checks, passes the remaining items to the store, and then [`merge`]s both lists.
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use crate::store::requests::ItemResults;
 use crate::wire::ErrorCode;
@@ -33,13 +33,13 @@ pub(super) enum Kind {
 }
 
 /// Returns the code for a refusal. An unknown outcome never becomes a code that says that nothing happened.
-pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
-    use Refusal::{
+pub(super) const fn code_of(error: &RequestError, kind: Kind) -> ErrorCode {
+    use RequestError::{
         Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoMemory, NoSpace, NotHosted, NotLeader,
         Stopped, TooLarge,
     };
-    match (kind, refusal) {
-        (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
+    match (kind, error) {
+        (_, RequestError::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
         // Producers retry InitProducerId after this code. Some of them give up after the other errors of a coordinator.
         (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
         (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
@@ -68,14 +68,14 @@ impl Rejection {
         Self { code, message: message.to_string() }
     }
 
-    pub(super) fn refused(refusal: &Refusal, kind: Kind) -> Self {
-        Self::new(code_of(refusal, kind), refusal)
+    pub(super) fn rejected(error: &RequestError, kind: Kind) -> Self {
+        Self::new(code_of(error, kind), error)
     }
 }
 
-impl From<Refusal> for Rejection {
-    fn from(refusal: Refusal) -> Self {
-        Self::refused(&refusal, Kind::Admin)
+impl From<RequestError> for Rejection {
+    fn from(error: RequestError) -> Self {
+        Self::rejected(&error, Kind::Admin)
     }
 }
 
@@ -145,8 +145,8 @@ pub(super) fn each<T>(results: Vec<Result<T, QueueError>>) -> Results<T> {
     results.into_iter().map(|result| Ok(result?)).collect()
 }
 
-pub(super) fn all_refused<T: Clone>(count: usize, refusal: &Refusal, kind: Kind) -> Results<T> {
-    vec![Err(Rejection::refused(refusal, kind)); count]
+pub(super) fn all_rejected<T: Clone>(count: usize, error: &RequestError, kind: Kind) -> Results<T> {
+    vec![Err(Rejection::rejected(error, kind)); count]
 }
 
 /// Separates the items that have passed the API's own checks. [`merge`] puts their results back in place.
@@ -187,12 +187,12 @@ pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
 
 /// Converts the errors of a call about `count` topics.
 pub(super) fn topics_of(
-    answer: Result<ItemResults<TopicDescription>, Refusal>,
+    answer: Result<ItemResults<TopicDescription>, RequestError>,
     count: usize,
     kind: Kind,
 ) -> Results<TopicDescription> {
     match answer {
         Ok(topics) => each(topics),
-        Err(refusal) => all_refused(count, &refusal, kind),
+        Err(error) => all_rejected(count, &error, kind),
     }
 }

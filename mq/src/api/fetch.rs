@@ -18,10 +18,10 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep_until};
-use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::{GroupId, Nanos};
 
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
+use super::errors::{Kind, Rejection, Results, all_rejected, each, lookup_name, merge, topics_of};
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
 use super::{KafkaApi, LEADER_WAIT_MAX};
@@ -126,7 +126,7 @@ impl KafkaApi {
     }
 
     /// Fails all partitions with a code that makes the client refresh what it knows about the cluster.
-    pub(super) async fn refuse_fetch(&self, request: FetchRequest) -> FetchResponse {
+    pub(super) async fn reject_fetch(&self, request: FetchRequest) -> FetchResponse {
         tokio::time::sleep(ERROR_DELAY).await;
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
@@ -209,7 +209,7 @@ impl KafkaApi {
         let call = requests::list_offsets(queries).linearizable();
         let mut found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
             Ok(plan) => each(finish(plan).await),
-            Err(refusal) => all_refused(count, &refusal, Kind::Read),
+            Err(error) => all_rejected(count, &error, Kind::Read),
         };
         // An offset at or after the end becomes the end, or "not found" if it belongs to a record.
         let ends = found.split_off(count);
@@ -284,7 +284,7 @@ impl KafkaApi {
         for place in cut_off {
             let result = results.get_mut(place).expect("each place has a result");
             if result.as_ref().map_or(0, size) == 0 {
-                *result = Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
+                *result = Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
             }
         }
 
@@ -392,7 +392,7 @@ impl KafkaApi {
 
     /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
     /// member follows the group's log.
-    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, Refusal> {
+    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, RequestError> {
         let read = |fetch| self.call_in(group, requests::fetch(fetch).local(), LEADER_WAIT_MAX);
         if self.member_client.is_following(group) {
             self.member_client.while_following(group, read(fetch)).await
@@ -401,7 +401,7 @@ impl KafkaApi {
         }
     }
 
-    async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, Refusal> {
+    async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, RequestError> {
         self.redirect_if_slow(group)?;
         self.plan(group, fetch).await
     }
@@ -576,10 +576,10 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
 }
 
 /// Carries out the plan in `answer`, which may read segment files. A refusal fails all `count` partitions.
-async fn finished(count: usize, answer: Result<FetchPlan, Refusal>) -> Results<Fetched> {
+async fn finished(count: usize, answer: Result<FetchPlan, RequestError>) -> Results<Fetched> {
     match answer {
         Ok(plan) => each(finish_fetch(plan).await),
-        Err(refusal) => all_refused(count, &refusal, Kind::Read),
+        Err(error) => all_rejected(count, &error, Kind::Read),
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::task::unconstrained;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use triune_member::DisconnectSignal;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_transport::tcp::Unread;
 
 use crate::wire::{ApiKey, DecodeError, ErrorCode, Writer};
@@ -36,7 +36,7 @@ pub(super) enum Closed {
     #[error("this member is not part of a cluster")]
     NoCluster,
     #[error("cannot list the topics: {0}")]
-    Refused(Refusal),
+    Rejected(RequestError),
     #[error("a Produce with acks=0 failed")]
     UnacknowledgedFailure,
     #[error("the client sent {0:?} without a login that allows it")]

@@ -76,7 +76,7 @@ use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
 use triune_listener::{Acceptor, BindError, Client, HostPort, Listeners, Protocol, ServeError};
-use triune_member::api::{Call, Consistency, Refusal, WaitPolicy};
+use triune_member::api::{Call, Consistency, RequestError, WaitPolicy};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
@@ -277,31 +277,31 @@ impl KafkaApi {
     }
 
     /// Makes a write in the group that [`Self::call`] chooses.
-    async fn write<T>(&self, write: QueueCall<T>) -> Result<T, Refusal> {
+    async fn write<T>(&self, write: QueueCall<T>) -> Result<T, RequestError> {
         self.call(write, LEADER_WAIT_MAX).await
     }
 
     /// Makes a linearizable read, which sees every write that was acknowledged before.
-    async fn read<T>(&self, query: QueueRead<T>) -> Result<T, Refusal> {
+    async fn read<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
         self.call(query.linearizable(), LEADER_WAIT_MAX).await
     }
 
     /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
     /// for.
-    async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, Refusal> {
+    async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
         self.call(query.local(), LEADER_WAIT_MAX).await
     }
 
     /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp first.
     /// For an administrator's change, that can add up to a second.
-    async fn call_in<T>(&self, group: GroupId, call: QueueCall<T>, wait_max: Duration) -> Result<T, Refusal> {
+    async fn call_in<T>(&self, group: GroupId, call: QueueCall<T>, wait_max: Duration) -> Result<T, RequestError> {
         self.call_untyped(group, call.call, wait_max).await.map(call.response)
     }
 
     /// The part of [`Self::call_in`] that is compiled once for all response types.
-    async fn call_untyped(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, Refusal> {
+    async fn call_untyped(&self, group: GroupId, call: Call, wait_max: Duration) -> Result<QueueReply, RequestError> {
         if !is_local(&call) && self.is_leaderless(group) {
-            return Err(Refusal::NoLeader);
+            return Err(RequestError::NoLeader);
         }
         if can_be_redirected(&call) {
             self.redirect_if_slow(group)?;
@@ -309,11 +309,11 @@ impl KafkaApi {
         let changes = auditing::changes_of_call(&call);
         let result = match request_stamp::add(self, group, call).await {
             Ok(call) => call_patiently(&self.member_client, group, call, wait_max).await,
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         recording::note_changes(auditing::with_outcomes(changes, &result));
-        if let Err(refusal) = &result {
-            request_stamp::after_failure(refusal);
+        if let Err(error) = &result {
+            request_stamp::after_failure(error);
         }
         result
     }
@@ -325,7 +325,7 @@ async fn call_patiently(
     group: GroupId,
     call: Call,
     wait_max: Duration,
-) -> Result<QueueReply, Refusal> {
+) -> Result<QueueReply, RequestError> {
     let deadline = Instant::now() + wait_max;
     let is_local = is_local(&call);
     loop {
@@ -334,8 +334,8 @@ async fn call_patiently(
         let wait = WaitPolicy { timeout: (!is_local).then(|| left.into()), ..WaitPolicy::default() };
         match member_client.call(call.clone().in_group(group)).wait_policy(wait).await {
             Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
-            Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
-            Err(error) => return Err(error.refusal),
+            Err(error) if error.rejection == RequestError::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+            Err(error) => return Err(error.rejection),
         }
     }
 }

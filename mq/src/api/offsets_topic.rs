@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use triune_member::api::{Consistency, Refusal};
+use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection};
@@ -107,7 +107,7 @@ impl KafkaApi {
         }
         // "Nothing new" would keep the reader at a member that is cut off.
         if page.commits.is_empty() && !self.member_client.is_following(GroupId(wanted.partition.cast_unsigned())) {
-            return Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
+            return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
         let batches = to_batches(rights, &page.commits, self.member_client.clock.now().day_offset_ms);
@@ -130,7 +130,7 @@ impl KafkaApi {
         let group = u32::try_from(partition).ok().filter(|group| *group < self.layout().count);
         let group = GroupId(group.ok_or(QueueError::UnknownTopicOrPartition)?);
         let call = requests::commit_page(from, bytes_max).with_consistency(consistency);
-        self.call_in(group, call, LEADER_WAIT_MAX).await.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))
+        self.call_in(group, call, LEADER_WAIT_MAX).await.map_err(|error| Rejection::rejected(&error, Kind::Read))
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use triune_transport::GroupId;
 
 use super::errors::{
-    Kind, Rejection, Results, all_refused, check_writable, each, lookup_name, merge, passed, topics_of,
+    Kind, Rejection, Results, all_rejected, check_writable, each, lookup_name, merge, passed, topics_of,
 };
 use super::rights::{Need, Rights};
 use super::{KafkaApi, LEADER_WAIT_MAX};
@@ -173,7 +173,7 @@ impl KafkaApi {
         match self.call_in(group, requests::delete_records(deletions), LEADER_WAIT_MAX).await {
             Ok(offsets) => each(offsets),
             // Clients send this request to the partition's leader, and retry the same errors as for Produce.
-            Err(refusal) => all_refused(count, &refusal, Kind::Produce),
+            Err(error) => all_rejected(count, &error, Kind::Produce),
         }
     }
 }

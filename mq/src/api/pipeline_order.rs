@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use triune_member::DisconnectSignal;
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, RequestError, RequestId};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
 
@@ -82,12 +82,12 @@ impl KafkaApi {
         group: GroupId,
         appends: Vec<Append>,
         is_last: bool,
-    ) -> Result<ItemResults<Appended>, Refusal> {
+    ) -> Result<ItemResults<Appended>, RequestError> {
         let op = Op::Produce(appends);
         debug_assert!(op.stamp().is_none(), "a batch outside a transaction needs no stamp");
         let mut previous = order.predecessor(group, None).await;
         if self.is_leaderless(group) {
-            return Err(Refusal::NoLeader);
+            return Err(RequestError::NoLeader);
         }
         self.redirect_if_slow(group)?;
 
@@ -96,7 +96,7 @@ impl KafkaApi {
         loop {
             // The producer may have left while this entry waited, and have sent newer batches to another member.
             if DisconnectSignal::current().has_hung_up() {
-                return Err(Refusal::NeverProposed);
+                return Err(RequestError::NeverProposed);
             }
             let call = match previous {
                 Some(previous) => Call::WriteAfter { previous, group, ops: ops.clone() },
@@ -108,13 +108,13 @@ impl KafkaApi {
                 order.announce(group, pending.id());
             }
 
-            match pending.await.map_err(|error| error.refusal) {
+            match pending.await.map_err(|error| error.rejection) {
                 Ok((_, reply)) => return Ok(append_results(reply.answer().expect("the queue answers its own calls"))),
-                Err(Refusal::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
-                Err(Refusal::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
-                Err(refusal) => {
-                    request_stamp::after_failure(&refusal);
-                    return Err(refusal);
+                Err(RequestError::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
+                Err(RequestError::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+                Err(rejection) => {
+                    request_stamp::after_failure(&rejection);
+                    return Err(rejection);
                 }
             }
         }

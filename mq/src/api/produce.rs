@@ -11,10 +11,10 @@
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_member::DisconnectSignal;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, check_writable, code_of, merge, without_storage_error};
+use super::errors::{Kind, Rejection, Results, all_rejected, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
 use super::pipeline_order::PipelineOrder;
 use super::rights::{Need, Rights};
@@ -122,7 +122,7 @@ impl KafkaApi {
                 Ok(producer_id) => {
                     return InitProducerIdResponse { producer_id, ..Default::default() };
                 }
-                Err(refusal) => code_of(&refusal, Kind::ProducerId),
+                Err(error) => code_of(&error, Kind::ProducerId),
             }
         };
         InitProducerIdResponse { error_code: self.metrics.count(code), producer_epoch: -1, ..Default::default() }
@@ -224,9 +224,9 @@ impl KafkaApi {
             };
             match result {
                 Ok(appended) => results.extend(appended.into_iter().map(|result| Ok(result?))),
-                Err(refusal) => {
-                    results.extend(all_refused(count, &refusal, Kind::Produce));
-                    results.extend(all_refused(total - results.len(), &Refusal::NeverProposed, Kind::Produce));
+                Err(error) => {
+                    results.extend(all_rejected(count, &error, Kind::Produce));
+                    results.extend(all_rejected(total - results.len(), &RequestError::NeverProposed, Kind::Produce));
                 }
             }
         }

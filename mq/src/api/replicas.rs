@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use triune_member::Topology;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::placement::{DATA_VOTERS, Row, is_data_group};
 use triune_member::system::MemberRecord;
 use triune_transport::{GroupId, NodeId};
@@ -90,11 +90,11 @@ impl KafkaApi {
 
     /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would
     /// delay its other partitions, and the rest of its connection.
-    pub(super) fn check_data_group(&self, group: GroupId) -> Result<(), Refusal> {
+    pub(super) fn check_data_group(&self, group: GroupId) -> Result<(), RequestError> {
         if !self.hosts(group) {
-            Err(Refusal::NotHosted(group))
+            Err(RequestError::NotHosted(group))
         } else if self.is_leaderless(group) {
-            Err(Refusal::NoLeader)
+            Err(RequestError::NoLeader)
         } else {
             Ok(())
         }

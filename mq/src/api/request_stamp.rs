@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use triune_listener::login::random;
-use triune_member::api::{Call, Output, Refusal};
+use triune_member::api::{Call, Output, RequestError};
 use triune_member::store::Ops;
 use triune_member::{DisconnectSignal, Observer};
 use triune_transport::GroupId;
@@ -74,7 +74,7 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
 }
 
 /// Returns the call with its stamp, if it is a write that needs one. Fails if the client has left during a long wait.
-pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<Call, Refusal> {
+pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<Call, RequestError> {
     let Call::Write { ops: Ops::One(op), .. } = call else { return Ok(call) };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
     let Some(stamp) = op.stamp() else { return Ok(Call::write(op)) };
@@ -101,7 +101,7 @@ async fn progress_after<P>(
     catch_up: impl Future,
     progress: impl Fn() -> P,
     has_hung_up: impl FnOnce() -> bool,
-) -> Result<P, Refusal> {
+) -> Result<P, RequestError> {
     let deadline = Instant::now() + CATCH_UP_MAX;
     let before = progress();
     // After a failure the stamp has seen a lower number, which is safe.
@@ -111,7 +111,7 @@ async fn progress_after<P>(
     if Instant::now() < deadline {
         Ok(after)
     } else if has_hung_up() {
-        Err(Refusal::NeverProposed)
+        Err(RequestError::NeverProposed)
     } else {
         Ok(before)
     }
@@ -119,8 +119,8 @@ async fn progress_after<P>(
 
 /// Tells the current connection's state that a call has failed. After an unknown outcome, the connection takes a new
 /// random id, so that the client's next write can overtake the one that may still be on its way.
-pub(super) fn after_failure(refusal: &Refusal) {
-    update(|connection| connection.after_failure(refusal, || u64::from_le_bytes(random())));
+pub(super) fn after_failure(error: &RequestError) {
+    update(|connection| connection.after_failure(error, || u64::from_le_bytes(random())));
 }
 
 /// The longest wait of a stamp for the log. It is far shorter than the timeouts of clients, because a member that is
@@ -140,7 +140,7 @@ mod tests {
     }
 
     /// Returns the latest sequence number for a stamp, if one is applied during a catch-up that ends with `wait`.
-    async fn request_seq_seen(wait: impl Future, client: Client) -> Result<u64, Refusal> {
+    async fn request_seq_seen(wait: impl Future, client: Client) -> Result<u64, RequestError> {
         let request_seq = Cell::new(0);
         let catch_up = async {
             request_seq.set(1);
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(request_seq_seen(async {}, Client::Disconnected).await, Ok(1));
         assert_eq!(
             request_seq_seen(std::future::pending::<()>(), Client::Disconnected).await,
-            Err(Refusal::NeverProposed)
+            Err(RequestError::NeverProposed)
         );
     }
 }

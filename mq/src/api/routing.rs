@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
 use super::errors::Results;
@@ -68,18 +68,21 @@ impl KafkaApi {
     }
 
     /// Makes a call that is not about partitions, in the group that the table above names.
-    pub(super) async fn call<T>(&self, call: QueueCall<T>, wait_max: Duration) -> Result<T, Refusal> {
+    pub(super) async fn call<T>(&self, call: QueueCall<T>, wait_max: Duration) -> Result<T, RequestError> {
         self.call_in(group_of(self.layout(), &call.call), call, wait_max).await
     }
 
     /// Makes one linearizable read in each global group.
-    pub(super) async fn read_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<T>) -> Result<Vec<T>, Refusal> {
+    pub(super) async fn read_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<T>) -> Result<Vec<T>, RequestError> {
         let read = |group| self.call_in(group, query(group).linearizable(), LEADER_WAIT_MAX);
         join_all(self.global_groups().map(read)).await.into_iter().collect()
     }
 
     /// Like [`Self::read_all`], and concatenates the lists that the groups return.
-    pub(super) async fn list_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<Vec<T>>) -> Result<Vec<T>, Refusal> {
+    pub(super) async fn list_all<T>(
+        &self,
+        query: impl Fn(GroupId) -> QueueRead<Vec<T>>,
+    ) -> Result<Vec<T>, RequestError> {
         Ok(self.read_all(query).await?.into_iter().flatten().collect())
     }
 

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proof_of_an_old_password_is_refused_and_recognized() {
+    fn the_proof_of_an_old_password_is_rejected_and_recognized() {
         let old = Password::hash(b"old");
         let old_key = old.scram_sha256.clone().unwrap().stored_key;
         let verifier = Password::hash_after(b"new", &[old]).scram_sha256.unwrap();

@@ -272,7 +272,7 @@ impl KafkaApi {
     /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
     /// their topics are gone.
     pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
-        let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Refused)?;
+        let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Rejected)?;
         topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
         Ok(topics)
     }

@@ -8,10 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Results, all_refused, code_of};
+use super::errors::{Kind, Results, all_rejected, code_of};
 use super::patterns::select;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
@@ -158,7 +158,7 @@ impl KafkaApi {
         let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
         let mut transaction_states = match self.list_all(|group| requests::describe_transactions(ids_in(group))).await {
             Ok(states) => states,
-            Err(refusal) => ids.into_iter().map(|id| failed(id, self.metrics.count(refusal_code(&refusal)))).collect(),
+            Err(error) => ids.into_iter().map(|id| failed(id, self.metrics.count(rejection_code(&error)))).collect(),
         };
         // The coordinator keeps log time, and clients expect the time of day.
         let day_offset_ms = self.member_client.clock.now().day_offset_ms;
@@ -185,9 +185,9 @@ impl KafkaApi {
             // Clients ask every broker and concatenate the lists, so only one broker returns any.
             Ok(states) if self.answers_lists().await => states,
             Ok(_) => Vec::new(),
-            Err(refusal) => {
+            Err(error) => {
                 return ListTransactionsResponse {
-                    error_code: self.metrics.count(refusal_code(&refusal)),
+                    error_code: self.metrics.count(rejection_code(&error)),
                     ..Default::default()
                 };
             }
@@ -248,7 +248,7 @@ impl KafkaApi {
         let query = requests::describe_producers(by_topic(&partitions, |it| (&it.0, it.1)));
         match self.call_in(group, query.linearizable(), LEADER_WAIT_MAX).await {
             Ok(topics) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
-            Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
+            Err(error) => all_rejected(partitions.len(), &error, Kind::Read),
         }
     }
 
@@ -297,8 +297,8 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-pub(super) fn transaction_answer(answer: Result<TransactionReply, Refusal>) -> TransactionReply {
-    answer.unwrap_or_else(|refusal| TransactionReply::Failed(refusal_code(&refusal)))
+pub(super) fn transaction_answer(answer: Result<TransactionReply, RequestError>) -> TransactionReply {
+    answer.unwrap_or_else(|error| TransactionReply::Failed(rejection_code(&error)))
 }
 
 /// Returns the code for a fenced producer. Versions from before KIP-588 do not know PRODUCER_FENCED.
@@ -306,11 +306,11 @@ const fn fenced_code(has_kip_588: bool) -> ErrorCode {
     if has_kip_588 { ErrorCode::PRODUCER_FENCED } else { ErrorCode::INVALID_PRODUCER_EPOCH }
 }
 
-const fn refusal_code(refusal: &Refusal) -> ErrorCode {
-    match refusal {
+const fn rejection_code(error: &RequestError) -> ErrorCode {
+    match error {
         // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
-        Refusal::NoSpace | Refusal::NoMemory => ErrorCode::KAFKA_STORAGE_ERROR,
-        _ => code_of(refusal, Kind::ConsumerGroup),
+        RequestError::NoSpace | RequestError::NoMemory => ErrorCode::KAFKA_STORAGE_ERROR,
+        _ => code_of(error, Kind::ConsumerGroup),
     }
 }
 

@@ -33,7 +33,7 @@ impl KafkaApi {
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
             rights.cluster(Need::Describe)?;
-            self.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
+            self.logins.read().await.map_err(|error| code_of(&error, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
         let names = distinct(request.users.into_iter().flatten().map(|user| user.name));

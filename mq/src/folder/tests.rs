@@ -33,7 +33,7 @@ fn last_values(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
 }
 
 #[test]
-fn a_folder_of_an_older_format_is_refused_and_left_as_it_is() {
+fn a_directory_of_an_older_format_is_rejected_and_left_as_it_is() {
     let disk = MemDisk::new();
     open(&disk).unwrap().create_topic(&topic("t", &[])).unwrap();
     open(&disk).unwrap().append("t", 0, &[Record::new("one")]).unwrap();
@@ -93,15 +93,15 @@ fn delayed_records_move_once_when_they_are_due() {
 }
 
 #[test]
-fn a_full_disk_refuses_an_append_and_is_left_by_deleting_a_topic() {
+fn a_full_disk_rejects_an_append_and_is_left_by_deleting_a_topic() {
     let (disk, large) = (MemDisk::new(), [Record::new(vec![7; 500_000])]);
     let mut folder = open(&disk).unwrap();
     ["old", "new"].into_iter().for_each(|name| assert_eq!(folder.create_topic(&topic(name, &[])), Ok(true)));
     folder.append("old", 0, &large).unwrap();
     folder.commit("g", "old", 0, 1).unwrap();
     disk.set_capacity(Some(disk.used() + 200_000));
-    let refused = folder.append("new", 0, &large);
-    assert!(matches!(refused, Err(FolderError::Store(StoreError::Disk(DiskError::NoSpace { .. })))));
+    let rejected = folder.append("new", 0, &large);
+    assert!(matches!(rejected, Err(FolderError::Store(StoreError::Disk(DiskError::NoSpace { .. })))));
     assert_eq!((folder.offsets("new", 0), read_all(&folder, "old").len()), (Ok(0..0), 1));
     folder.delete_topic("old").unwrap();
     assert_eq!((folder.append("new", 0, &large), folder.committed("g", "old", 0)), (Ok(0..1), None));

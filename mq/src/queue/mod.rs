@@ -56,7 +56,7 @@ use self::groups::subtransaction::Arrivals;
 use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
-use self::producers::{AfterRefusal, Producers};
+use self::producers::{AfterRejection, Producers};
 use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::request_stamp::RequestSeqs;
 use self::rows::PartitionId;
@@ -600,7 +600,7 @@ impl Queue {
             && let Some(sequence) = append.batch.view().sequence()
             && !self.producers.has_state(id, sequence.producer_id)
         {
-            self.refuse_first_batch(id, sequence, now_ms);
+            self.reject_first_batch(id, sequence, now_ms);
         }
     }
 
@@ -615,11 +615,11 @@ impl Queue {
 
         let states_max = self.topics.limits.producer_states;
         let has_room = self.producers.has_room(id, states_max);
-        let is_admitted = match self.producers.compare_with_refused(id, sequence, now_ms) {
+        let is_admitted = match self.producers.compare_with_rejected(id, sequence, now_ms) {
             // This batch follows one that was refused. If it were stored, the retry of the refused one would be out of
             // sequence, and its records lost.
-            Some(AfterRefusal::Overtakes) => false,
-            Some(AfterRefusal::Retries) => {
+            Some(AfterRejection::Overtakes) => false,
+            Some(AfterRejection::Retries) => {
                 let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
                 has_room || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
             }
@@ -633,16 +633,16 @@ impl Queue {
         if is_admitted {
             return Ok(!has_room);
         }
-        self.refuse_first_batch(id, sequence, now_ms);
+        self.reject_first_batch(id, sequence, now_ms);
         Err(QueueError::TooManyProducers)
     }
 
     /// Remembers that a producer without state has had a batch refused, so that its next ones do not overtake it.
-    fn refuse_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
+    fn reject_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
         // Idle states expire only when a batch arrives. This may be the only producer that is still sending, so its
         // refused batches must expire them too, or there would never be room.
         self.expire_producers(now_ms);
-        if self.producers.compare_with_refused(id, sequence, now_ms) == Some(AfterRefusal::Overtakes) {
+        if self.producers.compare_with_rejected(id, sequence, now_ms) == Some(AfterRejection::Overtakes) {
             // The earlier refusal stays.
             return;
         }

@@ -82,7 +82,7 @@ pub(super) struct Span {
 
 /// How a batch relates to the refused first batch of its producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AfterRefusal {
+pub(super) enum AfterRejection {
     /// The batch follows the refused one, and must not be stored before it.
     Overtakes,
     /// The batch is the refused one or an earlier one, or it begins another epoch.
@@ -167,21 +167,21 @@ impl Producers {
     }
 
     /// Compares a batch with its producer's refused first batch. Returns `None` if no refusal is remembered.
-    pub(super) fn compare_with_refused(
+    pub(super) fn compare_with_rejected(
         &self,
         id: PartitionId,
         sequence: Sequence,
         now_ms: u64,
-    ) -> Option<AfterRefusal> {
-        let refused = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
-        let awaited = refused.awaited?;
-        let overtakes = if refused.epoch == i32::from(sequence.epoch) {
+    ) -> Option<AfterRejection> {
+        let rejected = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
+        let awaited = rejected.awaited?;
+        let overtakes = if rejected.epoch == i32::from(sequence.epoch) {
             is_later(sequence.first, awaited)
         } else {
             // A new epoch must begin at 0. Any other number means that an earlier batch is missing.
             sequence.first != 0
         };
-        Some(if overtakes { AfterRefusal::Overtakes } else { AfterRefusal::Retries })
+        Some(if overtakes { AfterRejection::Overtakes } else { AfterRejection::Retries })
     }
 
     /// Remembers a refused first batch. Returns false if there are too many.
@@ -313,8 +313,8 @@ impl Producers {
     }
 
     fn stop_awaiting(&mut self, key: Key) {
-        if let Some(refused) = self.awaited.remove(&key) {
-            self.awaited_by_age.remove(&(refused.used_secs, key));
+        if let Some(rejected) = self.awaited.remove(&key) {
+            self.awaited_by_age.remove(&(rejected.used_secs, key));
             self.dirty.insert(key);
         }
     }
@@ -334,8 +334,8 @@ impl Producers {
 }
 
 /// Whether a producer would have repeated a refused batch by now.
-pub(super) const fn is_given_up(refused_secs: u64, now_ms: u64) -> bool {
-    (now_ms / 1000).saturating_sub(refused_secs) > AWAITED_SECS_MAX
+pub(super) const fn is_given_up(rejected_secs: u64, now_ms: u64) -> bool {
+    (now_ms / 1000).saturating_sub(rejected_secs) > AWAITED_SECS_MAX
 }
 
 /// Sequence numbers wrap, so half of them count as later.

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unseen_seq_of_another_connection_refuses_a_request_even_after_it_is_forgotten() {
+    fn an_unseen_seq_of_another_connection_rejects_a_request_even_after_it_is_forgotten() {
         let store = Arc::new(MemStore::new());
         let reload = |mut queue: Queue| {
             let mut batch = StoreBatch::default();
@@ -149,15 +149,15 @@ mod tests {
             store.commit(batch).unwrap();
             Queue::load(store.clone()).unwrap()
         };
-        let refuses = |queue: &Queue, subject, seen, connection| {
+        let rejects = |queue: &Queue, subject, seen, connection| {
             queue.is_overtaken(&RequestStamp { seen, connection, checked: vec![subject], sequenced: Vec::new() })
         };
         let mut queue = Queue::load(store.clone()).unwrap();
         queue.sequence_request(&[10, 11, 10], 1);
         queue = reload(queue);
-        assert!(refuses(&queue, 10, 2, 2));
+        assert!(rejects(&queue, 10, 2, 2));
         for (subject, seen, connection) in [(10, 3, 2), (10, 0, 1), (11, 2, 2), (12, 0, 2)] {
-            assert!(!refuses(&queue, subject, seen, connection));
+            assert!(!rejects(&queue, subject, seen, connection));
         }
         queue.sequence_request(&(100..).take(SUBJECTS_MAX).collect::<Vec<_>>(), 1);
         queue = reload(queue);
@@ -165,6 +165,6 @@ mod tests {
             (queue.last_request_seq(), queue.request_seqs.by_subject.len()),
             (SUBJECTS_MAX as u64 + 3, SUBJECTS_MAX)
         );
-        assert!(refuses(&queue, 10, 2, 2) && !refuses(&queue, 10, 3, 2));
+        assert!(rejects(&queue, 10, 2, 2) && !rejects(&queue, 10, 3, 2));
     }
 }

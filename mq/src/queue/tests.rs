@@ -211,12 +211,12 @@ fn crowd(queue: &mut Queue, now_ms: u64) {
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
-fn a_first_batch_that_is_refused_at_the_limit_is_not_overtaken() {
-    for (first, refusals_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
+fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
+    for (first, rejections_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
         let ((mut queue, _), day_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
         let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
         crowd(&mut queue, 0);
-        (0..refusals_before)
+        (0..rejections_before)
             .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), day_ms - 1_000), no_room));
         // The refusal itself lets old state expire.
         assert_eq!(send(&mut queue, sequence(id, 0, first), day_ms), no_room);

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
 use triune_storage::{Epoch, StoreBatch};
 use triune_transport::Nanos;
@@ -60,9 +60,9 @@ pub struct Response {
 }
 
 /// Refuses an encoded operation of any coordinator if it is too large.
-pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
+pub(super) const fn admit(op: &[u8]) -> Result<(), RequestError> {
     let bytes = op.len();
-    if bytes > OP_BYTES_MAX { Err(Refusal::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
+    if bytes > OP_BYTES_MAX { Err(RequestError::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
 }
 
 impl ConsumerGroups {

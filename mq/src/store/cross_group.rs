@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_member::placement::is_data_group;
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
 use triune_transport::{GroupId, Nanos};
@@ -172,7 +172,7 @@ impl MqStore {
     }
 
     /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
-    pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
+    pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), RequestError> {
         let queue = &self.queue;
         let is_first = self.cross_group.kind == GroupKind::First;
         // The order of the arms matters: each exempts its operations from the waits below it.
@@ -185,7 +185,7 @@ impl MqStore {
             | Op::Grow(_)
                 if !is_first =>
             {
-                return Err(Refusal::Invalid("only group 0 changes topics".into()));
+                return Err(RequestError::Invalid("only group 0 changes topics".into()));
             }
             // A backup *freezes* the queue, so that its views of all groups fit together. The operations in this arm
             // and the next go on meanwhile. For a transaction across stores that depends on its steps, so `check_txn`
@@ -210,7 +210,7 @@ impl MqStore {
             }
             _ => false,
         };
-        if must_wait { Err(Refusal::Busy) } else { Ok(()) }
+        if must_wait { Err(RequestError::Busy) } else { Ok(()) }
     }
 
     /// Delays the answer until the other groups have applied all messages so far. Earlier messages count too, because

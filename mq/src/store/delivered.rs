@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::placement::{DATA_VOTERS, is_data_group};
 use triune_member::store::Engine;
 use triune_member::{MemberClient, Topology};
@@ -40,9 +40,9 @@ pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
 /// transactions that these replicas have not applied yet can therefore exceed a limit.
 ///
 /// # Errors
-/// [`Refusal::Exhausted`] if a group has no room for offsets, [`Refusal::NoSpace`] if a data group has none for
-/// records, [`Refusal::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
-pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), Refusal> {
+/// [`RequestError::Exhausted`] if a group has no room for offsets, [`RequestError::NoSpace`] if a data group has none for
+/// records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
+pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     check_data_groups(member_client, txn).await?;
     let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
@@ -66,7 +66,7 @@ pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), R
 /// Waits until the data groups that may get a record have a leader, and checks that they have disk space.
 ///
 /// Records for a group without a leader would fill the outbox of group 0, which all transactions share.
-async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<(), Refusal> {
+async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     let mut topology = member_client.topology();
     if are_all_ready(&topology.borrow()) {
         return Ok(());
@@ -83,9 +83,9 @@ async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<()
     }
 
     let all_led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
-    let waited = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), all_led).await.or(Err(Refusal::NoLeader))?;
-    let has_space = waited.or(Err(Refusal::Stopped))?.short.is_disjoint(&groups);
-    if has_space { Ok(()) } else { Err(Refusal::NoSpace) }
+    let waited = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), all_led).await.or(Err(RequestError::NoLeader))?;
+    let has_space = waited.or(Err(RequestError::Stopped))?.short.is_disjoint(&groups);
+    if has_space { Ok(()) } else { Err(RequestError::NoSpace) }
 }
 
 /// Whether every data group has a leader and disk space. The usual transaction then needs no look at its topics.
@@ -114,17 +114,17 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
 /// record, in the order of the steps. If all steps were in group 0, it returns at once.
 ///
 /// # Errors
-/// [`Refusal::TimedOut`] if a group has not applied its steps within 8 s, and [`Refusal::Unknown`] if this member
+/// [`RequestError::TimedOut`] if a group has not applied its steps within 8 s, and [`RequestError::Unknown`] if this member
 /// cannot tell. The transaction is committed all the same, and its steps will arrive. Do not repeat it.
 ///
 /// # Cancel safety
 /// Dropping the future ends only the wait.
-pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
+pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Vec<Published>, RequestError> {
     while let Some((group, position)) = decided.awaited() {
         let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
         // The transaction is committed. Passing on the read's own refusal could tell the caller that nothing has
         // changed, so every refusal becomes `Unknown`.
-        let offsets = reply.or(Err(Refusal::TimedOut))?.or(Err(Refusal::Unknown))?;
+        let offsets = reply.or(Err(RequestError::TimedOut))?.or(Err(RequestError::Unknown))?;
         decided.arrived(&offsets);
     }
     Ok(decided.records)
@@ -133,8 +133,12 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
 /// Reads the offset of a partition's next record linearizably. Returns `None` if the partition does not exist.
 ///
 /// # Errors
-/// [`Refusal::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
-pub async fn end_offset(member_client: &MemberClient, topic: &str, partition: i32) -> Result<Option<i64>, Refusal> {
+/// [`RequestError::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
+pub async fn end_offset(
+    member_client: &MemberClient,
+    topic: &str,
+    partition: i32,
+) -> Result<Option<i64>, RequestError> {
     let topics = requests::describe_topics(vec![topic.into()]).linearizable().send(member_client).await?;
     let Some(found) = topics.iter().flatten().find(|found| (0..found.partitions).contains(&partition)) else {
         return Ok(None);
@@ -155,13 +159,13 @@ pub fn remote_arrival(group: u32, position: u64) -> (QueueCall<()>, QueueCall<Op
 }
 
 /// Waits until `group` has applied the subtransaction at `position`, and returns the offsets of its records.
-async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Result<RecordOffsets, Refusal> {
+async fn arrival(member_client: &MemberClient, group: u32, position: u64) -> Result<RecordOffsets, RequestError> {
     // The local replica is enough: it applies only what is committed.
     match requests::arrival(position).local().in_group(GroupId(group)).send(member_client).await {
-        Err(Refusal::NotHosted(_)) => {
+        Err(RequestError::NotHosted(_)) => {
             let (receipt, offsets) = remote_arrival(group, position);
             receipt.send(member_client).await?;
-            offsets.send(member_client).await?.ok_or(Refusal::Unknown)
+            offsets.send(member_client).await?.ok_or(RequestError::Unknown)
         }
         result => result,
     }

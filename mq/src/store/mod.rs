@@ -44,7 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{AuthError, Refusal, Status};
+use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin, Outcome, Rng,
@@ -203,10 +203,10 @@ impl Engine for MqStore {
         );
     }
 
-    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
         // A corrupt member serves no reads. `Layout` is exempt: a member needs it to become ready, and it returns no
         // records.
-        if corrupt && !matches!(query, Query::Layout) { Err(Refusal::Corrupt) } else { Ok(()) }
+        if corrupt && !matches!(query, Query::Layout) { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 
     /// Selects the queries that are served during a shutdown. They fetch the result of a transaction across stores that
@@ -215,12 +215,14 @@ impl Engine for MqStore {
         matches!(query, Query::Arrival(_) | Query::AwaitDelivery { .. })
     }
 
-    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
+    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), RequestError> {
         let op = if let Op::Stamped(stamped) = op { &mut stamped.1 } else { op };
         match op {
             Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
             Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
-                return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
+                return Err(RequestError::Invalid(
+                    format!("one request can delete at most {DELETIONS_MAX} topics").into(),
+                ));
             }
             Op::ConsumerGroup(op) => consumer_groups::admit(&op.to_bytes())?,
             Op::Share(op) => consumer_groups::admit(&op.to_bytes())?,
@@ -237,7 +239,7 @@ impl Engine for MqStore {
     }
 
     /// The Kafka API checks rights itself. Only a transaction across stores names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         for step in txn.all_steps() {
             match step {
@@ -255,7 +257,7 @@ impl Engine for MqStore {
         // The request was delayed, and its client has meanwhile continued through another connection. Applying it now
         // could undo the client's newer requests.
         if matches!(op, Op::Stamped(stamped) if self.queue.is_overtaken(&stamped.0)) {
-            return Err(Refusal::Late.into());
+            return Err(RequestError::Late.into());
         }
         let op = op.unstamped();
         self.check_in_group(origin, op)?;
@@ -263,7 +265,7 @@ impl Engine for MqStore {
         Ok(self
             .queue
             .check_txn(&self.consumer_groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
-            .map_err(refusal)?)
+            .map_err(rejection)?)
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<QueueReply> {
@@ -429,7 +431,9 @@ impl Engine for MqStore {
                 let coordinator = &self.consumer_groups.coordinator;
                 for offset in offsets {
                     if !coordinator.has_room(&offset.consumer_group, &offset.topic, offset.partition) {
-                        return Err(refusal(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into());
+                        return Err(
+                            rejection(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into()
+                        );
                     }
                 }
                 QueueReply::HasRoom
@@ -627,13 +631,13 @@ const fn with_limit_rows(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9]
 }
 
 /// Translates a failed check of a transaction across stores. `Invalid` tells the caller that a retry cannot help.
-fn refusal(failed: TxnError) -> Refusal {
+fn rejection(failed: TxnError) -> RequestError {
     match failed {
-        TxnError::Paused => Refusal::Busy,
+        TxnError::Paused => RequestError::Busy,
         TxnError::Publish { error: QueueError::TooManyPartitions | QueueError::TooManyTopics, .. }
         | TxnError::TooManyOffsets { .. }
-        | TxnError::OutboxFull => Refusal::Exhausted(failed.to_string().into()),
-        _ => Refusal::Invalid(failed.to_string().into()),
+        | TxnError::OutboxFull => RequestError::Exhausted(failed.to_string().into()),
+        _ => RequestError::Invalid(failed.to_string().into()),
     }
 }
 

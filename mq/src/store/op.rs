@@ -81,7 +81,7 @@ pub enum Op {
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
     /// A client's request with its *stamp*, which says how much the group had applied while the client still waited. It
-    /// fails with `Refusal::Late` if a later request may have overtaken it.
+    /// fails with `RequestError::Late` if a later request may have overtaken it.
     Stamped(Box<(RequestStamp, Self)>),
 }
 

@@ -4,7 +4,7 @@
 //! caller has to match on one.
 //!
 //! ```no_run
-//! # async fn example(member: &triune_mq::member::MemberClient) -> Result<(), triune_mq::member::api::Refusal> {
+//! # async fn example(member: &triune_mq::member::MemberClient) -> Result<(), triune_mq::member::api::RequestError> {
 //! use triune_mq::NewTopic;
 //! use triune_mq::store::requests;
 //!
@@ -19,7 +19,7 @@
 use std::ops::Range;
 
 use triune_member::MemberClient;
-use triune_member::api::{Call, Consistency, Refusal, Time};
+use triune_member::api::{Call, Consistency, RequestError, Time};
 use triune_transport::GroupId;
 
 use super::remote::RemoteQuery;
@@ -75,7 +75,7 @@ impl<T> QueueCall<T> {
     ///
     /// # Errors
     /// If the member refuses the call.
-    pub async fn send(self, member: &MemberClient) -> Result<T, Refusal> {
+    pub async fn send(self, member: &MemberClient) -> Result<T, RequestError> {
         let reply = member.ask(self.call).await?;
         Ok((self.response)(reply.answer().expect("the queue answers its own calls")))
     }

@@ -10,7 +10,7 @@
 //!
 //! An ACL is not translated into the first form, which is coarser: reading and writing a topic would allow deleting it.
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::users::{Access, Account, Resource};
 
 /// What a right is about: Kafka's resource types, with their numbers.
@@ -147,7 +147,7 @@ pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) 
 }
 
 /// Like [`allows`] for reading or writing, with a refusal that names the missing permission.
-pub(super) fn require(account: &Account, need: Need, target: Target, name: &str) -> Result<(), Refusal> {
+pub(super) fn require(account: &Account, need: Need, target: Target, name: &str) -> Result<(), RequestError> {
     if allows(account, need, target, name) {
         return Ok(());
     }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::api::{Call, FIRST_GROUP, RequestError};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
 
@@ -53,7 +53,7 @@ pub enum JoinStep {
     /// The coordinator refuses.
     Failed(ErrorCode),
     /// The coordinator's group refuses, or has not answered.
-    Refused(Refusal),
+    Rejected(RequestError),
 }
 
 impl Join {
@@ -93,7 +93,7 @@ impl Join {
     }
 
     /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
-    pub fn answered(&mut self, result: Result<TransactionReply, Refusal>) -> JoinStep {
+    pub fn answered(&mut self, result: Result<TransactionReply, RequestError>) -> JoinStep {
         match result {
             Ok(TransactionReply::Producer(_)) => JoinStep::Joined,
             // Whatever else the local read has returned, the coordinator decides.
@@ -109,7 +109,7 @@ impl Join {
                 if unknown.is_empty() { JoinStep::Joined } else { JoinStep::Unknown(unknown) }
             }
             Ok(other) => unreachable!("a join was answered with {other:?}"),
-            Err(refusal) => JoinStep::Refused(refusal),
+            Err(error) => JoinStep::Rejected(error),
         }
     }
 

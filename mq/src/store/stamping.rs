@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use triune_member::api::{Output, Refusal};
+use triune_member::api::{Output, RequestError};
 use triune_transport::GroupId;
 
 use super::{Event, MqStore, Op};
@@ -101,8 +101,8 @@ impl Connection {
 
     /// Takes a new id after a write with an unknown outcome. That write may still be on its way, and the client's next
     /// one must be able to overtake it.
-    pub fn after_failure(&mut self, refusal: &Refusal, random: impl FnOnce() -> u64) {
-        if matches!(refusal, Refusal::TimedOut | Refusal::Unknown) {
+    pub fn after_failure(&mut self, error: &RequestError, random: impl FnOnce() -> u64) {
+        if matches!(error, RequestError::TimedOut | RequestError::Unknown) {
             self.id = random();
         }
     }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use triune_member::api::{Refusal, Time};
+use triune_member::api::{RequestError, Time};
 use triune_transport::GroupId;
 
 use crate::store::requests::QueueCall;
@@ -26,7 +26,7 @@ pub trait TaskIo {
     fn is_leader(&self) -> bool;
 
     /// Sends a call to the group.
-    fn call<T>(&self, call: QueueCall<T>) -> impl Future<Output = Result<T, Refusal>>;
+    fn call<T>(&self, call: QueueCall<T>) -> impl Future<Output = Result<T, RequestError>>;
 
     /// Runs `work`, which may block on segment files or compute for a while.
     fn run_blocking<T: Send + 'static>(
@@ -75,7 +75,7 @@ pub enum Finding {
 pub enum TaskError {
     /// The member refused a call. A write may still take effect.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] RequestError),
     /// A request to the bucket failed, and may still have taken effect. The bucket's client has logged the cause.
     #[error("a request to the bucket failed")]
     Bucket,
@@ -94,7 +94,7 @@ impl TaskError {
     /// Logs that `work` failed. Only a refusal is a warning: the other errors are routine, or already logged.
     pub(super) fn log(&self, work: &str) {
         match self {
-            Self::Refused(reason) => tracing::warn!(%reason, "{work} failed; retrying"),
+            Self::Rejected(reason) => tracing::warn!(%reason, "{work} failed; retrying"),
             reason => tracing::debug!(%reason, "{work} failed; retrying"),
         }
     }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use triune_member::api::{Refusal, Time};
+use triune_member::api::{RequestError, Time};
 
 use super::io::{TaskError, TaskIo};
 use crate::store::requests;
@@ -49,7 +49,7 @@ async fn replicate(io: &impl TaskIo, releases: Vec<Release>) {
     let mut has_warned = false;
     while let Err(reason) = io.call(requests::release(releases.clone())).await {
         // `Busy` is routine: a backup has paused the queue, or too many messages wait for other groups.
-        if reason != Refusal::Busy && !has_warned {
+        if reason != RequestError::Busy && !has_warned {
             has_warned = true;
             tracing::warn!(group = io.group().0, %reason, "moving delayed records failed; retrying");
         }

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::sleep;
 use triune_member::MemberClient;
-use triune_member::api::{Refusal, Time};
+use triune_member::api::{RequestError, Time};
 use triune_member::placement::is_data_group;
 use triune_transport::GroupId;
 
@@ -194,7 +194,7 @@ impl TaskIo for GroupIo {
         topology.leader_of(self.group) == Some(topology.node)
     }
 
-    async fn call<T>(&self, call: QueueCall<T>) -> Result<T, Refusal> {
+    async fn call<T>(&self, call: QueueCall<T>) -> Result<T, RequestError> {
         call.in_group(self.group).send(&self.shell.member_client).await
     }
 

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Refusal, Time};
+use triune_member::api::{Call, RequestError, Time};
 use triune_transport::GroupId;
 
 use super::io::{Finding, TaskError, TaskIo};
@@ -29,7 +29,7 @@ pub struct SimIo {
     time: Cell<Option<Time>>,
     is_leader: Cell<bool>,
     request: Cell<Option<IoRequest>>,
-    reply: Cell<Option<Result<QueueReply, Refusal>>>,
+    reply: Cell<Option<Result<QueueReply, RequestError>>>,
     bucket_result: Cell<Option<BucketResult>>,
     findings: RefCell<Vec<Finding>>,
 }
@@ -99,7 +99,7 @@ impl<'a> SimTask<'a> {
     }
 
     /// Sets the result of an [`IoRequest::Call`].
-    pub fn complete_call(&mut self, reply: Result<QueueReply, Refusal>) {
+    pub fn complete_call(&mut self, reply: Result<QueueReply, RequestError>) {
         self.io.reply.set(Some(reply));
     }
 
@@ -145,7 +145,7 @@ impl TaskIo for SimIo {
         self.is_leader.get()
     }
 
-    async fn call<T>(&self, call: QueueCall<T>) -> Result<T, Refusal> {
+    async fn call<T>(&self, call: QueueCall<T>) -> Result<T, RequestError> {
         let QueueCall { call, response } = call.in_group(self.group);
         self.suspend(IoRequest::Call(call)).await;
         self.reply.take().expect("the call is completed before the task resumes").map(response)

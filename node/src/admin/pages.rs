@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::{CallError, calls};
 
 /// How long a page waits for the member.
@@ -70,10 +70,10 @@ async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u3
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
         }
-        Err(CallError { refusal, .. }) => {
-            let unknown = matches!(refusal, Refusal::NoSuchGroup { .. });
+        Err(CallError { rejection, .. }) => {
+            let unknown = matches!(rejection, RequestError::NoSuchGroup { .. });
             let code = if unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
-            (code, format!("{refusal}\n")).into_response()
+            (code, format!("{rejection}\n")).into_response()
         }
     }
 }

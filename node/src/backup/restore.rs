@@ -120,7 +120,7 @@ pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     let is_spread = groups > 1 || backup.contains(DATA_LABEL);
     // A backup leaves out the groups that hold no data, and an archive has all.
     if is_spread && groups != configured && groups != configured.min(GLOBAL_GROUPS_MAX) {
-        return Err(End::refused(format!(
+        return Err(End::rejected(format!(
             "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
         )));
     }

@@ -93,7 +93,7 @@ fn etcd_gets_a_row_for_each_deleted_key() {
 }
 
 #[test]
-fn a_backup_of_an_earlier_format_is_refused_with_advice() {
+fn a_backup_of_an_earlier_format_is_rejected_with_advice() {
     let [mut file, _] = files();
     for version in *b"1234" {
         file[native::MAGIC.len()] = version;

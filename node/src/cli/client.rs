@@ -204,7 +204,7 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
 }
 
 /// Turns the status of a failed call into an error with advice.
-pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
+pub(super) fn rejected(endpoint: &str, status: &Status) -> anyhow::Error {
     let advice = match status.code() {
         _ if is_status_of(status, AuthError::UserEmpty) => "; log in with --user",
         Code::PermissionDenied => "; this command needs the role root",

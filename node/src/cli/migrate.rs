@@ -132,7 +132,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     let existing = match (replace, merge) {
         (true, _) => Existing::Replace,
         (_, true) => Existing::Merge,
-        _ => Existing::Refuse,
+        _ => Existing::Reject,
     };
     // Finding the port starts a runtime of its own, which this thread cannot.
     let triune = tokio::task::spawn_blocking(|| target.server()).await??;
@@ -284,7 +284,7 @@ impl Status {
             (Error::NotEmpty(_), _, true) => {
                 "\nThe import is incomplete. Empty the databases that it has filled, and repeat it."
             }
-            (Error::Connection { .. } | Error::Refused { .. }, _, false) => {
+            (Error::Connection { .. } | Error::Rejected { .. }, _, false) => {
                 "\nFor TLS and a login, the source has --source-cacert and REDISCLI_AUTH, and Triune has --cacert and --user."
             }
             (_, _, true) if existing == Existing::Merge => {

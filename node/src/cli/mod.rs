@@ -366,8 +366,8 @@ mod tests {
         ] {
             assert!(matches!(parse(line), Ok(Action::Member(_))), "{line}");
         }
-        let refused = parse("triune member add m3 --peer-addr nonsense").expect_err("no address").to_string();
-        assert!(refused.contains("expected host:port"), "{refused}");
+        let rejected = parse("triune member add m3 --peer-addr nonsense").expect_err("no address").to_string();
+        assert!(rejected.contains("expected host:port"), "{rejected}");
         // `start` would reject these, after the member had been added.
         assert!(parse("triune member add m3 --peer-addr 0.0.0.0:2380").is_err());
         assert!(parse("triune member add a/b --peer-addr h:1").is_err());
@@ -376,8 +376,8 @@ mod tests {
     #[test]
     fn a_cluster_of_dev_has_one_to_five_members() {
         for count in [0, 6] {
-            let refused = parse(&format!("triune dev --members {count}")).expect_err("too few or many").to_string();
-            assert!(refused.contains("--members") && refused.contains("1..=5"), "{refused}");
+            let rejected = parse(&format!("triune dev --members {count}")).expect_err("too few or many").to_string();
+            assert!(rejected.contains("--members") && rejected.contains("1..=5"), "{rejected}");
         }
     }
 

@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::MemberListRequest;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_listener::HostPort;
 
-use super::client::{Target, refused};
+use super::client::{Target, rejected};
 use super::credentials::Credentials;
 use super::start_command::host_port;
 use crate::config::Listener;
@@ -46,7 +46,7 @@ async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<
     let name = port.name();
     let mut client = ClusterClient::new(target.connect(endpoint).await?);
     let response = client.member_list(MemberListRequest { linearizable: false }).await;
-    let response = response.map_err(|status| refused(endpoint, &status))?;
+    let response = response.map_err(|status| rejected(endpoint, &status))?;
     let mut ports = response.metadata().get_all(PORT_HEADER).iter().filter_map(|it| it.to_str().ok()?.split_once('='));
     let addr = ports.find(|(listed, _)| *listed == name).and_then(|(_, addr)| addr.parse::<HostPort>().ok());
     let addr = addr.with_context(|| format!("{endpoint} does not advertise one; check its --listeners"))?;

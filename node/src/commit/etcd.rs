@@ -14,7 +14,7 @@ use triune_kv::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
 };
 use triune_kv::store::{self as kv};
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Transaction};
 
@@ -72,7 +72,7 @@ enum ResponseFrom {
 }
 
 /// Divides the compares and steps among the stores.
-pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), Refusal> {
+pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), RequestError> {
     check_compares(&txn)?;
     let mut transaction = Transaction::default();
     // `part` adds a store's part of the transaction if it is missing. The key-value store always has one, because it
@@ -99,7 +99,7 @@ pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), 
 }
 
 /// Refuses a compare of a range, at any depth. The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
-fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
+fn check_compares(txn: &TxnOp) -> Result<(), RequestError> {
     if let Some(compare) = txn.compares.iter().find(|compare| !compare.range_end.is_empty()) {
         return Err(invalid(&compare.key, "a transaction over several stores compares single keys, not ranges"));
     }
@@ -112,7 +112,7 @@ fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
 }
 
 /// Adds a step to the store that its key addresses.
-fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<ResponseFrom, Refusal> {
+fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<ResponseFrom, RequestError> {
     let key = key_of(&step).cloned().unwrap_or_default();
     Ok(match (Address::parse(&key)?, step.request) {
         (Address::Cache(target), Some(Request::Range(range))) => {

@@ -18,7 +18,7 @@ use triune_cache::DATABASES;
 use triune_cache::txn::{self as cache_txn, Step, Test};
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
 use triune_kv::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_mq::{self as mq, CommitOffset, Publish};
 
 /// The store that an etcd key addresses, and the place in it.
@@ -48,7 +48,7 @@ pub(super) struct QueueKey(Publish);
 pub(super) struct OffsetKey(CommitOffset);
 
 impl Address {
-    pub(super) fn parse(key: &Bytes) -> Result<Self, Refusal> {
+    pub(super) fn parse(key: &Bytes) -> Result<Self, RequestError> {
         let after = |prefix: &str| key.starts_with(prefix.as_bytes()).then(|| key.slice(prefix.len()..));
         let parsed = if let Some(rest) = after(CACHE_PREFIX) {
             CacheKey::parse(&rest).map(Self::Cache).ok_or(CACHE_SYNTAX)
@@ -85,7 +85,7 @@ impl CacheKey {
     }
 
     /// Translates a compare. etcd's clients test for existence by comparing a version or a revision with 0.
-    pub(super) fn compare(self, compare: Compare) -> Result<cache_txn::Compare, Refusal> {
+    pub(super) fn compare(self, compare: Compare) -> Result<cache_txn::Compare, RequestError> {
         use CompareOperand::{CreateRevision, ModRevision, Value, Version};
         use CompareResult::{Equal, Greater, Less, NotEqual};
         require(self.parameter.is_none(), &compare.key, ONLY_PUTS)?;
@@ -107,7 +107,7 @@ impl CacheKey {
         Ok(cache_txn::Compare::new(self.db, self.key, test, value))
     }
 
-    pub(super) fn get(self, op: &RangeOp) -> Result<Step, Refusal> {
+    pub(super) fn get(self, op: &RangeOp) -> Result<Step, RequestError> {
         let revisions =
             [op.revision, op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
         require(revisions == [0; 5], &op.key, "a cache key has no revisions")?;
@@ -117,7 +117,7 @@ impl CacheKey {
     }
 
     /// Translates a put. `lease_ms` is the granted time of its lease, which becomes the key's expiry.
-    pub(super) fn set(self, lease_ms: Option<u64>, op: PutOp) -> Result<Step, Refusal> {
+    pub(super) fn set(self, lease_ms: Option<u64>, op: PutOp) -> Result<Step, RequestError> {
         require(
             !op.ignore_value && !op.ignore_lease,
             &op.key,
@@ -133,13 +133,13 @@ impl CacheKey {
     }
 
     /// Runs `<command> <key> <value>`, such as `LPUSH jobs 42`.
-    pub(super) fn command(self, op: PutOp) -> Result<Step, Refusal> {
+    pub(super) fn command(self, op: PutOp) -> Result<Step, RequestError> {
         require_plain(&op)?;
         let name = if let Some(Parameter::Command(name)) = self.parameter { name } else { Bytes::new() };
         Step::command(self.db, &[name, self.key, op.value]).map_err(|error| invalid(&op.key, &error.to_string()))
     }
 
-    pub(super) fn delete(self, op: &DeleteRangeOp) -> Result<Step, Refusal> {
+    pub(super) fn delete(self, op: &DeleteRangeOp) -> Result<Step, RequestError> {
         require(op.range_end.is_empty(), &op.key, NO_RANGES)?;
         require(self.parameter.is_none(), &op.key, ONLY_PUTS)?;
         Ok(Step::delete(self.db, self.key).with_previous(op.prev_kv))
@@ -156,12 +156,12 @@ impl QueueKey {
         Some(Self(Publish { topic: topic.to_owned(), partition, key, headers, ..Publish::default() }))
     }
 
-    pub(super) fn publish(self, op: PutOp) -> Result<mq::Step, Refusal> {
+    pub(super) fn publish(self, op: PutOp) -> Result<mq::Step, RequestError> {
         require_plain(&op)?;
         Ok(mq::Step::Publish(Publish { value: Some(op.value), ..self.0 }))
     }
 
-    pub(super) fn tombstone(self, op: &DeleteRangeOp) -> Result<mq::Step, Refusal> {
+    pub(super) fn tombstone(self, op: &DeleteRangeOp) -> Result<mq::Step, RequestError> {
         let is_single = op.range_end.is_empty() && self.0.key.is_some();
         require(is_single, &op.key, "a deletion appends a tombstone, which needs exactly one record key")?;
         Ok(mq::Step::Publish(self.0))
@@ -178,7 +178,7 @@ impl OffsetKey {
         Some(Self(CommitOffset { consumer_group, topic, partition, offset: 0 }))
     }
 
-    pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, Refusal> {
+    pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, RequestError> {
         require_plain(op)?;
         require(!op.prev_kv, &op.key, "an offset does not support prev_kv; read it with a Kafka client")?;
         let offset = str::from_utf8(&op.value).ok().and_then(decimal);
@@ -187,15 +187,17 @@ impl OffsetKey {
     }
 }
 
-pub(super) fn invalid(key: &[u8], reason: &str) -> Refusal {
-    Refusal::Invalid(format!("key \"{}\": {reason}", key.get(..SHOWN_BYTES_MAX).unwrap_or(key).escape_ascii()).into())
+pub(super) fn invalid(key: &[u8], reason: &str) -> RequestError {
+    RequestError::Invalid(
+        format!("key \"{}\": {reason}", key.get(..SHOWN_BYTES_MAX).unwrap_or(key).escape_ascii()).into(),
+    )
 }
 
-fn require(condition: bool, key: &[u8], reason: &str) -> Result<(), Refusal> {
+fn require(condition: bool, key: &[u8], reason: &str) -> Result<(), RequestError> {
     if condition { Ok(()) } else { Err(invalid(key, reason)) }
 }
 
-fn require_plain(op: &PutOp) -> Result<(), Refusal> {
+fn require_plain(op: &PutOp) -> Result<(), RequestError> {
     let is_plain = op.lease == 0 && !op.ignore_value && !op.ignore_lease;
     require(is_plain, &op.key, "this key does not support leases, ignore_value and ignore_lease")
 }

@@ -39,7 +39,7 @@ pub(super) enum Outcome {
     /// A compare, a guard or a `WATCH` was false. The failure branch of an etcd transaction has run.
     GuardFailed,
     /// Nothing has changed.
-    Refused,
+    Rejected,
     /// It may have taken effect.
     Unknown,
 }
@@ -55,7 +55,7 @@ pub(super) struct Attempt<'a> {
 impl Series {
     /// Begins a transaction. It counts as refused until it is sent.
     pub(super) fn begin(&self) -> Attempt<'_> {
-        Attempt { series: self, began: Instant::now(), outcome: Outcome::Refused }
+        Attempt { series: self, began: Instant::now(), outcome: Outcome::Rejected }
     }
 }
 
@@ -91,8 +91,8 @@ impl CommitMetrics {
 impl CommitFigures for CommitMetrics {
     fn counts(&self) -> Vec<CommitCounts> {
         let counts = |(origin, series): (&str, &Series)| {
-            let [committed, guard_failed, refused, unknown] = series.outcomes.each_ref().map(Counter::get);
-            CommitCounts { origin: origin.into(), committed, guard_failed, refused, unknown }
+            let [committed, guard_failed, rejected, unknown] = series.outcomes.each_ref().map(Counter::get);
+            CommitCounts { origin: origin.into(), committed, guard_failed, rejected, unknown }
         };
         self.by_origin().map(counts).into()
     }

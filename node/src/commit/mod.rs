@@ -31,7 +31,7 @@ use triune_kv::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::store::KvError;
 use triune_member::MemberClient;
-use triune_member::api::{AuthError, Header, Refusal};
+use triune_member::api::{AuthError, Header, RequestError};
 use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
 use triune_txn::source::Sources;
@@ -98,9 +98,11 @@ impl Commits {
         }
         let result = self.commit(transaction, Options { principal: Some(principal), wait }, attempt).await;
         let (committed, records) = result.map_err(|error| match error.into() {
-            refusal @ Refusal::Denied(_) => Status::permission_denied(format!("etcdserver: {refusal}")),
-            refusal if refusal.as_own::<RetryReason>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),
-            refusal => options.status(start, &refusal),
+            rejection @ RequestError::Denied(_) => Status::permission_denied(format!("etcdserver: {rejection}")),
+            rejection if rejection.as_own::<RetryReason>().is_some() => {
+                Status::aborted(format!("etcdserver: {rejection}"))
+            }
+            rejection => options.status(start, &rejection),
         })?;
         Ok((committed.header, layout.merge(committed, records).ok_or_else(mismatch)?))
     }
@@ -155,7 +157,7 @@ impl Commits {
             queue.replication_factor = triune_mq::store::default_replication_factor(&self.member_client);
             // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
             // their limits are checked first.
-            triune_mq::store::check_room(&self.member_client, queue).await.map_err(Error::Refused)?;
+            triune_mq::store::check_room(&self.member_client, queue).await.map_err(Error::Rejected)?;
         }
 
         attempt.outcome = Outcome::Unknown;
@@ -163,7 +165,7 @@ impl Commits {
         attempt.outcome = match &result {
             Ok(Committed { branch: Branch::Success, .. }) => Outcome::Committed,
             Ok(_) => Outcome::GuardFailed,
-            Err(Error::Refused(_)) => Outcome::Refused,
+            Err(Error::Rejected(_)) => Outcome::Rejected,
             Err(_) => Outcome::Unknown,
         };
         let mut committed = result?;
@@ -186,10 +188,10 @@ impl cache_service::Commits for Commits {
             && let Some((name, args)) = command.split_first()
             && name.eq_ignore_ascii_case(b"SOURCE.WAIT")
         {
-            return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Refused);
+            return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Rejected);
         }
         self.run_commands(Transaction::default(), exec, Origin::Client).await.map_err(|error| match error {
-            CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Refused(text),
+            CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Rejected(text),
             CommitError::PermissionDenied(text) | CommitError::Unauthenticated(text) => ExecError::Denied(text),
             CommitError::Unknown => ExecError::Unknown,
         })
@@ -198,36 +200,36 @@ impl cache_service::Commits for Commits {
 
 impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
-        let Error::Refused(refusal) = error else { return Self::Unknown };
-        match refusal {
-            _ if refusal.as_own::<RetryReason>().is_some() => Self::Transient(format!("TRYAGAIN {refusal}")),
-            Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
-                Self::PermissionDenied(format!("NOPERM {refusal}"))
+        let Error::Rejected(rejection) = error else { return Self::Unknown };
+        match rejection {
+            _ if rejection.as_own::<RetryReason>().is_some() => Self::Transient(format!("TRYAGAIN {rejection}")),
+            RequestError::Denied(_) | RequestError::Auth(AuthError::PermissionDenied) => {
+                Self::PermissionDenied(format!("NOPERM {rejection}"))
             }
-            _ if exceeds_limit(&refusal) => Self::Rejected(format!("LIMIT {refusal}")),
-            Refusal::Invalid(_) | Refusal::Own(_) | Refusal::Reserved { .. } => {
-                Self::Rejected(format!("REJECTED {refusal}"))
+            _ if exceeds_limit(&rejection) => Self::Rejected(format!("LIMIT {rejection}")),
+            RequestError::Invalid(_) | RequestError::Own(_) | RequestError::Reserved { .. } => {
+                Self::Rejected(format!("REJECTED {rejection}"))
             }
             // A missing or disabled user is a mistake in the setup. If that were final, a SQL source would give up every
             // transaction that it has, instead of waiting for the fix.
-            Refusal::Auth(_) => Self::Unauthenticated(format!("NOPERM {refusal}")),
+            RequestError::Auth(_) => Self::Unauthenticated(format!("NOPERM {rejection}")),
             // The text of this refusal already begins with a Redis error code.
-            _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
-                Self::Transient(refusal.to_string())
+            _ if rejection == cache_store::rejection(cache_txn::TxnError::OutOfMemory) => {
+                Self::Transient(rejection.to_string())
             }
-            Refusal::NoMemory => Self::Transient(format!("OOM command not allowed when {refusal}")),
-            Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => {
-                Self::Transient(format!("REJECTED {refusal}"))
+            RequestError::NoMemory => Self::Transient(format!("OOM command not allowed when {rejection}")),
+            RequestError::Exhausted(_) | RequestError::NoSpace | RequestError::Corrupt => {
+                Self::Transient(format!("REJECTED {rejection}"))
             }
-            _ => Self::Transient(format!("TRYAGAIN {refusal}")),
+            _ => Self::Transient(format!("TRYAGAIN {rejection}")),
         }
     }
 }
 
-fn exceeds_limit(refusal: &Refusal) -> bool {
+fn exceeds_limit(rejection: &RequestError) -> bool {
     use cache_txn::TxnError::{CopiesTooLarge, TooLarge, TooMuchWork};
-    matches!(refusal, Refusal::TooLarge { .. })
-        || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::refusal).contains(refusal)
+    matches!(rejection, RequestError::TooLarge { .. })
+        || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::rejection).contains(rejection)
 }
 
 /// Every member decodes and checks a transaction without a pause, so millions of short commands could cause an election.

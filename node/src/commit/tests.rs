@@ -100,7 +100,7 @@ fn responses_follow_the_steps_of_the_branch_taken() {
 }
 
 #[test]
-fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
+fn what_has_no_meaning_is_rejected_with_the_key_and_a_reason() {
     let (cached, queued) = (".triune/cache/0/k", ".triune/mq/t//k");
     let malformed = [
         ".triune/cache/0",
@@ -133,8 +133,8 @@ fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
     ];
     for txn in malformed.map(put).map(Request::Put).into_iter().chain(steps).map(|step| then([step])).chain(compares) {
         assert!(spans_stores(&txn));
-        let refusal = split(txn.clone(), &TtlsMs::new()).err();
-        assert!(matches!(refusal, Some(Refusal::Invalid(text)) if text.starts_with("key \".triune/")), "{txn:?}");
+        let error = split(txn.clone(), &TtlsMs::new()).err();
+        assert!(matches!(error, Some(RequestError::Invalid(text)) if text.starts_with("key \".triune/")), "{txn:?}");
     }
 }
 
@@ -186,7 +186,7 @@ fn the_last_argument_of_a_check_is_its_operand() {
 }
 
 #[test]
-fn a_malformed_command_is_refused_with_its_name() {
+fn a_malformed_command_is_rejected_with_its_name() {
     for line in [
         "KV.GET k extra",
         "KV.PUT k v LEASE",
@@ -207,7 +207,7 @@ fn a_malformed_command_is_refused_with_its_name() {
 
 #[test]
 fn too_much_work_has_the_error_code_of_a_limit() {
-    let refusal = cache::refusal(cache_txn::TxnError::TooMuchWork);
-    let expected = CommitError::Rejected(format!("LIMIT {refusal}"));
-    assert_eq!(CommitError::from(Error::Refused(refusal)), expected);
+    let rejection = cache::rejection(cache_txn::TxnError::TooMuchWork);
+    let expected = CommitError::Rejected(format!("LIMIT {rejection}"));
+    assert_eq!(CommitError::from(Error::Rejected(rejection)), expected);
 }

@@ -151,7 +151,7 @@ mod tests {
         pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect::<Vec<_>>().into_iter()
     }
 
-    fn refused(name: &str, text: &str) -> String {
+    fn rejected(name: &str, text: &str) -> String {
         let file = Temporary::new(name, text);
         Layers::read(Some(file.0.clone()), environment(&[]), []).expect_err("refused").to_string()
     }
@@ -182,14 +182,14 @@ mod tests {
 
     #[test]
     fn an_unknown_key_names_the_nearest() {
-        assert!(refused("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
-        assert!(refused("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
-        assert!(refused("top", "name = 'x'\n").contains("did you mean node.name?"));
+        assert!(rejected("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
+        assert!(rejected("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
+        assert!(rejected("top", "name = 'x'\n").contains("did you mean node.name?"));
     }
 
     #[test]
     fn an_obsolete_key_or_variable_names_its_replacement() {
-        let error = refused("obsolete", "[mq]\nscrub_interval_ms = 0\n");
+        let error = rejected("obsolete", "[mq]\nscrub_interval_ms = 0\n");
         assert!(error.ends_with("use storage.scrub_interval"), "{error}");
 
         let variables = environment(&[("TRIUNE_MQ_SCRUB_INTERVAL_MS", "0")]);
@@ -207,9 +207,9 @@ mod tests {
 
     #[test]
     fn an_invalid_file_is_reported() {
-        assert!(refused("syntax", "[node\n").contains("is not valid TOML"));
-        assert!(refused("form", "[node]\nname = 1.5\n").contains("node.name"));
-        assert!(refused("table", "[node]\ndata_dir = { path = 'x' }\n").contains("node.data_dir"));
+        assert!(rejected("syntax", "[node\n").contains("is not valid TOML"));
+        assert!(rejected("form", "[node]\nname = 1.5\n").contains("node.name"));
+        assert!(rejected("table", "[node]\ndata_dir = { path = 'x' }\n").contains("node.data_dir"));
         let missing = Layers::read(Some(PathBuf::from("/nonexistent/x.toml")), environment(&[]), []);
         assert!(matches!(missing, Err(ConfigError::FileUnreadable { .. })));
     }

@@ -160,9 +160,9 @@ impl Resolved {
 
         // `consensus.protocol` can name a protocol for single groups (replicated logs), which must exist.
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
-            return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
+            return Err(texts.reject(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
-        resolved.check_archive().map_err(|invalid| texts.refuse(invalid))?;
+        resolved.check_archive().map_err(|invalid| texts.reject(invalid))?;
         let own = &resolved.peer_port().advertise;
         // With `--initial-cluster`, the member may form a cluster instead of joining one, so it can list only itself.
         if !resolved.is_set("node.initial_cluster") && resolved.node.join == [own.clone()] {
@@ -374,8 +374,8 @@ impl Texts<'_> {
     }
 
     fn sources(&self) -> Result<SourceUrls, ConfigError> {
-        let refuse = |reason| ConfigError::BadSource { origin: self.setting(sources::KEY.path).origin, reason };
-        sources::parse(&self.text(sources::KEY.path)).map_err(refuse)
+        let reject = |reason| ConfigError::BadSource { origin: self.setting(sources::KEY.path).origin, reason };
+        sources::parse(&self.text(sources::KEY.path)).map_err(reject)
     }
 
     fn limits(&self, node: &Node) -> Result<LimitValues, ConfigError> {
@@ -400,10 +400,10 @@ impl Texts<'_> {
     }
 
     fn read<T>(&self, read: impl FnOnce(&TextOf<'_>) -> Result<T, Invalid>) -> Result<T, ConfigError> {
-        read(&|path| Some(self.text(path))).map_err(|invalid| self.refuse(invalid))
+        read(&|path| Some(self.text(path))).map_err(|invalid| self.reject(invalid))
     }
 
-    fn refuse(&self, Invalid { path, expected }: Invalid) -> ConfigError {
+    fn reject(&self, Invalid { path, expected }: Invalid) -> ConfigError {
         let Setting { key, value, origin } = self.setting(path);
         ConfigError::BadValue { key, value, origin, expected }
     }

@@ -21,7 +21,7 @@ fn start(written: &[(&str, &str)]) -> Result<Resolved, ConfigError> {
 }
 
 /// The message must say what is wrong and how to fix it.
-fn refused(written: &[(&str, &str)], what: &str, fix: &str) {
+fn rejected(written: &[(&str, &str)], what: &str, fix: &str) {
     let message = start(written).expect_err("refused").to_string();
     assert!(message.contains(what) && message.contains(fix), "{written:?}: {message}");
 }
@@ -59,8 +59,8 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
     assert_eq!(figures(&[("node.memory_budget", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
     assert_eq!(figures(&[("node.memory_budget", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
     assert_eq!(figures(&[("node.memory_budget", "2GiB"), ("etcd.quota", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
-    refused(&[("node.memory_budget", "2MiB")], "node.memory_budget", "at least 256MiB");
-    refused(&[("node.memory_budget", "4G")], "node.memory_budget", "no unit but KiB, MiB or GiB");
+    rejected(&[("node.memory_budget", "2MiB")], "node.memory_budget", "at least 256MiB");
+    rejected(&[("node.memory_budget", "4G")], "node.memory_budget", "no unit but KiB, MiB or GiB");
 }
 
 #[test]
@@ -69,10 +69,10 @@ fn only_an_internal_limit_can_be_overridden() {
     let limits = start(&[(key, "etcd.calls_max=7,etcd.buffer_bytes_max=1GiB")]).unwrap().limits;
     assert_eq!(limits.get(triune_kv::store::limits::CALLS), 7);
     assert_eq!(limits.get(triune_kv::store::limits::BUFFER_BYTES), 1 << 30);
-    refused(&[(key, "etcd.calls_max")], key, "NAME=VALUE");
-    refused(&[(key, "etcd.calls_max=0")], key, "positive");
-    refused(&[(key, "etcd.calls=7")], key, "the name of a limit");
-    refused(&[(key, "etcd.connections_max=7")], key, "no setting of its own");
+    rejected(&[(key, "etcd.calls_max")], key, "NAME=VALUE");
+    rejected(&[(key, "etcd.calls_max=0")], key, "positive");
+    rejected(&[(key, "etcd.calls=7")], key, "the name of a limit");
+    rejected(&[(key, "etcd.connections_max=7")], key, "no setting of its own");
 }
 
 #[test]
@@ -111,48 +111,48 @@ fn the_initial_cluster_is_sorted_by_name() {
 
 #[test]
 fn invalid_settings_are_rejected_with_advice() {
-    refused(&[("peer.addr", "0.0.0.0:2380")], "peer.addr", "--peer-advertise");
-    refused(&[("etcd.addr", "10.1.2.3:2379")], "10.1.2.3:2379", "--insecure");
-    refused(&[("node.initial_cluster", "m9=127.0.0.1:2380")], "here", "--name");
-    refused(&[("node.initial_cluster", "here=127.0.0.1:9")], "127.0.0.1:2380", "--peer-advertise");
-    refused(&[("node.initial_cluster", "here=127.0.0.1:2380,here=127.0.0.1:1")], "twice", "here");
-    refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
-    refused(&[("consensus.election_timeout", "200ms")], "election_timeout = \"200ms\"", "more than twice");
-    refused(&[("consensus.election_timeout", "1000")], "election_timeout = \"1000\"", "with a unit");
-    refused(&[("consensus.election_timeout", "2h")], "election_timeout", "at most 1h");
-    refused(&[("node.listeners", "etcd,http")], "http", "etcd, redis, kafka, admin");
+    rejected(&[("peer.addr", "0.0.0.0:2380")], "peer.addr", "--peer-advertise");
+    rejected(&[("etcd.addr", "10.1.2.3:2379")], "10.1.2.3:2379", "--insecure");
+    rejected(&[("node.initial_cluster", "m9=127.0.0.1:2380")], "here", "--name");
+    rejected(&[("node.initial_cluster", "here=127.0.0.1:9")], "127.0.0.1:2380", "--peer-advertise");
+    rejected(&[("node.initial_cluster", "here=127.0.0.1:2380,here=127.0.0.1:1")], "twice", "here");
+    rejected(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
+    rejected(&[("consensus.election_timeout", "200ms")], "election_timeout = \"200ms\"", "more than twice");
+    rejected(&[("consensus.election_timeout", "1000")], "election_timeout = \"1000\"", "with a unit");
+    rejected(&[("consensus.election_timeout", "2h")], "election_timeout", "at most 1h");
+    rejected(&[("node.listeners", "etcd,http")], "http", "etcd, redis, kafka, admin");
     for key in ["redis.addr", "redis.cluster_addr", "kafka.addr"] {
-        refused(&[(key, "10.1.2.3:1")], key, "--insecure");
+        rejected(&[(key, "10.1.2.3:1")], key, "--insecure");
     }
-    refused(&[("redis.cluster_addr", "0.0.0.0:1")], "wildcard", "--redis-cluster-advertise");
-    refused(&[("kafka.advertise", "0.0.0.0:1")], "wildcard", "kafka.advertise");
-    refused(&[("peer.addr", "127.0.0.1:7000")], "--peer-addr", "--redis-cluster-addr");
-    refused(&[("node.port_offset", "60000")], "66379", "--port-offset");
-    refused(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");
-    refused(&[("cache.maxmemory_policy", "lru")], "maxmemory_policy", "allkeys-lru");
+    rejected(&[("redis.cluster_addr", "0.0.0.0:1")], "wildcard", "--redis-cluster-advertise");
+    rejected(&[("kafka.advertise", "0.0.0.0:1")], "wildcard", "kafka.advertise");
+    rejected(&[("peer.addr", "127.0.0.1:7000")], "--peer-addr", "--redis-cluster-addr");
+    rejected(&[("node.port_offset", "60000")], "66379", "--port-offset");
+    rejected(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");
+    rejected(&[("cache.maxmemory_policy", "lru")], "maxmemory_policy", "allkeys-lru");
     let evicts = ("cache.maxmemory_policy", "allkeys-lru");
-    refused(&[evicts, ("cache.memory_databases", "none")], "maxmemory_policy", "--cache-durable-policy");
+    rejected(&[evicts, ("cache.memory_databases", "none")], "maxmemory_policy", "--cache-durable-policy");
     start(&[evicts]).expect("the cluster may have memory databases already");
-    refused(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
-    refused(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
-    refused(&[("node.groups", "0")], "node.groups", "1 to 1024");
-    refused(&[("node.groups", "1025")], "node.groups", "1 to 1024");
-    refused(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
-    refused(&[("consensus.protocol", "raft,1=zab")], "raft,1=zab", "below node.groups");
-    refused(&[("node.insecure", "yes")], "node.insecure", "true or false");
-    refused(&[("node.join", "127.0.0.1:2380")], "127.0.0.1:2380", "running members");
-    refused(&[("node.listen_host", "0.0.0.0")], "wildcard", "--advertise-host");
-    refused(&[("node.listen_host", "db1:2380")], "node.listen_host", "without a port");
-    refused(&[("node.advertise_host", "::")], "node.advertise_host", "wildcard");
-    refused(&[("node.listen_host", "0.0.0.0"), ("node.advertise_host", "db1")], "peer.addr", "--insecure");
-    refused(&[("node.join", "127.0.0.1")], "node.join", "host:port");
-    refused(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
-    refused(&[("consensus.clock_drift_max", "50%")], "clock_drift_max", "40%");
-    refused(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");
-    refused(&[("etcd.auto_compaction_mode", "weekly")], "weekly", "periodic or revision");
-    refused(&[("etcd.auto_compaction_retention", "5x")], "5x", "30m");
+    rejected(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
+    rejected(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
+    rejected(&[("node.groups", "0")], "node.groups", "1 to 1024");
+    rejected(&[("node.groups", "1025")], "node.groups", "1 to 1024");
+    rejected(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
+    rejected(&[("consensus.protocol", "raft,1=zab")], "raft,1=zab", "below node.groups");
+    rejected(&[("node.insecure", "yes")], "node.insecure", "true or false");
+    rejected(&[("node.join", "127.0.0.1:2380")], "127.0.0.1:2380", "running members");
+    rejected(&[("node.listen_host", "0.0.0.0")], "wildcard", "--advertise-host");
+    rejected(&[("node.listen_host", "db1:2380")], "node.listen_host", "without a port");
+    rejected(&[("node.advertise_host", "::")], "node.advertise_host", "wildcard");
+    rejected(&[("node.listen_host", "0.0.0.0"), ("node.advertise_host", "db1")], "peer.addr", "--insecure");
+    rejected(&[("node.join", "127.0.0.1")], "node.join", "host:port");
+    rejected(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
+    rejected(&[("consensus.clock_drift_max", "50%")], "clock_drift_max", "40%");
+    rejected(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");
+    rejected(&[("etcd.auto_compaction_mode", "weekly")], "weekly", "periodic or revision");
+    rejected(&[("etcd.auto_compaction_retention", "5x")], "5x", "30m");
     let count = [("etcd.auto_compaction_mode", "revision"), ("etcd.auto_compaction_retention", "5m")];
-    refused(&count, "5m", "number of revisions");
+    rejected(&count, "5m", "number of revisions");
 }
 
 #[test]
@@ -166,8 +166,8 @@ fn history_is_compacted_after_an_hour_unless_configured() {
     assert_eq!(kept(&[(retention, "90m")]), Some(Keep::Time(Nanos::from_secs(5_400))));
     assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), Some(Keep::Revisions(1_000)));
     assert_eq!(kept(&[(mode, "revision"), (retention, "0")]), None);
-    refused(&[(mode, "revision")], retention, "number of revisions");
-    refused(&[(retention, "72")], retention, "with a unit");
+    rejected(&[(mode, "revision")], retention, "number of revisions");
+    rejected(&[(retention, "72")], retention, "with a unit");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn a_member_that_joins_dev_learns_its_bucket() {
 }
 
 #[test]
-fn dev_refuses_what_it_chooses_itself() {
+fn dev_rejects_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
     assert!(matches!(Dev::resolve(&named, false, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));
     let none = layers(&[]).expect("read");

@@ -66,8 +66,8 @@ pub(crate) async fn assemble(
     connections_max: usize,
     stop: &watch::Receiver<bool>,
 ) -> Result<(Host, Arc<Certificates>), End> {
-    let mut listeners = settings::listeners(config, connections_max).map_err(End::refused)?;
-    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::refused)?;
+    let mut listeners = settings::listeners(config, connections_max).map_err(End::rejected)?;
+    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::rejected)?;
     listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
@@ -84,7 +84,7 @@ pub(crate) async fn assemble(
             // `add_parts` may have started services and opened ports. Wait until they are closed and the directory is
             // unlocked. The returns above come before any of that.
             host.abandon().await;
-            Err(End::refused(error))
+            Err(End::rejected(error))
         }
     }
 }

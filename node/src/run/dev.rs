@@ -39,7 +39,7 @@ enum Report {
     /// The member with this index no longer belongs to the cluster.
     Removed(usize),
     /// The member with this name cannot start.
-    Refused(String, anyhow::Error),
+    Rejected(String, anyhow::Error),
 }
 
 /// Restores data into the empty directory of one member. It is called once for each member.
@@ -151,7 +151,7 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
                 ready.remove(&at);
                 at
             }
-            Report::Refused(name, error) => {
+            Report::Rejected(name, error) => {
                 give_up(error.context(format!("member {name}")));
                 continue;
             }
@@ -214,8 +214,8 @@ fn supervise(
             }
             // A member that cannot start at all has a bad setting or a busy port, and stops the cluster. On a restart,
             // it tries again.
-            End::Refused(error) if is_first_run => {
-                let _gone = reporter.send(Report::Refused(member.node.name.clone(), anyhow::Error::from_boxed(error)));
+            End::Rejected(error) if is_first_run => {
+                let _gone = reporter.send(Report::Rejected(member.node.name.clone(), anyhow::Error::from_boxed(error)));
                 break;
             }
             // The data is damaged, or the member was removed and added again. `retire` moves the data aside, so that it
@@ -226,7 +226,7 @@ fn supervise(
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
                 }
             }
-            End::CorruptState(..) | End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
+            End::CorruptState(..) | End::Poisoned(_) | End::Panicked(_) | End::Rejected(_) => tracing::error!("{end}"),
         }
 
         is_first_run = false;
@@ -256,7 +256,7 @@ fn run_once(
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _gone = reporter.send(Report::Refused(member.node.name.clone(), error.into()));
+            let _gone = reporter.send(Report::Rejected(member.node.name.clone(), error.into()));
             return None;
         }
     };

@@ -21,7 +21,7 @@ use crate::config::{Dev, Origin, Resolved, Setting};
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
     // Only a member's own data directory has this folder. The root of `dev` has one directory for each member.
     if Path::new(&dev.root).join(GROUPS).is_dir() {
-        return Err(End::refused(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
+        return Err(End::rejected(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
     }
     let mut dirs: Vec<_> = dev.members.iter().map(|member| member.node.data_dir.clone()).collect();
     if dev.fresh
@@ -41,7 +41,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     let folders = Vec::from_iter(folders.map(|(_, name)| Dev::folder_under(&dev.root, name)));
     let check_all = || {
         for dir in dirs.iter().chain(&folders) {
-            check(dir, dev).map_err(End::refused)?;
+            check(dir, dev).map_err(End::rejected)?;
         }
         Ok::<_, End>(())
     };
@@ -55,7 +55,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     check_all()?;
     for dir in locks.iter().map(triune_storage::FileDisk::root).chain(folders.iter().map(|folder| folder.as_path())) {
         let claimed = fs::create_dir_all(dir).and_then(|()| claim(dir, &members, dev.fresh));
-        claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::refused)?;
+        claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::rejected)?;
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
         return Ok(());
     }
     let status = SharedStatus::default();
-    let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::refused)?;
+    let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::rejected)?;
 
     let (config, stop) = (config.clone(), stop.clone());
     let mut following = tokio::task::spawn_blocking(move || follow(&config, &url, disk, &status, &stop));
@@ -53,7 +53,7 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
     match result {
         Ok(Ok(StandbyEnd::Promoted)) => Ok(()),
         Ok(Ok(StandbyEnd::Stopped)) => Err(End::Stopped),
-        Ok(Err(error)) => Err(End::refused(error.context("cannot run as a standby"))),
+        Ok(Err(error)) => Err(End::rejected(error.context("cannot run as a standby"))),
         Err(panic) => Err(End::Panicked(panic.to_string())),
     }
 }

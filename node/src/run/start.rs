@@ -45,7 +45,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
             ExitCode::SUCCESS
         }
         End::NotAMember(_) => fail(&end.into()),
-        End::Refused(_) => fail(&anyhow::anyhow!("{end}")),
+        End::Rejected(_) => fail(&anyhow::anyhow!("{end}")),
         End::Poisoned(_) | End::CorruptState(..) | End::Damaged(_) | End::AddedAgain => {
             tracing::error!("{end}");
             ExitCode::from(EXIT_POISONED)
@@ -63,7 +63,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
 async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
     let stop = match ignore_hangups().and_then(|()| on_signals()) {
         Ok(stop) => stop,
-        Err(error) => return End::refused(error),
+        Err(error) => return End::rejected(error),
     };
     if let Err(end) = super::standby::follow_until_promoted(config, &stop).await {
         return end;
@@ -83,7 +83,7 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
             _ => return end,
         }
         if let Err(error) = retire(&settings::member(config)) {
-            return End::refused(anyhow::Error::new(error).context("cannot move the old data aside"));
+            return End::rejected(anyhow::Error::new(error).context("cannot move the old data aside"));
         }
     }
 }

@@ -20,7 +20,7 @@ use triune_cache::txn::Scripts;
 use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
 use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
-use triune_member::api::{Call as MemberCall, Refusal};
+use triune_member::api::{Call as MemberCall, RequestError};
 use triune_member::users::{Account, Accounts, Principal};
 use triune_mq::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
@@ -54,7 +54,7 @@ impl Sink for StoreSink {
         // Only the reader's own guard may fail. A failed guard among the calls would also give `Overtaken`, and the
         // source would retry the batch forever. Triune's SQL functions write no such calls.
         if calls.iter().any(is_guard) {
-            return Outcome::Refused("a source cannot use KV.CHECK or TXN commands".into());
+            return Outcome::Rejected("a source cannot use KV.CHECK or TXN commands".into());
         }
 
         let name = Name::new(source.as_bytes());
@@ -79,7 +79,7 @@ impl Sink for StoreSink {
         match result {
             Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
             Ok(None) => Outcome::Overtaken,
-            Err(CommitError::Rejected(reason) | CommitError::PermissionDenied(reason)) => Outcome::Refused(reason),
+            Err(CommitError::Rejected(reason) | CommitError::PermissionDenied(reason)) => Outcome::Rejected(reason),
             Err(CommitError::Transient(reason) | CommitError::Unauthenticated(reason)) => Outcome::Failed(reason),
             Err(CommitError::Unknown) => Outcome::Failed("a commit was not confirmed in time".into()),
         }
@@ -89,7 +89,7 @@ impl Sink for StoreSink {
     ///
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
     async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
-        let classes = local_classes(&self.commits.member_client).await.map_err(|refusal| refusal.to_string())?;
+        let classes = local_classes(&self.commits.member_client).await.map_err(|error| error.to_string())?;
         let accounts = self.logins.accounts();
         let rules = rules_of_source(&accounts, source);
         let mut deletions = Vec::new();
@@ -123,10 +123,10 @@ impl Sink for StoreSink {
             // The queue answers this read once the other groups have applied all records that group 0 has sent them.
             let read = member_client.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries));
             let (header, _) =
-                timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
+                timeout(FLUSH_TIMEOUT, read).await.or(Err(RequestError::TimedOut))?.map_err(|it| it.rejection)?;
             if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }
         };
-        flush.await.map_err(|refusal| format!("the last batch has not reached all groups: {refusal}"))
+        flush.await.map_err(|rejection| format!("the last batch has not reached all groups: {rejection}"))
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::{CommandId, Refusal};
+use triune_member::api::{CommandId, RequestError};
 use triune_member::store::{
     Body, Branch, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState, Operation,
     Origin, Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
@@ -109,7 +109,7 @@ impl Engine for Counter {
 
     fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         if branch.is_success() && self.value.checked_add_signed(op.amount).is_none() {
-            return Err(Refusal::Invalid("the counter is out of range".into()).into());
+            return Err(RequestError::Invalid("the counter is out of range".into()).into());
         }
         Ok(())
     }

@@ -83,7 +83,7 @@ fn every_group_commits_whichever_member_is_asked() {
         assert!(first.iter().skip(1).map(same).eq(other.iter().skip(1).map(same)));
     }
     assert!(first.iter().all(|s| s.leader != 0 && s.voters == 3));
-    assert_eq!(c.call(0, Call::Probe { group: 5 }), Err(Refusal::NoSuchGroup { group: 5, count: 5 }));
+    assert_eq!(c.call(0, Call::Probe { group: 5 }), Err(RequestError::NoSuchGroup { group: 5, count: 5 }));
 }
 
 #[test]
@@ -230,9 +230,9 @@ fn a_member_with_another_number_of_groups_does_not_start() {
     c.run_for(secs(1));
     c.stop(0);
     c.groups = 1;
-    let refused = c.try_start(0).unwrap_err();
-    assert_eq!(refused, MemberError::Settings(Fatal::Groups { mine: 1, cluster: 4 }));
-    assert!(refused.to_string().contains("--groups 4"));
+    let rejected = c.try_start(0).unwrap_err();
+    assert_eq!(rejected, MemberError::Settings(Fatal::Groups { mine: 1, cluster: 4 }));
+    assert!(rejected.to_string().contains("--groups 4"));
     // A blank one learns it from the others.
     c.run_until(|c| c.leader().is_some());
     let asked = c.leader().unwrap();
@@ -254,5 +254,5 @@ fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
     c.start(goes);
     let probe = c.ask(goes, Call::Probe { group: 1 });
     c.run_until(|c| c.nodes[goes].fatal.is_some());
-    assert_eq!(c.nodes[goes].answers[&probe].1, Err(Refusal::Stopped));
+    assert_eq!(c.nodes[goes].answers[&probe].1, Err(RequestError::Stopped));
 }

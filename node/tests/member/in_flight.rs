@@ -6,7 +6,7 @@ use triune_cache::partition::Ownership;
 use triune_cache::testing::hosting::DurableCall;
 use triune_cache::testing::server::{Client, Clock, Effect, Flow, Input, Reading, Server, Settings};
 use triune_consensus::MachineInput;
-use triune_member::api::{self, Call, FIRST_GROUP, Refusal, Request, RequestId};
+use triune_member::api::{self, Call, FIRST_GROUP, Request, RequestError, RequestId};
 use triune_member::{ProtocolKind, Protocols};
 use triune_transport::{Channel, Nanos};
 
@@ -153,7 +153,7 @@ fn writes_that_follow_each_other_share_one_round_trip() {
     c.answer(n, last).1.unwrap();
     assert_eq!(c.now.since(began), ROUND_TRIP);
     assert_eq!(value_of(c.call(n, get("k"))), Some("4".into()));
-    assert_eq!(c.call(n, put_after(last, "late")), Err(Refusal::Busy));
+    assert_eq!(c.call(n, put_after(last, "late")), Err(RequestError::Busy));
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn a_write_is_given_up_with_its_predecessor() {
     let mut c = distant(Protocols::default());
     let (n, [first, second]) = lose_the_first_of_two(&mut c);
     c.step(n, MachineInput::Request(Request::Cancel(first)));
-    assert_eq!(c.answer(n, second).1, Err(Refusal::Unknown));
+    assert_eq!(c.answer(n, second).1, Err(RequestError::Unknown));
     c.run_for(Nanos::from_secs(2));
     assert_eq!(value_of(c.call(n, get("k"))), Some("v".into()));
 }

@@ -11,7 +11,7 @@ use triune_consensus::{
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{
-    Call, Consistency, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile, WaitPolicy,
+    Call, Consistency, Fatal, Flush, Header, Output, Request, RequestError, RequestId, StoreFile, WaitPolicy,
 };
 use triune_member::format::applied_state::applied_mark;
 use triune_member::system::ClientAddrs;
@@ -25,7 +25,7 @@ use crate::counter::Counter;
 use crate::entry_work::{Work, allocated_bytes, allocations};
 use crate::typed::{Reply, StoreLimits, read_call};
 
-pub(super) type Answered = (Header, Result<Reply, Refusal>);
+pub(super) type Answered = (Header, Result<Reply, RequestError>);
 
 /// One group's part of the log.
 #[derive(Default)]
@@ -57,7 +57,7 @@ pub(super) struct Node {
     pub(super) watched: BTreeMap<StreamId, Vec<mvcc::WatchResponse>>,
     /// Credit not yet given back, where the test holds it.
     pub(super) owed: BTreeMap<StreamId, usize>,
-    pub(super) ended: BTreeMap<StreamId, Refusal>,
+    pub(super) ended: BTreeMap<StreamId, RequestError>,
     pub(super) fatal: Option<Fatal>,
     pub(super) drained: bool,
     pub(super) installs: usize,
@@ -468,7 +468,7 @@ impl Cluster {
                         inputs.push(MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes })));
                     }
                 }
-                Some(kv::Event::End { stream, refusal }) => _ = node.ended.insert(stream, refusal),
+                Some(kv::Event::End { stream, rejection }) => _ = node.ended.insert(stream, rejection),
                 _ => {}
             },
             Output::Resend(mut resend) => {
@@ -606,7 +606,7 @@ impl Cluster {
         self.nodes[n].answers[&id].clone()
     }
 
-    pub(super) fn call(&mut self, n: usize, call: Call) -> Result<Reply, Refusal> {
+    pub(super) fn call(&mut self, n: usize, call: Call) -> Result<Reply, RequestError> {
         let id = self.ask(n, call);
         self.answer(n, id).1
     }
@@ -634,10 +634,10 @@ impl Cluster {
     }
 
     /// Fails the node's pending flush with a full disk.
-    pub(super) fn refuse_flush(&mut self, n: usize) {
+    pub(super) fn reject_flush(&mut self, n: usize) {
         let at = self.held.iter().position(|(node, ..)| *node == n).expect("a flush is out");
         let (_, flush) = self.held.remove(at);
-        self.step(n, MachineInput::Request(Request::FlushRefused(flush)));
+        self.step(n, MachineInput::Request(Request::FlushRejected(flush)));
     }
 
     /// The size of the values in the node's pending flush.
@@ -752,7 +752,7 @@ pub(super) fn get(key: &str) -> Call {
 }
 
 /// The one value a range gave.
-pub(super) fn value_of(result: Result<Reply, Refusal>) -> Option<String> {
+pub(super) fn value_of(result: Result<Reply, RequestError>) -> Option<String> {
     let Ok(Reply::Kv(kv::KvReply::Range(range))) = result else { panic!("not a range: {result:?}") };
     range.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }

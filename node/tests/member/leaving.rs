@@ -1,7 +1,7 @@
 //! Membership changes with several groups: a member leaves only when every group can do without it.
 
 use triune_consensus::MachineInput;
-use triune_member::api::{Call, Fatal, Refusal, Request};
+use triune_member::api::{Call, Fatal, Request, RequestError};
 use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
@@ -117,13 +117,13 @@ fn a_change_that_has_waited_for_a_handover_is_dropped_if_it_is_outdated() {
 }
 
 #[test]
-fn a_removal_that_would_stop_the_groups_is_refused_and_does_not_happen_later() {
+fn a_removal_that_would_stop_the_groups_is_rejected_and_does_not_happen_later() {
     for protocol in PROTOCOLS {
         let mut c = ready(3, protocol);
         c.stop(2);
         c.run_for(Nanos::from_secs(5));
         let remove = Call::MemberRemove { member: member_id(&c, 0, 1) };
-        assert_eq!(c.call(0, remove.clone()), Err(Refusal::Unhealthy), "{protocol}");
+        assert_eq!(c.call(0, remove.clone()), Err(RequestError::Unhealthy), "{protocol}");
         assert!(commits(&mut c, 0), "{protocol}");
         c.start(2);
         c.run_for(Nanos::from_secs(10));
@@ -133,7 +133,7 @@ fn a_removal_that_would_stop_the_groups_is_refused_and_does_not_happen_later() {
 }
 
 #[test]
-fn the_promotion_of_a_stopped_learner_is_refused_and_does_not_happen_later() {
+fn the_promotion_of_a_stopped_learner_is_rejected_and_does_not_happen_later() {
     for protocol in PROTOCOLS {
         let mut c = ready(3, protocol);
         c.call(0, Call::MemberAdd { peer_addr: "m4:2380".into(), name: "m4".into(), learner: true }).unwrap();
@@ -144,7 +144,7 @@ fn the_promotion_of_a_stopped_learner_is_refused_and_does_not_happen_later() {
         c.stop(learner);
         c.run_for(Nanos::from_secs(5));
         let promote = Call::MemberPromote { member: member_id(&c, 0, learner) };
-        assert_eq!(c.call(0, promote.clone()), Err(Refusal::LearnerNotReady), "{protocol}");
+        assert_eq!(c.call(0, promote.clone()), Err(RequestError::LearnerNotReady), "{protocol}");
         c.start(learner);
         c.run_for(Nanos::from_secs(10));
         assert_eq!(voters(&c, 0), [3, 3], "{protocol}");

@@ -9,7 +9,7 @@ use triune_transport::{Channel, Nanos};
 use super::kit::*;
 use crate::typed::Reply;
 
-fn add_role(c: &mut Cluster, n: usize, name: &str) -> Result<Reply, Refusal> {
+fn add_role(c: &mut Cluster, n: usize, name: &str) -> Result<Reply, RequestError> {
     c.call(n, Call::write(Op::AddRole(name.into())))
 }
 
@@ -41,7 +41,7 @@ fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_l
         }
         c.start(follower);
         c.run_for(Nanos::from_secs(2));
-        assert!(matches!(add_role(&mut c, follower, "b"), Err(Refusal::Exhausted(_))));
+        assert!(matches!(add_role(&mut c, follower, "b"), Err(RequestError::Exhausted(_))));
         assert_eq!(level(&mut c, follower), Some(Level { used: 1, max: 1 }));
     }
     assert_eq!(c.nodes[follower].installs, 1);
@@ -69,7 +69,7 @@ fn fill_with_puts(limits: MemberLimits) {
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);
     let last = (0..200).map(|_| c.ask(n, put("k", "v"))).last().unwrap();
-    assert_eq!(c.answer(n, last).1, Err(Refusal::Busy));
+    assert_eq!(c.answer(n, last).1, Err(RequestError::Busy));
     let other = c.ask(n, Call::write(Op::AddRole("r".repeat(100))));
     c.mute = None;
     assert!(c.answer(n, other).1.is_ok());

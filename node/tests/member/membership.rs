@@ -17,8 +17,8 @@ fn leadership_moves_to_the_target_and_only_from_the_leader() {
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     let id_of = |c: &Cluster, n: usize| c.member(n).members().find(|r| r.disk == c.nodes[n].id.0).unwrap().member_id;
     let target = id_of(&c, follower);
-    assert_eq!(c.call(follower, Call::MoveLeader(target)), Err(Refusal::NotLeader));
-    assert_eq!(c.call(leader, Call::MoveLeader(12_345)), Err(Refusal::BadTransferee));
+    assert_eq!(c.call(follower, Call::MoveLeader(target)), Err(RequestError::NotLeader));
+    assert_eq!(c.call(leader, Call::MoveLeader(12_345)), Err(RequestError::BadTransferee));
     assert_eq!(c.call(leader, Call::MoveLeader(target)), Ok(triune_member::api::Reply::MoveLeader.into()));
     c.run_until(|c| c.leader() == Some(follower));
 }
@@ -30,7 +30,7 @@ fn a_draining_member_gives_the_lead_away() {
     c.step(leader, MachineInput::Request(Request::Drain));
     c.run_until(|c| c.nodes[leader].drained);
     assert_ne!(c.leader(), Some(leader));
-    assert_eq!(c.call(leader, get("k")), Err(Refusal::Stopped));
+    assert_eq!(c.call(leader, get("k")), Err(RequestError::Stopped));
     let mut c = Cluster::ready(1);
     c.step(0, MachineInput::Request(Request::Drain));
     assert!(c.nodes[0].drained, "there is no transfer target");
@@ -44,7 +44,7 @@ fn a_lost_disk_is_replaced_through_any_member() {
     let asked = (0..3).find(|n| *n != leader && *n != lost).unwrap();
     let name = c.nodes[lost].name.clone();
     let replace = |disk| Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr: "new:2380".into() };
-    assert_eq!(c.call(asked, replace(77)), Err(Refusal::StillHere { name: name.clone() }));
+    assert_eq!(c.call(asked, replace(77)), Err(RequestError::StillHere { name: name.clone() }));
     c.stop(lost);
     let Ok(Reply::System(system::MembershipReply::MemberList(list))) = c.call(asked, replace(77)) else { panic!() };
     assert!(list.iter().any(|r| r.joining_disk == 77 && r.name == name));
@@ -89,7 +89,7 @@ fn a_disk_that_is_coming_is_not_pushed_aside_while_it_runs() {
     c.stop(lost);
     assert!(c.call(leader, replace(77)).is_ok());
     let new = c.add_blank(&name, 77);
-    assert_eq!(c.call(leader, replace(88)), Err(Refusal::StillHere { name: name.clone() }));
+    assert_eq!(c.call(leader, replace(88)), Err(RequestError::StillHere { name: name.clone() }));
     assert!(c.call(leader, replace(77)).is_ok(), "it may ask again");
     c.stop(new);
     assert!(c.call(leader, replace(88)).is_ok());
@@ -110,7 +110,7 @@ fn a_late_request_of_a_disk_lost_again_leaves_the_place_to_the_next() {
     let late = c.ask(asked, replace(77));
     assert!(c.call(leader, replace(88)).is_ok());
     c.mute = None;
-    assert_eq!(c.answer(asked, late).1, Err(Refusal::Overtaken { name: name.clone() }));
+    assert_eq!(c.answer(asked, late).1, Err(RequestError::Overtaken { name: name.clone() }));
     c.add_blank(&name, 88);
     c.run_until(|c| c.member(leader).members().any(|r| r.disk == 88));
     assert!(c.member(leader).members().all(|r| r.peers().all(|(node, _)| node != NodeId(77))));
@@ -152,7 +152,7 @@ fn an_added_member_joins_catches_up_and_votes() {
     c.run_until(|c| c.member(n).members().all(|r| !r.client_urls.is_empty()));
     // It votes: without it nothing is acknowledged.
     c.stop(n);
-    assert_eq!(c.call(0, put("k", "v")), Err(Refusal::TimedOut));
+    assert_eq!(c.call(0, put("k", "v")), Err(RequestError::TimedOut));
     c.start(n);
     c.run_until(|c| c.leader().is_some());
     assert!(c.call(n, put("k", "v")).is_ok());
@@ -183,7 +183,7 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
     };
     assert!(list.iter().all(|r| !r.learner));
     assert!(c.member(n).view().unwrap().config.voters.contains(&NodeId(40)));
-    assert_eq!(c.call(at, Call::MemberPromote { member: id }), Err(Refusal::NotLearner));
+    assert_eq!(c.call(at, Call::MemberPromote { member: id }), Err(RequestError::NotLearner));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_learner_that_lags_is_not_promoted_and_the_call_fails_at_once() {
     c.run_for(secs(2));
     let asked = c.now;
     let at = c.a_follower();
-    assert_eq!(c.call(at, Call::MemberPromote { member: id }), Err(Refusal::LearnerNotReady));
+    assert_eq!(c.call(at, Call::MemberPromote { member: id }), Err(RequestError::LearnerNotReady));
     assert!(c.now.since(asked) < secs(1));
     c.start(n);
     c.run_for(secs(3));
@@ -219,12 +219,12 @@ fn any_member_can_be_removed_the_leader_too_and_each_ends() {
         c.run_until(|c| c.nodes[goes].fatal.is_some());
         assert_eq!(c.nodes[goes].fatal, Some(Fatal::Removed));
         let id = c.ask(goes, get("k"));
-        assert_eq!(c.nodes[goes].answers[&id].1, Err(Refusal::Stopped));
+        assert_eq!(c.nodes[goes].answers[&id].1, Err(RequestError::Stopped));
         c.stop(goes);
         c.run_until(|c| c.leader().is_some());
         let other = c.leader().unwrap();
         assert!(c.call(other, put("k", &left.to_string())).is_ok());
-        assert_eq!(c.call(other, Call::MemberRemove { member }), Err(Refusal::MemberNotFound));
+        assert_eq!(c.call(other, Call::MemberRemove { member }), Err(RequestError::MemberNotFound));
     }
     c.run_for(secs(1));
     c.check_digests();
@@ -257,14 +257,14 @@ fn a_removed_learner_that_comes_back_late_is_stopped_although_it_never_campaigns
 }
 
 #[test]
-fn a_removal_that_would_stop_the_cluster_is_refused_and_may_be_asked_again() {
+fn a_removal_that_would_stop_the_cluster_is_rejected_and_may_be_asked_again() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let (dead, goes) = (c.a_follower(), (0..3).rfind(|n| *n != leader).unwrap());
     let member = id_of(&c, goes);
     c.stop(dead);
     c.run_for(secs(2));
-    assert_eq!(c.call(leader, Call::MemberRemove { member }), Err(Refusal::Unhealthy));
+    assert_eq!(c.call(leader, Call::MemberRemove { member }), Err(RequestError::Unhealthy));
     assert!(c.call(leader, put("k", "v")).is_ok(), "nothing changed");
     let gone = c.nodes[dead].id;
     let member = c.member(leader).members().find(|r| r.disk == gone.0).unwrap().member_id;
@@ -272,11 +272,11 @@ fn a_removal_that_would_stop_the_cluster_is_refused_and_may_be_asked_again() {
     let last = Cluster::ready(1);
     let mut last = last;
     let member = id_of(&last, 0);
-    assert_eq!(last.call(0, Call::MemberRemove { member }), Err(Refusal::NotEnoughStarted));
+    assert_eq!(last.call(0, Call::MemberRemove { member }), Err(RequestError::NotEnoughStarted));
 }
 
 #[test]
-fn a_removal_that_relies_on_a_voter_is_refused_until_that_voter_is_stable() {
+fn a_removal_that_relies_on_a_voter_is_rejected_until_that_voter_is_stable() {
     let mut c = Cluster::with(3, MemberLimits { member_stable_for: secs(5), ..MemberLimits::default() }, 10_000);
     c.settle();
     c.run_for(secs(5));
@@ -286,7 +286,7 @@ fn a_removal_that_relies_on_a_voter_is_refused_until_that_voter_is_stable() {
     c.stop(restarts);
     c.start(restarts);
     c.run_for(secs(3));
-    assert_eq!(c.call(leader, Call::MemberRemove { member }), Err(Refusal::Unhealthy));
+    assert_eq!(c.call(leader, Call::MemberRemove { member }), Err(RequestError::Unhealthy));
     c.run_for(secs(3));
     assert!(c.call(leader, Call::MemberRemove { member }).is_ok());
 }
@@ -325,13 +325,13 @@ fn an_address_changed_by_hand_stays_until_the_next_start() {
     c.start(n);
     let own = format!("{}:2380", c.nodes[n].name);
     c.run_until(|c| addr(c) == own);
-    assert_eq!(c.call(n, Call::MemberUpdate { member, peer_addr: "no port".into() }), Err(Refusal::BadPeerUrl));
+    assert_eq!(c.call(n, Call::MemberUpdate { member, peer_addr: "no port".into() }), Err(RequestError::BadPeerUrl));
 }
 
 #[test]
-fn a_join_without_an_add_is_refused_with_advice() {
+fn a_join_without_an_add_is_rejected_with_advice() {
     let mut c = Cluster::ready(1);
     let join = Call::Join { name: "m9".into(), disk: NodeId(90), peer_addr: "m9:2380".into() };
-    let Err(refusal) = c.call(0, join) else { panic!() };
-    assert_eq!(refusal.to_string(), "no member was added with this peer address: run `triune member add` first");
+    let Err(error) = c.call(0, join) else { panic!() };
+    assert_eq!(error.to_string(), "no member was added with this peer address: run `triune member add` first");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use triune_consensus::MachineInput;
 use triune_member::ProtocolKind;
-use triune_member::api::{self, Call, Consistency, Refusal, Request};
+use triune_member::api::{self, Call, Consistency, Request, RequestError};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace, PlacementStatus, Wait};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::{Op, Query, QueueReply};
@@ -112,9 +112,9 @@ fn remove(c: &mut Cluster, n: usize) {
     c.stop(n);
 }
 
-fn refusal(c: &mut Cluster, n: usize) -> String {
+fn rejection(c: &mut Cluster, n: usize) -> String {
     let answer = c.call(0, Call::MemberRemove { member: member_id(c, n) });
-    let Err(Refusal::Invalid(text)) = answer else { panic!("not refused: {answer:?}") };
+    let Err(RequestError::Invalid(text)) = answer else { panic!("not refused: {answer:?}") };
     text.into()
 }
 
@@ -151,10 +151,10 @@ fn nine_members_with_nine_global_groups_each_lead_one() {
 }
 
 #[test]
-fn a_member_without_a_replica_refuses_writes_but_learns_the_offsets_of_its_transaction() {
+fn a_member_without_a_replica_rejects_writes_but_learns_the_offsets_of_its_transaction() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, global: 1, data: 1 });
     let other = (0..4).find(|n| !holders(c, FIRST_DATA_GROUP).contains(n)).unwrap();
-    assert_eq!(c.call(other, append(0, 1)), Err(Refusal::NotHosted(FIRST_DATA_GROUP)));
+    assert_eq!(c.call(other, append(0, 1)), Err(RequestError::NotHosted(FIRST_DATA_GROUP)));
     produce(c, 0, 1);
     let publish = Publish { topic: "t".into(), ..Publish::default() };
     let answer = c.call(other, Call::write(Op::Txn(Txn { success: vec![publish.into()], ..Txn::default() })));
@@ -197,21 +197,21 @@ fn a_group_without_a_quorum_stops_only_the_transactions_that_use_it() {
         };
         change(producer, Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![partition] }]))
     };
-    assert_eq!(join_partition("stuck", 1), Err(Refusal::TimedOut));
+    assert_eq!(join_partition("stuck", 1), Err(RequestError::TimedOut));
     join_partition("free", 0).unwrap();
     produce(c, 0, 1);
 }
 
 #[test]
-fn a_removal_is_refused_if_it_leaves_too_few_members_or_zones_or_too_little_space() {
+fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_space() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 3, global: 1, data: 1 });
-    assert!(refusal(c, 0).contains("needs 3 members"));
+    assert!(rejection(c, 0).contains("needs 3 members"));
     produce(c, 0, 10_000);
     join(c);
-    assert!(refusal(c, 1).contains("in zone z1"));
+    assert!(rejection(c, 1).contains("in zone z1"));
     c.step(3, MachineInput::Request(Request::DiskSpace(DiskSpace { total: 4_000, free: 2_000 })));
     c.run_for(Nanos::from_secs(3));
-    assert!(refusal(c, 0).contains("no other member has room"));
+    assert!(rejection(c, 0).contains("no other member has room"));
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn spread() -> Cluster {
     c
 }
 
-fn write(c: &mut Cluster, group: u32, op: Op) -> Result<Reply, Refusal> {
+fn write(c: &mut Cluster, group: u32, op: Op) -> Result<Reply, RequestError> {
     c.call(0, Call::write(op).in_group(GroupId(group)))
 }
 
@@ -76,7 +76,7 @@ fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members(
     let c = &mut spread();
     let commit = change(begin(c, 600_000), Action::End { commit: true });
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
-    assert_eq!([(); 2].map(|()| write(c, 1, commit.clone())), [const { Err(Refusal::TimedOut) }; 2]);
+    assert_eq!([(); 2].map(|()| write(c, 1, commit.clone())), [const { Err(RequestError::TimedOut) }; 2]);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
     c.settle();
@@ -93,7 +93,7 @@ fn a_deferred_answer_times_out_once() {
     let commit = change(begin(c, 600_000), Action::End { commit: true });
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();
     let id = c.ask(0, Call::write(commit).in_group(GroupId(1)));
-    assert_eq!(c.answer(0, id).1, Err(Refusal::TimedOut));
+    assert_eq!(c.answer(0, id).1, Err(RequestError::TimedOut));
     c.nodes[0].answers.clear();
     write(c, 2, Op::Freeze { id: 1, ms: 0 }).unwrap();
     c.run_for(Nanos::from_secs(1));
@@ -159,7 +159,7 @@ fn the_quota_and_a_deletion_cover_all_groups() {
     };
     assert_eq!(
         [1, 2, 0].map(|group| write(c, group, produce(group as i32)).err()),
-        [None, None, Some(Refusal::NoSpace)]
+        [None, None, Some(RequestError::NoSpace)]
     );
     let Ok(Reply::Status(status)) = c.call(0, Call::Status) else { panic!("no status") };
     let queue: triune_mq::testing::QueueStats = status.reports.get();

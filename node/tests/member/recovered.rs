@@ -1,7 +1,7 @@
 //! A data group that has lost its majority, while group 0 goes on.
 
 use triune_member::ProtocolKind;
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::placement::{FIRST_DATA_GROUP, Pace};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
@@ -32,8 +32,8 @@ fn lose(c: &mut Cluster, members: &[usize]) {
 
 fn recover(c: &mut Cluster, allow_empty: bool) -> Result<(), String> {
     match c.call(0, Call::RecoverGroup { group: FIRST_DATA_GROUP, from: None, allow_empty }) {
-        Err(Refusal::Invalid(text)) => Err(text.into()),
-        Err(refusal) => panic!("{refusal}"),
+        Err(RequestError::Invalid(text)) => Err(text.into()),
+        Err(error) => panic!("{error}"),
         Ok(_) => Ok(()),
     }
 }

@@ -16,7 +16,7 @@ use super::kit::*;
 use crate::counter as example;
 use crate::typed::{Reply, read_call};
 
-const DENIED: Result<Reply, Refusal> = Err(Refusal::Auth(AuthError::PermissionDenied));
+const DENIED: Result<Reply, RequestError> = Err(RequestError::Auth(AuthError::PermissionDenied));
 
 /// A cluster with authentication enabled and a user whose role has no permissions.
 fn secured() -> Cluster {
@@ -73,7 +73,10 @@ fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
         let key = str::from_utf8(&right.permissions[0].key).unwrap();
         let name = format!("\"{}\"", key.trim_start_matches(".triune/cache/*/"));
         let result = c.call(1, call.clone());
-        assert!(matches!(&result, Err(Refusal::Denied(what)) if what.ends_with(&name)), "without {key}: {result:?}");
+        assert!(
+            matches!(&result, Err(RequestError::Denied(what)) if what.ends_with(&name)),
+            "without {key}: {result:?}"
+        );
         c.call(0, Call::write(Op::Grant(right))).unwrap();
     }
     assert_eq!(value_of(c.call(2, get("row"))), None);
@@ -104,7 +107,7 @@ fn the_right_to_write_one_key_reaches_nothing_else() {
         Call::Alarm { action: AlarmAction::Activate, member: 0, alarm: Some(AlarmKind::Corrupt) },
     ] {
         let result = c.call(1, by_app(call.clone()));
-        assert!(result == DENIED || matches!(result, Err(Refusal::Denied(_))), "{call:?}");
+        assert!(result == DENIED || matches!(result, Err(RequestError::Denied(_))), "{call:?}");
         assert_eq!(c.call(1, call.by(Principal::default())), Err(AuthError::UserEmpty.into()));
     }
 }

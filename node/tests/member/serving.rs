@@ -51,7 +51,7 @@ fn a_write_is_sent_again_only_if_its_client_still_waits() {
     c.call(leader, put("gone", "new")).unwrap();
     c.mute = None;
     c.answer(n, waiting).1.unwrap();
-    assert_eq!(c.answer(n, gone).1, Err(Refusal::TimedOut));
+    assert_eq!(c.answer(n, gone).1, Err(RequestError::TimedOut));
     assert_eq!(value_of(c.call(n, get("gone"))), Some("new".into()));
 }
 
@@ -160,14 +160,14 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_o
     let started = c.now;
     let (write, read) = (c.ask(leader, put("k", "v")), c.ask(leader, get("k")));
     let (_, result) = c.answer(leader, write);
-    assert_eq!(result, Err(Refusal::TimedOut));
+    assert_eq!(result, Err(RequestError::TimedOut));
     let (_, result) = c.answer(leader, read);
-    assert_eq!(result, Err(Refusal::TimedOut));
+    assert_eq!(result, Err(RequestError::TimedOut));
     let took = c.now.since(started);
     assert!(took >= secs(7) && took <= Nanos::from_millis(7_200), "5 s and two election timeouts, not {took:?}");
-    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NeverProposed), "it has stepped down by now");
+    assert_eq!(c.call(leader, put("k", "v")), Err(RequestError::NeverProposed), "it has stepped down by now");
     let id = c.ask_with(leader, get("k"), WaitPolicy { timeout: None, require_leader: true });
-    assert_eq!(c.nodes[leader].answers[&id].1, Err(Refusal::NoLeader));
+    assert_eq!(c.nodes[leader].answers[&id].1, Err(RequestError::NoLeader));
     let Call::Read { query, .. } = get("k") else { panic!() };
     let id = c.ask(leader, Call::Read { group: FIRST_GROUP, query, consistency: Consistency::Local });
     assert!(c.nodes[leader].answers[&id].1.is_ok(), "serializable reads answer at once");
@@ -277,7 +277,7 @@ fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
     }
     c.cut.clear();
     let (_, result) = c.answer(follower, id);
-    assert_eq!(result, Err(Refusal::Unknown));
+    assert_eq!(result, Err(RequestError::Unknown));
     assert_eq!(value_of(c.call(follower, get("mine"))), Some("v".into()));
     assert_eq!(c.nodes[follower].installs, 1);
 }
@@ -289,19 +289,19 @@ fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     c.settle();
     let follower = c.a_follower();
     let big = "x".repeat(1_000);
-    let mut refused = None;
+    let mut rejected = None;
     for n in 0..10 {
-        refused = c.call(follower, put(&format!("k{n}"), &big)).err();
-        if refused.is_some() {
+        rejected = c.call(follower, put(&format!("k{n}"), &big)).err();
+        if rejected.is_some() {
             break;
         }
     }
-    assert_eq!(refused, Some(Refusal::NoSpace));
+    assert_eq!(rejected, Some(RequestError::NoSpace));
     c.run_for(secs(1));
     for n in 0..3 {
-        assert_eq!(c.call(n, put("small", "v")), Err(Refusal::NoSpace), "the alarm holds everywhere");
+        assert_eq!(c.call(n, put("small", "v")), Err(RequestError::NoSpace), "the alarm holds everywhere");
         let grant = Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 10, id: 0 }));
-        assert_eq!(c.call(n, grant), Err(Refusal::NoSpace));
+        assert_eq!(c.call(n, grant), Err(RequestError::NoSpace));
     }
     let Ok(Reply::System(system::MembershipReply::Alarms(alarms))) =
         c.call(0, Call::Alarm { action: AlarmAction::Get, member: 0, alarm: None })
@@ -399,7 +399,7 @@ fn a_late_answer_about_a_lease_is_not_taken_for_another_question_after_a_restart
 }
 
 #[test]
-fn a_refused_opening_is_asked_again_a_tick_later() {
+fn a_rejected_opening_is_asked_again_a_tick_later() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     c.stop(follower);
@@ -460,10 +460,10 @@ fn a_stream_that_needs_a_leader_ends_without_one() {
     (0..3).filter(|n| *n != follower && *n != leader).for_each(|n| c.stop(n));
     c.stop(leader);
     c.run_for(secs(10));
-    assert_eq!(c.nodes[follower].ended.get(&StreamId(1)), Some(&Refusal::NoLeader));
+    assert_eq!(c.nodes[follower].ended.get(&StreamId(1)), Some(&RequestError::NoLeader));
     assert_eq!(c.nodes[follower].ended.get(&StreamId(2)), None);
     c.watch(follower, 3, WatchRequest::Open { require_leader: true });
-    assert_eq!(c.nodes[follower].ended.get(&StreamId(3)), Some(&Refusal::NoLeader));
+    assert_eq!(c.nodes[follower].ended.get(&StreamId(3)), Some(&RequestError::NoLeader));
 }
 
 #[test]
@@ -471,21 +471,21 @@ fn requests_that_break_a_rule_never_reach_the_log() {
     let mut c = Cluster::ready(1);
     let before = c.log_len();
     let cases = [
-        (put("", "v"), Refusal::own(KvError::EmptyKey)),
-        (get(""), Refusal::own(KvError::EmptyKey)),
-        (put(".triune/mq/t/0/k", "v"), Refusal::Reserved { store: "the queue", prefix: ".triune/mq/" }),
-        (get(".triune/cache/0/k"), Refusal::Reserved { store: "the cache", prefix: ".triune/cache/" }),
+        (put("", "v"), RequestError::own(KvError::EmptyKey)),
+        (get(""), RequestError::own(KvError::EmptyKey)),
+        (put(".triune/mq/t/0/k", "v"), RequestError::Reserved { store: "the queue", prefix: ".triune/mq/" }),
+        (get(".triune/cache/0/k"), RequestError::Reserved { store: "the cache", prefix: ".triune/cache/" }),
     ];
-    for (call, refusal) in cases {
-        assert_eq!(c.call(0, call), Err(refusal));
+    for (call, error) in cases {
+        assert_eq!(c.call(0, call), Err(error));
     }
     let huge = put("k", &"x".repeat(2 << 20));
-    assert!(matches!(c.call(0, huge), Err(Refusal::TooLarge { bytes_max, .. }) if bytes_max == 3 << 19));
+    assert!(matches!(c.call(0, huge), Err(RequestError::TooLarge { bytes_max, .. }) if bytes_max == 3 << 19));
     assert_eq!(c.log_len(), before);
 }
 
 #[test]
-fn too_many_waiting_calls_are_refused_and_never_proposed() {
+fn too_many_waiting_calls_are_rejected_and_never_proposed() {
     let limits = MemberLimits { waiting_max: 4, ..MemberLimits::default() };
     let mut c = Cluster::with(3, limits, 10_000);
     c.settle();
@@ -495,9 +495,9 @@ fn too_many_waiting_calls_are_refused_and_never_proposed() {
         c.ask(leader, put(&format!("k{n}"), "v"));
     }
     let id = c.ask(leader, put("k", "v"));
-    assert_eq!(c.nodes[leader].answers[&id].1, Err(Refusal::Busy));
+    assert_eq!(c.nodes[leader].answers[&id].1, Err(RequestError::Busy));
     let id = c.ask(leader, get("k"));
-    assert_eq!(c.nodes[leader].answers[&id].1, Err(Refusal::Busy));
+    assert_eq!(c.nodes[leader].answers[&id].1, Err(RequestError::Busy));
 }
 
 #[test]
@@ -531,7 +531,7 @@ fn a_physical_compaction_waits_for_the_removal() {
     assert!(!c.nodes[0].answers.contains_key(&id));
     c.release_flushes();
     assert_eq!(c.answer(0, id).1, Ok(Reply::Kv(kv::KvReply::Compact)));
-    assert_eq!(c.call(0, compact(false)), Err(Refusal::own(KvError::Compacted { compacted: 4 })));
+    assert_eq!(c.call(0, compact(false)), Err(RequestError::own(KvError::Compacted { compacted: 4 })));
 }
 
 #[test]
@@ -554,7 +554,7 @@ fn members_hash_alike_and_status_reports_the_leader() {
 }
 
 #[test]
-fn a_refused_flush_is_merged_into_the_next_without_deleted_rows() {
+fn a_rejected_flush_is_merged_into_the_next_without_deleted_rows() {
     let mut c = Cluster::ready(1);
     c.hold_flushes = true;
     let big = "x".repeat(10_000);
@@ -562,11 +562,11 @@ fn a_refused_flush_is_merged_into_the_next_without_deleted_rows() {
         assert!(c.call(0, put(&format!("k{n}"), &big)).is_ok());
     }
     c.run_for(secs(1));
-    c.refuse_flush(0);
-    assert_eq!(c.call(0, put("more", "v")), Err(Refusal::NoSpace), "what grows is refused");
+    c.reject_flush(0);
+    assert_eq!(c.call(0, put("more", "v")), Err(RequestError::NoSpace), "what grows is refused");
     c.run_for(secs(1));
     assert!(c.flush_bytes(0) >= 80_000, "nothing was deleted yet: {} bytes", c.flush_bytes(0));
-    c.refuse_flush(0);
+    c.reject_flush(0);
     let delete = mvcc::DeleteRangeOp { key: "k".into(), range_end: "l".into(), prev_kv: false };
     let Ok(Reply::Kv(kv::KvReply::DeleteRange(deleted))) = c.call(0, Call::write(kv::Op::DeleteRange(delete))) else {
         panic!()

@@ -4,7 +4,7 @@ use triune_cache::{Batch, Budget, Classes, store as cache};
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply, StreamId, WatchRequest};
 use triune_member::ProtocolKind;
-use triune_member::api::{Call, Condition, Refusal, Request};
+use triune_member::api::{Call, Condition, Request, RequestError};
 use triune_member::testing::MemberLimits;
 use triune_transport::{GroupId, Nanos};
 
@@ -70,8 +70,8 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
         }
 
         c.run_for(secs(1));
-        assert_eq!(c.nodes[sick].answers[&pending].1, Err(Refusal::TimedOut), "its clients go elsewhere");
-        assert_eq!(c.call(sick, get("k")), Err(Refusal::NoLeader));
+        assert_eq!(c.nodes[sick].answers[&pending].1, Err(RequestError::TimedOut), "its clients go elsewhere");
+        assert_eq!(c.call(sick, get("k")), Err(RequestError::NoLeader));
         assert_eq!([sick, other].map(|n| condition(&mut c, n)), [Condition::Stalled, Condition::Healthy]);
 
         // The rest does not depend on the protocol, and only Raft's idle groups cost no time.
@@ -122,7 +122,7 @@ fn a_leader_whose_disk_hangs_does_not_wait_for_the_copy_of_its_cache() {
 /// Opens a watch stream that requires a leader. Returns a check of whether it has ended.
 fn watch_leader(c: &mut Cluster, n: usize, stream: u64) -> impl Fn(&Cluster) -> bool + use<> {
     c.watch(n, stream, WatchRequest::Open { require_leader: true });
-    move |c| c.nodes[n].ended.get(&StreamId(stream)) == Some(&Refusal::NoLeader)
+    move |c| c.nodes[n].ended.get(&StreamId(stream)) == Some(&RequestError::NoLeader)
 }
 
 #[test]
@@ -134,13 +134,13 @@ fn a_follower_whose_disk_hangs_ends_the_watches_that_require_a_leader() {
         c.stuck_log = Some(sick);
         write_for(&mut c, leader, secs(3));
         assert!(has_ended(&c), "{protocol:?}");
-        let is_refused = watch_leader(&mut c, sick, 2);
-        assert!(is_refused(&c), "{protocol:?}");
+        let is_rejected = watch_leader(&mut c, sick, 2);
+        assert!(is_rejected(&c), "{protocol:?}");
 
         c.release_log();
         c.run_for(secs(1));
-        let is_refused = watch_leader(&mut c, sick, 3);
-        assert!(!is_refused(&c), "{protocol:?}");
+        let is_rejected = watch_leader(&mut c, sick, 3);
+        assert!(!is_rejected(&c), "{protocol:?}");
     }
 }
 

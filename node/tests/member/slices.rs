@@ -129,7 +129,7 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
     assert_eq!(c.answer(0, removal).1, Ok(Reply::Kv(kv::KvReply::Compact)));
     assert_eq!(
         c.call(0, read_call(kv::Query::RangeRest(rest), Consistency::Local)),
-        Err(Refusal::own(KvError::Compacted { compacted: 4 }))
+        Err(RequestError::own(KvError::Compacted { compacted: 4 }))
     );
 }
 
@@ -244,7 +244,7 @@ fn a_deletion_whose_pairs_do_not_fit_into_memory_is_applied_and_says_so() {
     let mut c = filled_with(1, limits);
     let revision = c.member(0).kv().revision();
     let answer = c.call(0, Call::write(kv::Op::DeleteRange(delete_all())));
-    assert_eq!(answer, Err(Refusal::own(KvError::DeletedPairsTooLarge)));
+    assert_eq!(answer, Err(RequestError::own(KvError::DeletedPairsTooLarge)));
     assert_eq!(c.member(0).kv().revision(), revision + 1);
     for (revision, count) in [(revision, KEYS as i64), (revision + 1, 0)] {
         let counted = c.call(0, range(RangeOp { revision, count_only: true, ..all() }));
@@ -266,13 +266,13 @@ fn a_deletion_does_not_time_out_while_its_pairs_are_read() {
 }
 
 #[test]
-fn a_writing_transaction_that_reads_too_much_is_refused_on_every_member() {
+fn a_writing_transaction_that_reads_too_much_is_rejected_on_every_member() {
     let mut c = filled(3);
     let reads = |op: RangeOp| vec![mvcc::Request::Range(op); 127];
     let write = || mvcc::Request::Put(mvcc::PutOp { key: "witness".into(), ..<_>::default() });
     let revision = c.member(0).kv().revision();
-    let refused = c.call(0, txn(reads(all()).into_iter().chain([write()])));
-    assert!(matches!(refused, Err(Refusal::Invalid(text)) if text.contains("--etcd-work-max")));
+    let rejected = c.call(0, txn(reads(all()).into_iter().chain([write()])));
+    assert!(matches!(rejected, Err(RequestError::Invalid(text)) if text.contains("--etcd-work-max")));
     assert_eq!(c.member(0).kv().revision(), revision);
 
     let first = mvcc::Request::Range(RangeOp { limit: 1, ..all() });

@@ -28,7 +28,7 @@ fn accepts(c: &mut Cluster, n: usize) -> [bool; 2] {
     c.run_for(SECOND);
     let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
     [put("k", "v"), Call::write(Op::Produce(vec![append]))].map(|call| match c.call(n, call) {
-        Err(Refusal::NoSpace) => false,
+        Err(RequestError::NoSpace) => false,
         result => result.map(|_| true).unwrap(),
     })
 }
@@ -91,7 +91,7 @@ fn the_queue_leaves_room_for_the_other_stores() {
 #[test]
 fn the_quota_of_the_key_value_store_stops_no_other_store() {
     let mut c = cluster(1, MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() });
-    assert_eq!(c.call(0, put("k", &"x".repeat(5_000))), Err(Refusal::NoSpace));
+    assert_eq!(c.call(0, put("k", &"x".repeat(5_000))), Err(RequestError::NoSpace));
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[false, true]; 3]);
 }
 
@@ -121,7 +121,10 @@ fn a_leader_with_a_stuck_log_drops_behind_and_returns() {
     (0..100).for_each(|n| _ = c.call(other, put(&format!("k{n}"), "v")).unwrap());
     c.run_for(SECOND);
     assert!(c.nodes[other].disk.entries() < 60, "the others keep no more for it than usual");
-    assert_eq!([put("k", "v"), get("k")].map(|call| c.call(full, call).err()), [const { Some(Refusal::NoLeader) }; 2]);
+    assert_eq!(
+        [put("k", "v"), get("k")].map(|call| c.call(full, call).err()),
+        [const { Some(RequestError::NoLeader) }; 2]
+    );
 
     c.release_log();
     c.step(full, MachineInput::SpaceAgain);
@@ -166,7 +169,7 @@ fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_delet
         let more_partitions = TopicChange { name: "t".into(), partitions: Some(2), ..TopicChange::default() };
         let writes = [Op::Produce(vec![append]), Op::AlterTopics(vec![more_partitions])].map(Call::write);
         for call in writes.into_iter().chain([put("k", "w")]) {
-            assert_eq!(c.call(n, call), Err(Refusal::NoMemory));
+            assert_eq!(c.call(n, call), Err(RequestError::NoMemory));
         }
     }
     assert_eq!(c.log_writes, log_writes);
@@ -185,7 +188,7 @@ fn a_member_that_dies_or_hangs_while_it_is_short_of_memory_stops_nothing() {
         let short = c.leader().unwrap();
         let other = c.a_follower();
         set_memory_mib(&mut c, short, 65);
-        assert_eq!(c.call(other, put("k", "v")), Err(Refusal::NoMemory));
+        assert_eq!(c.call(other, put("k", "v")), Err(RequestError::NoMemory));
         fail(&mut c, short);
         c.run_for(Nanos::from_secs(3));
         assert_eq!(accepts(&mut c, other), [true; 2]);
@@ -205,7 +208,7 @@ fn a_follower_that_is_short_of_memory_stops_nothing_and_drops_behind_before_it_i
     c.call(leader, put("k", "new")).unwrap();
     c.run_for(Nanos::from_secs(5));
     assert_eq!(c.member(short).position(), position);
-    assert_eq!(c.call(short, get("k")), Err(Refusal::NoLeader));
+    assert_eq!(c.call(short, get("k")), Err(RequestError::NoLeader));
     assert_eq!(c.leader(), Some(leader));
 
     set_memory_mib(&mut c, leader, 65);
@@ -223,7 +226,7 @@ fn a_follower_that_is_short_of_memory_stops_new_data_while_the_quorum_needs_it()
     set_memory_mib(&mut c, short, 90);
     c.stop(3 - leader - short);
     c.run_for(SECOND);
-    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoMemory));
+    assert_eq!(c.call(leader, put("k", "v")), Err(RequestError::NoMemory));
     c.call(leader, Call::Probe { group: 0 }).unwrap();
 }
 
@@ -298,7 +301,7 @@ fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
     set_memory_mib(&mut c, leader, 65);
     c.cut.insert((c.nodes[leader].id, c.nodes[peer].id));
     set_memory_mib(&mut c, leader, 50);
-    assert_eq!(c.call(peer, put("k", "v")), Err(Refusal::NoMemory));
+    assert_eq!(c.call(peer, put("k", "v")), Err(RequestError::NoMemory));
     c.cut.clear();
     assert_eq!(accepts(&mut c, peer), [true; 2]);
 }
@@ -310,7 +313,7 @@ fn a_shortage_reaches_the_peers_immediately_and_not_behind_commands() {
     c.step(0, MachineInput::NoSpace);
     c.step(1, MachineInput::NoSpace);
     c.run_for(c.latency);
-    assert_eq!(c.call(2, put("k", "v")), Err(Refusal::NoSpace));
+    assert_eq!(c.call(2, put("k", "v")), Err(RequestError::NoSpace));
 }
 
 #[test]

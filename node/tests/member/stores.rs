@@ -15,7 +15,7 @@ fn add(amount: i64) -> example::Op {
     example::Op { amount, ..Default::default() }
 }
 
-fn number(result: Result<Reply, Refusal>) -> u64 {
+fn number(result: Result<Reply, RequestError>) -> u64 {
     let Ok(Reply::Other(reply)) = result else { panic!("{result:?}") };
     reply.answer::<example::Total>().unwrap().0
 }
@@ -96,12 +96,12 @@ fn a_compare_in_one_store_selects_the_branch_of_all() {
 }
 
 #[test]
-fn a_refusal_in_one_store_changes_no_store() {
+fn a_rejection_in_one_store_changes_no_store() {
     let mut c = Cluster::ready(1);
     assert_eq!(c.call(0, commit("k", 99, add(1))), Err(KvError::LeaseNotFound.into()));
-    assert!(matches!(c.call(0, commit(".triune/queue/t//", 0, add(1))), Err(Refusal::Invalid(_))));
-    assert!(matches!(c.call(0, commit("k", 0, add(-1))), Err(Refusal::Invalid(_))));
-    assert!(matches!(c.call(0, Call::commit(vec![add(1).into(), add(1).into()])), Err(Refusal::Invalid(_))));
+    assert!(matches!(c.call(0, commit(".triune/queue/t//", 0, add(1))), Err(RequestError::Invalid(_))));
+    assert!(matches!(c.call(0, commit("k", 0, add(-1))), Err(RequestError::Invalid(_))));
+    assert!(matches!(c.call(0, Call::commit(vec![add(1).into(), add(1).into()])), Err(RequestError::Invalid(_))));
     assert!(matches!(c.call(0, Call::commit(vec![add(0).into()])), Ok(Reply::Commit { succeeded: true, .. })));
     assert_eq!((counter(&mut c, 0, 0), c.member(0).kv().revision()), (0, 1));
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use triune_member::ClusterVersion;
-use triune_member::api::{Call, Fatal, Refusal};
+use triune_member::api::{Call, Fatal, RequestError};
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
 use triune_member::testing::{MemberError, MemberLimits};
@@ -50,14 +50,14 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
     let mut c = old_cluster("raft", 10_000);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
-        assert!(refusal(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 29;"));
+        assert!(rejection(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 29;"));
     }
     restart(&mut c, 2, NEW);
     restart(&mut c, 1, OLD);
-    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 29;"));
+    assert!(rejection(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 29;"));
     restart(&mut c, 1, NEW);
     c.stop(1);
-    assert!(refusal(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
+    assert!(rejection(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
     assert_eq!(version(&mut c, 0), OLD);
 }
 
@@ -68,12 +68,12 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     (0..3).for_each(|n| restart(&mut c, n, NEW));
     c.run_for(secs(5));
     let entries = c.log_len();
-    assert!(refusal(c.call(0, set_name("shop"))).contains("version 30, but the cluster has 29;"));
+    assert!(rejection(c.call(0, set_name("shop"))).contains("version 30, but the cluster has 29;"));
     c.run_for(secs(1));
     assert_eq!(c.log_len(), entries);
 
     c.call(0, Call::RaiseVersion).unwrap();
-    assert!(refusal(c.call(0, set_name("a\"b"))).contains("letters"));
+    assert!(rejection(c.call(0, set_name("a\"b"))).contains("letters"));
     c.call(0, set_name("shop")).unwrap();
     c.run_for(secs(2));
     restart(&mut c, 1, NEW);
@@ -82,7 +82,7 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
 }
 
 #[test]
-fn an_old_binary_refuses_the_data_and_leaves_it_to_a_new_one() {
+fn an_old_binary_rejects_the_data_and_leaves_it_to_a_new_one() {
     let mut c = Cluster::ready(3);
     c.call(0, put("k", "v")).unwrap();
     c.run_for(secs(2));
@@ -181,7 +181,7 @@ fn version(c: &mut Cluster, n: usize) -> ClusterVersion {
     status.cluster_version
 }
 
-fn refusal(result: Result<Reply, Refusal>) -> String {
-    let Err(Refusal::Invalid(text)) = result else { panic!("not refused: {result:?}") };
+fn rejection(result: Result<Reply, RequestError>) -> String {
+    let Err(RequestError::Invalid(text)) = result else { panic!("not refused: {result:?}") };
     text.into()
 }

@@ -188,7 +188,7 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
 }
 
 #[test]
-fn a_new_cluster_is_refused_if_its_archive_cannot_work() {
+fn a_new_cluster_is_rejected_if_its_archive_cannot_work() {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     cluster.flag("--archive=/nonexistent/archive");
     cluster.launch(0);
@@ -286,8 +286,8 @@ fn two_standbys_with_the_same_settings_are_not_promoted_together() {
     let second = Running::start(&first.cluster, "second", &command);
     first.cluster.await_log(0, "the same --name");
     until("the second has noticed it too", || second.printed().find("the same --name"));
-    let refusal = triune(&[&"promote", &old.archive]).unwrap_err();
-    assert!(refusal.contains("nothing was changed") && refusal.contains("the same --name"), "{refusal}");
+    let error = triune(&[&"promote", &old.archive]).unwrap_err();
+    assert!(error.contains("nothing was changed") && error.contains("the same --name"), "{error}");
     old.put("still", "writable").unwrap();
 }
 
@@ -297,8 +297,8 @@ fn with_a_limit_on_the_lag_a_cluster_without_its_bucket_stops_writing() {
     until("the cluster takes writes", || site.put("key", "value").ok());
     let unmounted = site.archive.with_file_name("unmounted");
     fs::rename(&site.archive, &unmounted).unwrap();
-    let refusal = until("writes are refused", || site.put("other", "").err());
-    assert!(refusal.message().contains("--archive-lag-max"), "{refusal}");
+    let error = until("writes are refused", || site.put("other", "").err());
+    assert!(error.message().contains("--archive-lag-max"), "{error}");
     assert_eq!(site.get("key").unwrap(), "value");
     fs::rename(&unmounted, &site.archive).unwrap();
     until("writes go on", || site.put("other", "").ok());

@@ -124,18 +124,18 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
 }
 
 #[test]
-fn a_flood_of_refusals_is_counted_in_few_entries() {
+fn a_flood_of_rejections_is_counted_in_few_entries() {
     let cluster = secured_member(&[]);
     let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
     redis.call("AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*;AUTH ben hunter2");
     redis.call(&Vec::from_iter((0..3000).map(|number| format!("GET secret{number}"))).join(";"));
 
-    let refusals = until("all refusals are counted", || {
-        let refusals = json(&cluster, 0, &format!("audit --kind=refusal --limit=9999 {ROOT}"))["entries"].clone();
-        let count: u64 = refusals.as_array()?.iter().filter_map(|entry| entry["count"].as_u64()).sum();
-        (count == 3000).then_some(refusals)
+    let rejections = until("all refusals are counted", || {
+        let rejections = json(&cluster, 0, &format!("audit --kind=refusal --limit=9999 {ROOT}"))["entries"].clone();
+        let count: u64 = rejections.as_array()?.iter().filter_map(|entry| entry["count"].as_u64()).sum();
+        (count == 3000).then_some(rejections)
     });
-    assert!(refusals.as_array().unwrap().len() < 300 && find(&refusals, &[("operation", "dropped")]).is_some());
+    assert!(rejections.as_array().unwrap().len() < 300 && find(&rejections, &[("operation", "dropped")]).is_some());
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_repair_does_not_wait_for_its_entry_and_a_client_cannot_avoid_one() {
 }
 
 #[test]
-fn a_user_without_rights_makes_only_refusals_which_an_orderly_stop_writes() {
+fn a_user_without_permissions_makes_only_rejections_which_an_orderly_stop_writes() {
     let mut cluster = secured_member(&[]);
     let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
     until("the cache serves", || redis.call("AUTH root hunter2;SET a 1").ends_with("+OK +OK").then_some(()));

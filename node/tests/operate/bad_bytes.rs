@@ -77,8 +77,8 @@ fn an_oversized_request_gets_etcds_error_and_does_not_affect_other_clients() {
         let good = GoodClient::start(&endpoints[1]);
         let client = channel(&endpoints[0]);
         put(&client, "fits", &vec![7; (3 << 19) - 4_096]).await.unwrap();
-        let refused = put(&client, "too large", &vec![7; 3 << 19]).await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
+        let rejected = put(&client, "too large", &vec![7; 3 << 19]).await.unwrap_err();
+        assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
         let far_beyond = put(&client, "far too large", &vec![7; 32 << 20]).await.unwrap_err();
         assert!(!far_beyond.message().is_empty());
         put(&client, "still here", b"1").await.unwrap();

@@ -12,7 +12,7 @@ fn triune(args: &[&str]) -> Output {
 }
 
 /// Runs the command and expects it to fail with this text on stderr.
-fn refused(args: &[&str], words: &[&str]) {
+fn rejected(args: &[&str], words: &[&str]) {
     let output = triune(args);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "{args:?} was not refused:\n{text}");
@@ -33,18 +33,18 @@ fn scratch(name: &str) -> PathBuf {
 }
 
 #[test]
-fn wrong_flags_and_keys_are_refused_by_name() {
-    refused(&["start", "--frobnicate"], &["--frobnicate"]);
+fn wrong_flags_and_keys_are_rejected_by_name() {
+    rejected(&["start", "--frobnicate"], &["--frobnicate"]);
     let dir = scratch("bad-config");
     let file = dir.join("triune.toml");
     std::fs::write(&file, "[etcd]\nadress = \"127.0.0.1:1\"\n").unwrap();
-    refused(&["start", "--config", file.to_str().unwrap()], &["adress", "etcd.addr"]);
+    rejected(&["start", "--config", file.to_str().unwrap()], &["adress", "etcd.addr"]);
     std::fs::write(&file, "[tls]\ncert = \"cert.pem\"\n").unwrap();
-    refused(&["start", "--config", file.to_str().unwrap()], &["tls.cert requires tls.key"]);
-    refused(&["start", "--cache-bind", "0/u:=/u/"], &["cache.bind", "--cache-memory-databases"]);
-    refused(&["start", "--cache-bind", "u:=/u/"], &["DATABASE/CACHE_PREFIX"]);
-    refused(&["start", "--etcd-addr", "0.0.0.0:2379"], &["--etcd-advertise"]);
-    refused(&["start", "--etcd-addr", "0.0.0.0:2379", "--etcd-advertise", "h:2379"], &["--insecure"]);
+    rejected(&["start", "--config", file.to_str().unwrap()], &["tls.cert requires tls.key"]);
+    rejected(&["start", "--cache-bind", "0/u:=/u/"], &["cache.bind", "--cache-memory-databases"]);
+    rejected(&["start", "--cache-bind", "u:=/u/"], &["DATABASE/CACHE_PREFIX"]);
+    rejected(&["start", "--etcd-addr", "0.0.0.0:2379"], &["--etcd-advertise"]);
+    rejected(&["start", "--etcd-addr", "0.0.0.0:2379", "--etcd-advertise", "h:2379"], &["--insecure"]);
     let _ = std::fs::remove_dir_all(dir);
 }
 
@@ -54,7 +54,7 @@ fn a_port_in_use_is_named() {
     let addr = taken.local_addr().unwrap().to_string();
     let dir = scratch("port-in-use");
     let data = dir.join("d");
-    refused(
+    rejected(
         &[
             "start",
             "--data-dir",
@@ -68,7 +68,7 @@ fn a_port_in_use_is_named() {
         ],
         &[&addr, "in use"],
     );
-    refused(
+    rejected(
         &[
             "start",
             "--data-dir",
@@ -99,7 +99,7 @@ fn a_member_waits_for_the_lock_of_its_directory() {
 }
 
 #[test]
-fn a_directory_of_another_member_or_of_another_format_is_refused() {
+fn a_directory_of_another_member_or_of_another_format_is_rejected() {
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
         let data = cluster.data(0);
@@ -121,7 +121,7 @@ fn a_directory_of_another_member_or_of_another_format_is_refused() {
 
 #[test]
 fn a_member_that_was_never_added_gets_an_explanatory_error() {
-    refused(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "running members"]);
+    rejected(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "running members"]);
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
         let dir = scratch("never-added");
@@ -130,7 +130,7 @@ fn a_member_that_was_never_added_gets_an_explanatory_error() {
         let start =
             ["start", "--name", "m9", "--data-dir", data.to_str().unwrap(), "--listeners", "etcd", "--log-level"];
         let rest = ["warn", "--peer-addr", &peer, "--etcd-addr", &etcd, "--join", &join];
-        refused(&[&start[..], &rest[..]].concat(), &["request of m9 to join", "triune member add"]);
+        rejected(&[&start[..], &rest[..]].concat(), &["request of m9 to join", "triune member add"]);
         let _ = std::fs::remove_dir_all(dir);
     });
 }

@@ -75,7 +75,7 @@ fn a_watch_continues_after_the_client_closes_its_sending_side() {
 }
 
 #[test]
-fn the_connection_with_most_watch_streams_is_refused_and_another_is_served() {
+fn the_connection_with_most_watch_streams_is_rejected_and_another_is_served() {
     let (cluster, _) = super::redis::one_member(&["--limit-override=etcd.watch_streams_max=22"]);
     runtime().block_on(async {
         let other = channel(&cluster.endpoints()[0]);
@@ -84,8 +84,8 @@ fn the_connection_with_most_watch_streams_is_refused_and_another_is_served() {
         for _ in 0..20 {
             held.push(watch_key(&greedy).await);
         }
-        let refused = Call::begin(&greedy, "Watch/Watch").response.await.unwrap();
-        assert_eq!(refused.headers()["grpc-status"], "14");
+        let rejected = Call::begin(&greedy, "Watch/Watch").response.await.unwrap();
+        assert_eq!(rejected.headers()["grpc-status"], "14");
         assert_delivers(watch_key(&connect(&cluster).await).await, &other).await;
 
         drop(held);

@@ -83,8 +83,8 @@ fn a_survivor_keeps_its_data_groups_and_empties_the_others_only_on_request() {
     for survivor in [0, 3] {
         let (dir, lost) =
             (placed.cluster.data(survivor), voters.iter().position(|it| !it.contains(&survivor)).unwrap());
-        let refusal = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir]).unwrap_err();
-        assert!(refusal.contains(&format!("group {}: its partitions become EMPTY", 2_000 + lost)), "{refusal}");
+        let error = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir]).unwrap_err();
+        assert!(error.contains(&format!("group {}: its partitions become EMPTY", 2_000 + lost)), "{error}");
         triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir, &"--allow-empty"]).unwrap();
         placed.cluster.start_by(survivor, &[]);
         placed.cluster.launch(survivor);

@@ -359,7 +359,7 @@ fn dev_and_start_leave_each_others_data_alone() {
 }
 
 #[test]
-fn dev_refuses_members_of_different_clusters() {
+fn dev_rejects_members_of_different_clusters() {
     runtime().block_on(async {
         let (mut dev, _) = Dev::start(&[]);
         put(&channel(&dev.endpoint(1)), "one", b"1").await.unwrap();
@@ -432,7 +432,7 @@ impl Drop for SmallDisks {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
+fn a_full_disk_rejects_writes_loses_nothing_and_is_left_by_deleting() {
     use tonic::Code;
     use triune_kv::pb::etcdserverpb::kv_client::KvClient;
     use triune_kv::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
@@ -447,7 +447,7 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
         }
         let client = channel(&endpoints[0]);
         let mut written = Vec::new();
-        let refusal = loop {
+        let error = loop {
             let key = format!("full{}", written.len());
             match put(&client, &key, &vec![b'y'; 256 << 10]).await {
                 Ok(_) => written.push(key),
@@ -456,7 +456,7 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
             }
             assert!(written.len() < 2_000, "the disk never fills");
         };
-        assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+        assert_eq!(error.message(), "etcdserver: mvcc: database space exceeded");
         for key in &written {
             assert!(get(&client, key, false).await.unwrap().is_some(), "{key} was acknowledged and is lost");
         }

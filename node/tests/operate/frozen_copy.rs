@@ -102,7 +102,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
             // The leader counts on its own clock, and nothing shows when it has decided on the revocation.
             tokio::time::sleep(Duration::from_millis(1_100)).await;
             let status = put(&channel, "new", b"1").await.unwrap_err();
-            assert_eq!(status.message(), format!("etcdserver: {REFUSAL}"));
+            assert_eq!(status.message(), format!("etcdserver: {REJECTION}"));
         });
         assert_cache_is_frozen(&copy);
         assert_queue_is_frozen(&copy);
@@ -131,14 +131,14 @@ fn assert_cache_is_frozen(copy: &FrozenCopy) {
         ["SET a 2", "MULTI;DEL a b c;EXEC", "MULTI;RENAME a b;EXEC", "FLUSHALL", script, "SELECT 8;SET memory 1"]
     {
         let reply = redis.call(write);
-        assert!(reply.contains(REFUSAL), "{write}: {reply}");
+        assert!(reply.contains(REJECTION), "{write}: {reply}");
     }
 }
 
 fn assert_queue_is_frozen(copy: &FrozenCopy) {
     let brokers = format!("--brokers={}", copy.addr(9_092));
     let error = triune(&[&"topic", &"delete", &"t", &brokers]).unwrap_err();
-    assert!(error.contains(REFUSAL), "{error}");
+    assert!(error.contains(REJECTION), "{error}");
     assert_eq!(triune(&[&"consume", &"t", &brokers]).unwrap(), "record\n");
 
     // A consumer group works, and its first generation shows that each run begins afresh.
@@ -150,15 +150,15 @@ fn assert_queue_is_frozen(copy: &FrozenCopy) {
     assert_eq!((member.error_code, member.generation_id), (ErrorCode::NONE, 1));
 
     let request = produce("t", batch("more"));
-    let refused = until("the leader answers", || {
+    let rejected = until("the leader answers", || {
         let metadata = kafka.metadata("t", false);
         let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;
         let mut response = Client::connect(&format!("{}:{}", leader.host, leader.port)).call(&request);
         let result = response.responses[0].partition_responses.remove(0);
         (result.error_code != ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(result)
     });
-    assert_eq!(refused.error_code, ErrorCode::INVALID_REQUEST);
-    assert_eq!(refused.error_message.as_deref(), Some(REFUSAL));
+    assert_eq!(rejected.error_code, ErrorCode::INVALID_REQUEST);
+    assert_eq!(rejected.error_message.as_deref(), Some(REJECTION));
 }
 
-const REFUSAL: &str = "this cluster is a read-only copy of a backup";
+const REJECTION: &str = "this cluster is a read-only copy of a backup";

@@ -9,7 +9,7 @@ use crate::redis::{Redis, one_member};
 use crate::{channel, kafka, put, runtime};
 
 #[test]
-fn near_its_budget_a_member_refuses_new_data_on_all_ports_until_some_is_deleted() {
+fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted() {
     let (cluster, addr) = one_member(&["--memory-budget=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
     let endpoint = cluster.endpoints().swap_remove(0);
     let put = || runtime().block_on(async { put(&channel(&endpoint), "k", b"v").await });
@@ -33,8 +33,8 @@ fn near_its_budget_a_member_refuses_new_data_on_all_ports_until_some_is_deleted(
         let reply = durable.call(command);
         assert!(reply.starts_with("-OOM") && reply.contains("memory budget"), "{command}: {reply}");
     }
-    let refusal = put().unwrap_err();
-    assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("memory budget"), "{refusal}");
+    let error = put().unwrap_err();
+    assert!(error.code() == Code::ResourceExhausted && error.message().contains("memory budget"), "{error}");
     assert_eq!(producer.produce(&record), Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR));
     let status = || triune(&[&"status", &"--endpoints", &endpoint]).unwrap();
     until("the status has the problem", || status().contains("A member is short of memory").then_some(()));

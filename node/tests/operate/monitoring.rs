@@ -157,8 +157,8 @@ fn defragmenting_right_after_a_compaction_shrinks_the_file_while_clients_write()
 
         let obstacle = file.with_extension("defrag");
         std::fs::create_dir(&obstacle).unwrap();
-        let refused = maintenance.defragment(DefragmentRequest {}).await.unwrap_err();
-        assert!(refused.message().contains("cannot defragment") && refused.message().contains("state.defrag"));
+        let rejected = maintenance.defragment(DefragmentRequest {}).await.unwrap_err();
+        assert!(rejected.message().contains("cannot defragment") && rejected.message().contains("state.defrag"));
         std::fs::remove_dir(obstacle).unwrap();
 
         cluster.kill(0);

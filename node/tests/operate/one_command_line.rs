@@ -63,8 +63,8 @@ fn a_cluster_grows_shrinks_and_grows_onto_the_old_directories() {
 
         member(&cluster, "set", &three).unwrap();
         assert!(member(&cluster, "remove", "m2").unwrap().contains("(m2)"), "it has its name before it starts");
-        let refused = member(&cluster, "set", &format!("{one},m9=127.0.0.1:9")).unwrap_err();
-        assert!(refused.contains("add m9 and remove m1"), "{refused}");
+        let rejected = member(&cluster, "set", &format!("{one},m9=127.0.0.1:9")).unwrap_err();
+        assert!(rejected.contains("add m9 and remove m1"), "{rejected}");
         member(&cluster, "set", &three).unwrap();
         assert!(member(&cluster, "set", &three).unwrap().contains("already"));
         [1, 2].into_iter().for_each(|at| cluster.launch(at));
@@ -106,8 +106,8 @@ fn a_mistaken_list_changes_nothing() {
             (list(&cluster, 2), "add data groups and remove members"),
         ] {
             // During an election, the command gives another reason.
-            let refusal = || triune(&[&"member", &"set", &list, &"--data-groups=2", &endpoint]).unwrap_err();
-            until_async(reason, || std::future::ready(refusal().find(reason))).await;
+            let rejection = || triune(&[&"member", &"set", &list, &"--data-groups=2", &endpoint]).unwrap_err();
+            until_async(reason, || std::future::ready(rejection().find(reason))).await;
         }
         has_voters(&cluster, 3).await;
         let plan = || triune(&[&"group", &"add", &"--dry-run", &endpoint]).ok();

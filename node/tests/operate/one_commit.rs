@@ -48,8 +48,8 @@ fn a_cursor_of_a_deleted_topic_does_not_skip_the_new_topics_records() {
     triune(&[&"topic", &"delete", &"orders", &"--brokers", &cluster.kafka_addrs()[0]]).unwrap();
     kafka(&cluster).create("orders");
     assert_eq!(redis.call(order), "*2 :0 :0");
-    let refusal = exec(&mut redis, &bill(0, 1));
-    assert!(refusal.starts_with('-') && refusal.contains("TXN.FORGET"), "{refusal}");
+    let error = exec(&mut redis, &bill(0, 1));
+    assert!(error.starts_with('-') && error.contains("TXN.FORGET"), "{error}");
     assert_eq!(redis.call("TXN.FORGET billing/orders/0"), ":1");
     assert_eq!(exec(&mut redis, &bill(0, 1)), "*2 +OK +OK");
 }
@@ -156,7 +156,7 @@ fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
 }
 
 #[test]
-fn a_transaction_with_too_many_arguments_is_refused() {
+fn a_transaction_with_too_many_arguments_is_rejected() {
     let (_cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     redis.call("SELECT 8");
@@ -376,15 +376,15 @@ fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_new_offset_for_a_full_group_is_refused_before_anything_has_changed() {
+fn a_new_offset_for_a_full_group_is_rejected_before_anything_has_changed() {
     let (cluster, addr) = one_member(&["--groups", "3", "--limit-override=mq.offsets_bytes_max=1"]);
     let mut redis = Redis::connect(&addr);
     kafka(&cluster).create("t");
     let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
     redis.call("SELECT 8");
     // Each of the three groups has room for one offset.
-    let (stored, refused): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
+    let (stored, rejected): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
     assert_eq!((stored.len(), redis.call("GET count")), (3, "$1 3".into()));
     stored.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).starts_with('*')));
-    refused.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("mq.offsets_bytes_max")));
+    rejected.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("mq.offsets_bytes_max")));
 }

@@ -189,7 +189,7 @@ fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
 }
 
 #[test]
-fn a_limit_refuses_the_excess_and_keeps_the_connection() {
+fn a_limit_rejects_the_excess_and_keeps_the_connection() {
     let (_cluster, addr) =
         one_member(&["--maxmemory=1000000", "--redis-connections-max=1", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
@@ -260,7 +260,7 @@ fn the_metrics_count_what_clients_did() {
 }
 
 #[test]
-fn the_nospace_alarm_refuses_only_what_adds_durable_data() {
+fn the_nospace_alarm_rejects_only_what_adds_durable_data() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     redis.call("SELECT 8;SET a 1");
@@ -389,14 +389,14 @@ fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
 }
 
 #[test]
-fn a_long_write_is_refused_and_a_long_read_lets_writes_through() {
+fn a_long_write_is_rejected_and_a_long_read_lets_writes_through() {
     let (_cluster, addr) = one_member(&[]);
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
     other.call("SELECT 8");
     redis.call("SELECT 8;SETRANGE text 1999 x");
     (0..4).for_each(|_| drop(redis.call(&format!("RPUSH words{}", " word".repeat(5_000)))));
-    let refused = redis.call(&format!("MULTI;SET first 1;{}EXEC", "SORT words ALPHA STORE out;".repeat(1_500)));
-    assert!(refused.ends_with("raise --cache-work-max"));
+    let rejected = redis.call(&format!("MULTI;SET first 1;{}EXEC", "SORT words ALPHA STORE out;".repeat(1_500)));
+    assert!(rejected.ends_with("raise --cache-work-max"));
     assert_eq!(redis.call("EXISTS first out"), ":0");
     // A script pays only for the part of a large key that it touches.
     assert!(redis.call("SETRANGE big 7999999 x;RPUSH l big big big;SORT l BY nosort GET * STORE long").ends_with(":3"));

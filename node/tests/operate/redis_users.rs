@@ -43,8 +43,8 @@ fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a
         assert_eq!(kv.delete_range(with(&token, delete)).await.unwrap_err().code(), Code::PermissionDenied);
     });
     assert_eq!(root.call("DBSIZE;AUTH root secret;ACL SETUSER app +select"), format!("{NO_AUTH} +OK +OK"));
-    for refused in ["DELUSER app root", "SETUSER root off", "SETUSER app off <wrong"] {
-        assert!(root.call(&format!("ACL {refused}")).starts_with("-ERR"), "{refused}");
+    for rejected in ["DELUSER app root", "SETUSER root off", "SETUSER app off <wrong"] {
+        assert!(root.call(&format!("ACL {rejected}")).starts_with("-ERR"), "{rejected}");
     }
     assert!(root.call("ACL LIST").contains("user app on #salted ~a* resetchannels -@all +get +set +select"));
     assert_ne!(root.call("ACL GENPASS"), root.call("ACL GENPASS"));

@@ -79,12 +79,12 @@ fn a_token_gives_its_roles_on_every_port_and_nothing_else() {
 }
 
 #[test]
-fn a_refusal_shows_the_claim_and_a_role_covers_all_stores() {
+fn a_rejection_shows_the_claim_and_a_role_covers_all_stores() {
     let site = Site::start(&["--oidc-role-prefix=triune-"]);
-    let refusal = |claims| site.put(&site.issuer.token(claims), "order").unwrap_err().message().to_owned();
-    let audience = refusal(json!({ "aud": "account" }));
+    let rejection = |claims| site.put(&site.issuer.token(claims), "order").unwrap_err().message().to_owned();
+    let audience = rejection(json!({ "aud": "account" }));
     assert!(audience.ends_with(r#"aud is "account", expected "triune""#), "{audience}");
-    let path = refusal(json!({ "groups": ["/triune-shop"] }));
+    let path = rejection(json!({ "groups": ["/triune-shop"] }));
     assert!(path.ends_with(r#""triune-ROLE" with an existing role in groups, which is ["/triune-shop"]"#), "{path}");
 
     site.as_root("role add shop --prefix order");
@@ -109,7 +109,7 @@ fn a_refusal_shows_the_claim_and_a_role_covers_all_stores() {
 }
 
 #[test]
-fn a_bad_token_is_refused_with_the_reason_and_is_never_logged() {
+fn a_bad_token_is_rejected_with_the_reason_and_is_never_logged() {
     let site = Site::start(&["--log-level=debug"]);
     let issuer = &site.issuer;
     let bad = [
@@ -145,7 +145,7 @@ fn a_bad_token_is_refused_with_the_reason_and_is_never_logged() {
 }
 
 #[test]
-fn each_refused_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name_there() {
+fn each_rejected_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name_there() {
     let site = Site::start(&["--oidc-allow-root=true"]);
     let (redis_addr, kafka_addr) = (&site.cluster.redis_addrs()[0], &site.cluster.kafka_addrs()[0]);
     let bad = site.issuer.token(json!({ "aud": "other" }));

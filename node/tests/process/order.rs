@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_true_history_passes_and_refused_requests_are_left_out() {
+    fn a_true_history_passes_and_rejected_requests_are_left_out() {
         let records = [
             read(None, 0..1, 1),
             record(Request::Revoke { lease: 7 }, 0..1, Outcome::Failed),

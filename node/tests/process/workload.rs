@@ -310,7 +310,7 @@ impl Client {
         let invoked = self.shared.began.elapsed();
         let answer = within(call(channel, &request)).await;
         let returned = self.shared.began.elapsed();
-        self.note(answer.as_ref().err().is_none_or(is_refusal));
+        self.note(answer.as_ref().err().is_none_or(is_rejection));
         let outcome = match answer {
             Ok((header, response)) => {
                 let header = header.expect("an answer has a header");
@@ -392,7 +392,7 @@ fn without_headers(mut response: triune_kv::pb::etcdserverpb::TxnResponse) -> tr
 }
 
 /// Whether a rule refused the request.
-fn is_refusal(status: &Status) -> bool {
+fn is_rejection(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::InvalidArgument
@@ -406,9 +406,9 @@ fn is_refusal(status: &Status) -> bool {
 
 /// Whether the request certainly did not happen: refused by rule, or never delivered.
 fn is_definite(status: &Status) -> bool {
-    let refused = is_refusal(status) || status.code() == Code::ResourceExhausted;
+    let rejected = is_rejection(status) || status.code() == Code::ResourceExhausted;
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
-    refused || causes.into_iter().any(|cause| cause.to_string().contains("tcp connect error"))
+    rejected || causes.into_iter().any(|cause| cause.to_string().contains("tcp connect error"))
 }
 
 async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_cache::store::{CacheReply, Op, Query};
 use triune_cache::{Batch, End, ReadSet, Replies, Watch};
 use triune_consensus::Role;
-use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
 use triune_member::store::Ops;
 use triune_member::testing::Member;
 use triune_sim::{Counters, Rng};
@@ -136,7 +136,7 @@ impl CacheClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<(), String> {
@@ -150,8 +150,8 @@ impl CacheClients {
             (Ok(Reply::Cache(answer)), _) => {
                 history.check_time(&client, answer, clocks).and(history.check(&client, answer, counters))
             }
-            (Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)), _) => Err("unexpected result"),
-            (Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended), step)
+            (Ok(_) | Err(RequestError::Invalid(_) | RequestError::Exhausted(_)), _) => Err("unexpected result"),
+            (Err(RequestError::TimedOut | RequestError::Unknown | RequestError::Ended), step)
             | (Err(_), step @ (Step::Watch | Step::Read { .. })) => Ok(step),
             (Err(_), step) => history.place(client.token, None).map(|()| step),
         };

@@ -7,7 +7,7 @@
 
 use triune_cache::Batch;
 use triune_cache::store::{CacheReply, Op};
-use triune_member::api::{Call, FIRST_GROUP, Refusal, RequestId};
+use triune_member::api::{Call, FIRST_GROUP, RequestError, RequestId};
 use triune_member::store::Ops;
 use triune_sim::Counters;
 
@@ -20,7 +20,7 @@ pub const SOMETIMES: [&str; 2] = ["write followed another", "chain of writes bro
 pub struct ChainClient {
     member: usize,
     /// The writes of the current chain, each with its result once that has arrived.
-    writes: Vec<(RequestId, Option<Result<Reply, Refusal>>)>,
+    writes: Vec<(RequestId, Option<Result<Reply, RequestError>>)>,
 }
 
 impl ChainClient {
@@ -59,7 +59,7 @@ impl ChainClient {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         self.writes.iter_mut().find(|(own, _)| *own == id).expect("the caller checked").1 = Some(result);
@@ -71,8 +71,8 @@ impl ChainClient {
     }
 }
 
-fn check(results: &[Result<Reply, Refusal>], counters: &mut Counters) -> Result<(), &'static str> {
-    use Refusal::{Busy, Ended, NeverProposed, TimedOut, Unknown};
+fn check(results: &[Result<Reply, RequestError>], counters: &mut Counters) -> Result<(), &'static str> {
+    use RequestError::{Busy, Ended, NeverProposed, TimedOut, Unknown};
 
     let broken_at = results.iter().position(|it| matches!(it, Err(Busy | Ended | NeverProposed | TimedOut | Unknown)));
     if let Some(at) = broken_at {
@@ -85,7 +85,7 @@ fn check(results: &[Result<Reply, Refusal>], counters: &mut Counters) -> Result<
         }
     }
     // A write has no number if its key is locked, or its slot has moved.
-    let number = |result: &Result<Reply, Refusal>| {
+    let number = |result: &Result<Reply, RequestError>| {
         let Ok(Reply::Cache(CacheReply::Replies(replies))) = result else { return None };
         str::from_utf8(&replies.bytes).ok()?.strip_prefix(':')?.trim_end().parse::<u64>().ok()
     };

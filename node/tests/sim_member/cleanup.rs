@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_member::api::{Call, RequestError, RequestId, Time};
 use triune_mq::Setting::*;
 use triune_mq::store::{Op, QueueReply};
 use triune_mq::testing::Queue;
@@ -98,14 +98,14 @@ impl CleanupClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let (_, mut role) = self.open.remove(&id).expect("the caller checked");
         let answer = match result {
             Ok(Reply::Mq(answer)) => Ok(answer),
             Ok(other) => return Err(format!("cleanup: unexpected {other:?}")),
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         if let Ok(answer) = &answer {
             self.observe(answer, &role, counters)?;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError};
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::system;
 use triune_sim::Rng;
 use triune_sim::checker::Operation;
@@ -255,7 +255,7 @@ impl Clients {
         now: Nanos,
         open: Open,
         revision: i64,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         histories: &mut Histories,
     ) -> Result<(), String> {
         let Open { at, asked, .. } = open;
@@ -268,23 +268,31 @@ impl Clients {
                 self.orders.fetched_remotely(order, at, now, reply);
                 return Ok(());
             }
-            (Kind::RemoteEvent(_), Err(Refusal::NotHosted(_))) => return Ok(()),
+            (Kind::RemoteEvent(_), Err(RequestError::NotHosted(_))) => return Ok(()),
             (_, result) => result,
         };
         match result {
             // The outcome is unknown.
-            Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended) => histories.lost(client, at, asked),
+            Err(RequestError::TimedOut | RequestError::Unknown | RequestError::Ended) => {
+                histories.lost(client, at, asked)
+            }
             // Never carried out.
-            Err(Refusal::NoLeader | Refusal::NeverProposed | Refusal::Busy | Refusal::NoSpace | Refusal::Stopped) => {}
-            Err(refusal) if refusal.as_own() == Some(&KvError::LeaseNotFound) => {}
+            Err(
+                RequestError::NoLeader
+                | RequestError::NeverProposed
+                | RequestError::Busy
+                | RequestError::NoSpace
+                | RequestError::Stopped,
+            ) => {}
+            Err(error) if error.as_own() == Some(&KvError::LeaseNotFound) => {}
             // It has waited too long behind a script of the cache.
-            Err(refusal)
+            Err(error)
                 if matches!(asked.kind, Kind::Order(_))
-                    && refusal == Refusal::from(RetryReason::Stale)
+                    && error == RequestError::from(RetryReason::Stale)
                     && now.since(at) >= Nanos::from_millis(STALE_MS_MIN) => {}
-            Err(refusal)
+            Err(error)
                 if asked.kind == Kind::Compact
-                    && matches!(refusal.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}
+                    && matches!(error.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}
             Err(other) => return Err(format!("{asked:?} was refused: {other}")),
             Ok(Reply::Kv(kv::KvReply::LeaseGrant { id, .. })) => self.leases.push(id),
             Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id, ttl })) => {

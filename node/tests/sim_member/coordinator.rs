@@ -5,7 +5,7 @@ use triune_cache::store::{CacheReply, CacheStore, Op, Query};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::txn::{Step, Txn};
 use triune_cache::{Classes, partition};
-use triune_member::api::{Call, Header, Refusal, Reply};
+use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::Ops;
 use triune_transport::Nanos;
 use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, RetryReason, Transaction, Vote};
@@ -18,7 +18,7 @@ fn a_client_that_hangs_up_releases_its_keys_and_commits_nothing() {
     assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1, 2]);
     assert!(aborts.iter().all(|call| format!("{:?}", written(call).1).contains("succeeded: None")), "{aborts:?}");
     let end = step(&mut coordinator, 0, vec![Ok(CacheReply::Done); 2]);
-    assert!(matches!(end, Next::Done(Err(Error::Refused(_)))), "{end:?}");
+    assert!(matches!(end, Next::Done(Err(Error::Rejected(_)))), "{end:?}");
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn stale_copies_cost_an_attempt_until_the_time_is_up() {
         assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1]);
         match (seconds, step(&mut coordinator, seconds, vec![Ok(CacheReply::Done)])) {
             (9, Next::Pause(_)) => {}
-            (10, Next::Done(Err(Error::Refused(refusal)))) => assert_eq!(refusal, RetryReason::Stale.into()),
+            (10, Next::Done(Err(Error::Rejected(error)))) => assert_eq!(error, RetryReason::Stale.into()),
             other => panic!("{other:?}"),
         }
     }
@@ -67,12 +67,12 @@ fn preparing() -> (Coordinator, Vec<Call>) {
     (coordinator, prepares)
 }
 
-fn step(coordinator: &mut Coordinator, seconds: u64, answers: Vec<Result<CacheReply, Refusal>>) -> Next {
+fn step(coordinator: &mut Coordinator, seconds: u64, answers: Vec<Result<CacheReply, RequestError>>) -> Next {
     let answers = answers.into_iter().map(|answer| answer.map(|reply| (Header::default(), Reply::of(reply))));
     coordinator.step(Now { elapsed: Nanos::from_secs(seconds), log_ms: 0 }, answers.collect())
 }
 
-fn vote() -> Result<CacheReply, Refusal> {
+fn vote() -> Result<CacheReply, RequestError> {
     Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: Vec::new() }))
 }
 

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
 use triune_mq::store::{Query, QueueReply};
 use triune_mq::testing::tasks::{SimTask, schedule};
 use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, Record, Setting, Settings, partition_for_key};
@@ -142,7 +142,7 @@ impl DelayClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let checked = if self.pipeline.waits_for(id) {
@@ -237,24 +237,24 @@ impl DelayClients {
     fn scheduled(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let (&at, leader) = self.schedulers.iter_mut().find(|(_, it)| it.open == Some(id)).expect("the caller checked");
         leader.open = None;
-        let refusal = result.as_ref().err().cloned();
+        let error = result.as_ref().err().cloned();
         let answer = match answer_in(result)? {
             Some(due @ QueueReply::Due(_)) => Ok(due),
             Some(QueueReply::Released) if self.rng.below(8) == 0 => {
                 counters.hit("release repeated");
-                Err(Refusal::TimedOut)
+                Err(RequestError::TimedOut)
             }
             Some(QueueReply::Released) => {
                 counters.add("release by a former leader", leader.is_deposed.into());
                 Ok(QueueReply::Released)
             }
             Some(other) => return Err(format!("unexpected {other:?}")),
-            None => Err(refusal.expect("only a refusal has no answer")),
+            None => Err(error.expect("only a refusal has no answer")),
         };
         leader.worker.task.complete_call(answer);
         if leader.is_deposed && self.rng.below(8) == 0 {

@@ -121,7 +121,7 @@ impl Job {
     }
 
     /// An acknowledgement was answered, and has had no effect.
-    pub fn refused(&mut self, verdict: Verdict) {
+    pub fn rejected(&mut self, verdict: Verdict) {
         self.accepts_in_doubt -= u32::from(verdict == Verdict::Accept);
     }
 

@@ -375,7 +375,7 @@ impl Node {
         self.job_under_way = false;
         match self.jobs.pop_front()? {
             Job::Flush(flush) if has_room => Some(self.files.commit(flush)),
-            Job::Flush(flush) => Some(Request::FlushRefused(flush)),
+            Job::Flush(flush) => Some(Request::FlushRejected(flush)),
             Job::Open(group) => Some(self.files.open_group(group)),
             Job::Delete(group) => Some(self.files.delete_group(group)),
             Job::Load(installed) => Some(installed),

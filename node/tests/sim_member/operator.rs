@@ -1,7 +1,7 @@
 //! Simulated operators change the membership during faults. Each retries one task at any member until it succeeds or is
 //! rejected. A task that never ends is a failure.
 
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, RequestError};
 use triune_member::system::MemberRecord;
 use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
@@ -73,37 +73,42 @@ impl Task {
     }
 
     /// What an answer means for it.
-    pub fn judge(&self, result: &Result<Reply, Refusal>) -> TaskResult {
+    pub fn judge(&self, result: &Result<Reply, RequestError>) -> TaskResult {
         match (self, result) {
             (_, Ok(_)) => TaskResult::Done,
             // The outcome is unknown, or no member was available.
             (
                 _,
                 Err(
-                    Refusal::TimedOut
-                    | Refusal::NeverProposed
-                    | Refusal::Unknown
-                    | Refusal::Ended
-                    | Refusal::Stopped
-                    | Refusal::NoLeader
-                    | Refusal::Busy
-                    | Refusal::NotLeader,
+                    RequestError::TimedOut
+                    | RequestError::NeverProposed
+                    | RequestError::Unknown
+                    | RequestError::Ended
+                    | RequestError::Stopped
+                    | RequestError::NoLeader
+                    | RequestError::Busy
+                    | RequestError::NotLeader,
                 ),
             ) => TaskResult::Again,
             // The first table is not written yet.
-            (Self::Add { .. }, Err(Refusal::Unhealthy)) => TaskResult::Again,
+            (Self::Add { .. }, Err(RequestError::Unhealthy)) => TaskResult::Again,
             // An earlier try of the same was carried out after all.
-            (Self::Add { .. }, Err(Refusal::PeerUrlExists | Refusal::MemberExists)) => TaskResult::Done,
-            (Self::Remove { .. }, Err(Refusal::MemberNotFound)) => TaskResult::Done,
-            (Self::Promote { .. }, Err(Refusal::NotLearner)) => TaskResult::Done,
-            (Self::Add { .. }, Err(Refusal::TooManyLearners { .. })) => TaskResult::GivenUp,
-            (Self::Promote { .. }, Err(Refusal::LearnerNotReady)) => TaskResult::Again,
-            (Self::Promote { .. }, Err(Refusal::MemberNotFound | Refusal::TooManyVoters { .. })) => TaskResult::GivenUp,
-            (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted | Refusal::Invalid(_))) => {
+            (Self::Add { .. }, Err(RequestError::PeerUrlExists | RequestError::MemberExists)) => TaskResult::Done,
+            (Self::Remove { .. }, Err(RequestError::MemberNotFound)) => TaskResult::Done,
+            (Self::Promote { .. }, Err(RequestError::NotLearner)) => TaskResult::Done,
+            (Self::Add { .. }, Err(RequestError::TooManyLearners { .. })) => TaskResult::GivenUp,
+            (Self::Promote { .. }, Err(RequestError::LearnerNotReady)) => TaskResult::Again,
+            (Self::Promote { .. }, Err(RequestError::MemberNotFound | RequestError::TooManyVoters { .. })) => {
                 TaskResult::GivenUp
             }
-            (Self::Update { .. }, Err(Refusal::MemberNotFound)) => TaskResult::GivenUp,
-            (Self::Move { .. }, Err(Refusal::BadTransferee | Refusal::TransferTimedOut)) => TaskResult::GivenUp,
+            (
+                Self::Remove { .. },
+                Err(RequestError::Unhealthy | RequestError::NotEnoughStarted | RequestError::Invalid(_)),
+            ) => TaskResult::GivenUp,
+            (Self::Update { .. }, Err(RequestError::MemberNotFound)) => TaskResult::GivenUp,
+            (Self::Move { .. }, Err(RequestError::BadTransferee | RequestError::TransferTimedOut)) => {
+                TaskResult::GivenUp
+            }
             (_, Err(_)) => TaskResult::Wrong,
         }
     }

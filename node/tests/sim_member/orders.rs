@@ -14,7 +14,7 @@ use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::{mvcc, store as kv};
-use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Refusal, Request, RequestId};
+use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Request, RequestError, RequestId};
 use triune_member::store::Query;
 use triune_member::testing::Member;
 use triune_mq::{
@@ -129,9 +129,9 @@ impl Orders {
         self.open.contains_key(&id)
     }
 
-    pub fn arrived(&mut self, id: RequestId, now: Nanos, result: Result<Reply, Refusal>, counters: &mut Counters) {
+    pub fn arrived(&mut self, id: RequestId, now: Nanos, result: Result<Reply, RequestError>, counters: &mut Counters) {
         let (order, mut decided, remote) = self.open.remove(&id).expect("the caller checked");
-        if let Err(Refusal::NotHosted(_)) | Ok(Reply::Mq(mq::QueueReply::Delivered)) = result {
+        if let Err(RequestError::NotHosted(_)) | Ok(Reply::Mq(mq::QueueReply::Delivered)) = result {
             return self.undelivered.push((order, decided, Some(result.is_ok().into())));
         }
         if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Consistency, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, RequestError, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Record, TopicDescription};
@@ -105,7 +105,7 @@ impl Pipeline {
         self.open.take_if(|(_, at)| *at == member);
     }
 
-    pub fn answered(&mut self, result: Result<Reply, Refusal>) -> Result<(), String> {
+    pub fn answered(&mut self, result: Result<Reply, RequestError>) -> Result<(), String> {
         self.open = None;
         match answer_in(result)? {
             Some(QueueReply::Topics(topics)) => {
@@ -146,10 +146,10 @@ pub fn group_of(topic: &TopicDescription, partition: i32) -> GroupId {
 }
 
 /// Returns `None` after a refusal that faults can cause. The call may have taken effect then.
-pub fn answer_in(result: Result<Reply, Refusal>) -> Result<Option<QueueReply>, String> {
+pub fn answer_in(result: Result<Reply, RequestError>) -> Result<Option<QueueReply>, String> {
     match result {
         Ok(Reply::Mq(answer)) => Ok(Some(answer)),
-        Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)) => Err(format!("unexpected {result:?}")),
+        Ok(_) | Err(RequestError::Invalid(_) | RequestError::Exhausted(_)) => Err(format!("unexpected {result:?}")),
         Err(_) => Ok(None),
     }
 }

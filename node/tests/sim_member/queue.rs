@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::api::{Call, Consistency, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, RequestError, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{
@@ -138,11 +138,11 @@ impl QueueClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         if self.transactional.late.remove(&id) {
-            if result == Err(Refusal::Late) {
+            if result == Err(RequestError::Late) {
                 counters.hit(crate::transactions::SOMETIMES[4]);
             }
             return Ok(());
@@ -153,7 +153,7 @@ impl QueueClients {
         let (_, mut client) = self.open.remove(&id).expect("the caller checked");
         let checked = match result {
             Ok(Reply::Mq(answer)) => self.check_answer(&mut client, answer, counters),
-            Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)) => Err(format!("unexpected {result:?}")),
+            Ok(_) | Err(RequestError::Invalid(_) | RequestError::Exhausted(_)) => Err(format!("unexpected {result:?}")),
             Err(_) => Ok(()),
         };
         checked.map_err(|what| format!("queue: {client:?}: {what}"))?;

@@ -59,7 +59,7 @@ struct Call {
 struct History {
     /// By first token, plus [`RERUN`] for each earlier one that began with it. A missing key is a generation of its own each time that it is seen.
     generations: BTreeMap<u64, Generation>,
-    refused: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     /// The member that leads, and since when no other has.
     leader: (usize, Nanos),
     /// When the last acknowledged write was sent.
@@ -143,8 +143,8 @@ impl RedisClients {
             ["+OK", length, error, _] if length.starts_with(':') && error.starts_with('-') => Ok(()),
             ["+OK", error, .., _] | ["+OK", .., error, _] if error.starts_with('-') => {
                 counters.hit("Redis command refused");
-                history.refused.extend(call.token);
-                history.check_refused()
+                history.rejected.extend(call.token);
+                history.check_rejected()
             }
             ["+OK", "$-1", _] => history.saw(&call, self.last_token, Vec::new(), now, counters),
             ["+OK", .., value, _] if value.ends_with(',') => {
@@ -260,12 +260,12 @@ impl History {
         {
             return Err(format!("generation {first} is seen both before and after generation {other}"));
         }
-        self.check_refused()
+        self.check_rejected()
     }
 
-    fn check_refused(&self) -> Result<(), String> {
+    fn check_rejected(&self) -> Result<(), String> {
         let twice = self.generations.values().find_map(|generation| {
-            let mut seen = self.refused.clone();
+            let mut seen = self.rejected.clone();
             generation.tokens.iter().find(|token| !seen.insert(**token))
         });
         twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was refused")))

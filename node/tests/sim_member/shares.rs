@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use triune_member::api::{Call, Consistency, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, RequestError, RequestId};
 use triune_mq::share::Verdict::{Accept, Reject, Release, Renew};
 use triune_mq::share::{
     self, Ack, Acquire, Copies, GroupSettings, Holder, Offer, Op, Outlook, Poll, Rest, Rules, Settle, Settlement,
@@ -184,7 +184,7 @@ impl ShareClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<(), String> {
@@ -310,7 +310,7 @@ impl ShareClients {
                     Err(ErrorCode::INVALID_RECORD_STATE) if worker.locked_until_ms <= clocks.log_ms_max() => {
                         counters.hit("job acknowledged without a lock");
                         for (offset, verdict) in verdicts(&worker.acks) {
-                            self.jobs.at((worker.partition, offset)).refused(verdict);
+                            self.jobs.at((worker.partition, offset)).rejected(verdict);
                         }
                         Ok(Step::Vanish)
                     }

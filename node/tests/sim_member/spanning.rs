@@ -21,7 +21,7 @@ use bytes::Bytes;
 use triune_cache::partition::{self, Span};
 use triune_cache::store::Op;
 use triune_cache::txn::{Compare, Step, Test, Txn};
-use triune_member::api::{Call, Header, Refusal, Reply, RequestId, WaitPolicy};
+use triune_member::api::{Call, Header, Reply, RequestError, RequestId, WaitPolicy};
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
@@ -68,7 +68,7 @@ pub struct Driver {
     pub member: usize,
     coordinator: Coordinator,
     began: Nanos,
-    answers: Vec<Option<Result<(Header, Reply), Refusal>>>,
+    answers: Vec<Option<Result<(Header, Reply), RequestError>>>,
     log_rounds: u32,
     tags: usize,
     writes: bool,
@@ -228,10 +228,10 @@ impl SpanningClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        answer: Result<(Header, Reply), Refusal>,
+        answer: Result<(Header, Reply), RequestError>,
         counters: &mut Counters,
     ) -> Option<u64> {
-        match answer.as_ref().err().and_then(Refusal::as_own) {
+        match answer.as_ref().err().and_then(RequestError::as_own) {
             Some(RetryReason::Locked) => counters.hit("prepare met a hold"),
             Some(RetryReason::Stale) => counters.hit("copies were stale"),
             Some(RetryReason::Moved) => counters.hit("transaction met a moving slot"),
@@ -335,13 +335,13 @@ impl SpanningClients {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
-            Err(Error::Refused(refusal)) if refusal == RetryReason::Stale.into() => {
+            Err(Error::Rejected(error)) if error == RetryReason::Stale.into() => {
                 return Ok(self.history.place(token, None)?);
             }
-            Err(Error::Refused(Refusal::Invalid(_) | Refusal::Exhausted(_) | Refusal::Own(_))) => {
+            Err(Error::Rejected(RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))) => {
                 return Err(format!("unexpected {result:?}"));
             }
-            Err(Error::Refused(_)) => return Ok(self.history.place(token, None)?),
+            Err(Error::Rejected(_)) => return Ok(self.history.place(token, None)?),
         };
         let replies = committed.take::<Txn>().ok_or("no results")?.into_iter().map(|result| result.reply);
         let text = String::from_utf8(replies.flatten().collect()).unwrap();

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use triune_member::api::{Call, Consistency, Refusal, RequestId, Time};
+use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
 use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
@@ -162,7 +162,7 @@ impl TierClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         counters: &mut Counters,
     ) -> Result<(), String> {
         for event in self.events.drain(..) {
@@ -172,7 +172,7 @@ impl TierClients {
         let answer = match result {
             Ok(Reply::Mq(answer)) => Ok(answer),
             Ok(other) => return Err(format!("tier: unexpected {other:?}")),
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         if let Role::Worker { visit: Some(visit), is_committing } = &mut role {
             match &answer {

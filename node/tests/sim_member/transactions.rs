@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use triune_member::api::{Call, Consistency, Output, Refusal, RequestId};
+use triune_member::api::{Call, Consistency, Output, RequestError, RequestId};
 use triune_member::store::Ops;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
@@ -179,7 +179,7 @@ impl TransactionalClient {
 
     pub fn answered(
         &mut self,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         rng: &mut Rng,
         counters: &mut Counters,
     ) -> Result<(), String> {
@@ -187,7 +187,7 @@ impl TransactionalClient {
         let is_spread = self.placement != Placement::default();
         let result = result.map(|reply| if let Reply::Mq(answer) = reply { answer } else { panic!("{reply:?}") });
         if let Some((member, connection)) = &mut self.connection {
-            result.as_ref().err().inspect(|refusal| connection.after_failure(refusal, || rng.below(u64::MAX)));
+            result.as_ref().err().inspect(|error| connection.after_failure(error, || rng.below(u64::MAX)));
             connection.before_response(self.progress.get(member).cloned().unwrap_or_default(), || true);
         }
         if let Some((mut join, JoinStep::Ask(_, ask))) = self.join.take() {
@@ -196,7 +196,7 @@ impl TransactionalClient {
                     counters.hit(SOMETIMES[2]);
                     self.step = Step::Init;
                 }
-                JoinStep::Unknown(_) | JoinStep::Refused(_) => {}
+                JoinStep::Unknown(_) | JoinStep::Rejected(_) => {}
                 next => {
                     if matches!(ask.call, Call::Write { .. }) {
                         counters.hit(SOMETIMES[5]);

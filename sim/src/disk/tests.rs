@@ -191,7 +191,7 @@ fn a_lying_sync_is_found_out_by_a_crash() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_lets_reserved_space_be_used() {
+fn a_full_disk_rejects_growth_and_lets_reserved_space_be_used() {
     let disk = disk(13);
     disk.set_capacity(Some(10_000));
     let reserved = disk.open("wal", OpenMode::Create).unwrap();

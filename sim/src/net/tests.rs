@@ -27,7 +27,7 @@ impl World {
         }
     }
 
-    fn send(&mut self, from: u64, to: u64, channel: Channel, frame: u64) -> Result<(), Refused<u64>> {
+    fn send(&mut self, from: u64, to: u64, channel: Channel, frame: u64) -> Result<(), Rejected<u64>> {
         let now = self.queue.now();
         let result = self.net.send(now, NodeId(from), NodeId(to), channel, frame, &mut self.out);
         self.flush();
@@ -196,7 +196,7 @@ fn a_broken_link_swallows_frames_until_the_sender_notices() {
     world.flush();
     world.send(1, 2, Channel::Vote, 1).unwrap();
     world.run_for(Nanos::from_millis(201));
-    assert_eq!(world.send(1, 2, Channel::Vote, 2), Err(Refused::NotConnected(2)));
+    assert_eq!(world.send(1, 2, Channel::Vote, 2), Err(Rejected::NotConnected(2)));
     world.settle();
     world.net.heal(world.queue.now(), &mut world.out);
     world.flush();
@@ -226,7 +226,7 @@ fn a_clog_delays_and_a_full_queue_hands_back() {
     world.net.clog(NodeId(1), NodeId(2), clear_at);
     world.send(1, 2, Channel::Log, 1).unwrap();
     world.send(1, 2, Channel::Log, 2).unwrap();
-    assert_eq!(world.send(1, 2, Channel::Log, 3), Err(Refused::Full(3)));
+    assert_eq!(world.send(1, 2, Channel::Log, 3), Err(Rejected::Full(3)));
     // Another channel and another peer are not held up by the full queue.
     world.send(1, 2, Channel::Vote, 4).unwrap();
     world.send(1, 3, Channel::Log, 5).unwrap();
@@ -234,7 +234,7 @@ fn a_clog_delays_and_a_full_queue_hands_back() {
     assert_eq!(seen.first(), Some(&5));
     assert!(world.queue.now() >= clear_at);
     world.send(1, 2, Channel::Log, 6).unwrap();
-    assert_eq!(world.send(1, 9, Channel::Log, 7), Err(Refused::Unknown(7)));
+    assert_eq!(world.send(1, 9, Channel::Log, 7), Err(Rejected::Unknown(7)));
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn a_missing_folder_is_a_failure_and_not_an_empty_bucket() {
 enum Defect {
     IgnoresRanges,
     IgnoresDeletions,
-    RefusesMissingKeys,
+    RejectsMissingKeys,
 }
 
 struct Server(MemObjects, Defect);
@@ -54,7 +54,7 @@ impl ObjectStore for Server {
     fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ObjectError> {
         match (self.1, self.0.get_range(key, range)) {
             (Defect::IgnoresRanges, _) => self.get(key),
-            (Defect::RefusesMissingKeys, Err(_)) => Err(ObjectError::Failed("403".into())),
+            (Defect::RejectsMissingKeys, Err(_)) => Err(ObjectError::Failed("403".into())),
             (_, result) => result,
         }
     }
@@ -86,7 +86,7 @@ fn the_probe_names_what_a_server_gets_wrong() {
     for (defect, expected) in [
         (Defect::IgnoresRanges, "a range has other bytes"),
         (Defect::IgnoresDeletions, "can still be read"),
-        (Defect::RefusesMissingKeys, "s3:ListBucket"),
+        (Defect::RejectsMissingKeys, "s3:ListBucket"),
     ] {
         let result = probe(&Server(MemObjects::default(), defect), "key");
         assert!(matches!(result, Err(ObjectError::Failed(cause)) if cause.contains(expected)), "{expected}");

@@ -134,7 +134,7 @@ fn assert_equal(rng: &mut Rng, [view, model]: [&dyn StoreView; 2], seed: u64) {
 
 #[test]
 fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
-    let (mut half_merged, mut nested, mut refused) = (0, 0, 0);
+    let (mut half_merged, mut nested, mut rejected) = (0, 0, 0);
     for seed in 0..8 {
         let (rng, inner, model) = (&mut Rng::new(seed), Arc::new(Metered::default()), MemStore::new());
         let before = batch(rng);
@@ -158,7 +158,7 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
                 6..11 => _ = store.merge_step(),
                 _ => {
                     let batch = batch(rng);
-                    store.commit(batch.clone()).map_or_else(|_| refused += 1, |()| model.commit(batch).unwrap());
+                    store.commit(batch.clone()).map_or_else(|_| rejected += 1, |()| model.commit(batch).unwrap());
                 }
             }
             let merges = running_merges(&inner);
@@ -174,7 +174,7 @@ fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
         merge_all(&store);
         assert!(inner.bytes() < 10, "seed {seed}: a blob or a block has outlived its rows");
     }
-    assert!(half_merged > 0 && nested > 0 && refused > 0, "{half_merged} {nested} {refused}");
+    assert!(half_merged > 0 && nested > 0 && rejected > 0, "{half_merged} {nested} {rejected}");
 }
 
 #[test]

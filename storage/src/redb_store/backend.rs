@@ -25,7 +25,7 @@ pub(super) struct Backend {
     /// The offset at which the last reservation ended, or would have ended in a longer file.
     reserved: AtomicU64,
     /// The lowest write since the last sync whose margin did not fit on the disk, or `u64::MAX`.
-    refused: AtomicU64,
+    rejected: AtomicU64,
     /// The offset and length of each write since the last sync.
     unsynced: Mutex<BTreeMap<u64, u64>>,
 }
@@ -42,7 +42,7 @@ impl Backend {
             file,
             margin_bytes: u64::MAX,
             reserved: AtomicU64::new(0),
-            refused: AtomicU64::new(u64::MAX),
+            rejected: AtomicU64::new(u64::MAX),
             unsynced: Mutex::new(BTreeMap::new()),
         }
     }
@@ -77,13 +77,13 @@ impl Backend {
             return Ok(());
         }
         // A refusal costs several system calls, and a commit on a full disk may write thousands of pages.
-        if written >= self.refused.load(Ordering::Relaxed) {
+        if written >= self.rejected.load(Ordering::Relaxed) {
             return Ok(());
         }
         match self.file.allocate((written + margin).min(self.file.len()?)) {
             Ok(()) => self.reserved.store(written + margin, Ordering::Relaxed),
             // The write goes on, into what is left of the old margin or into free blocks.
-            Err(DiskError::NoSpace { .. }) => self.refused.store(written, Ordering::Relaxed),
+            Err(DiskError::NoSpace { .. }) => self.rejected.store(written, Ordering::Relaxed),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -111,7 +111,7 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.refused.store(u64::MAX, Ordering::Relaxed);
+        self.rejected.store(u64::MAX, Ordering::Relaxed);
         let unsynced = mem::take(&mut *self.lock_unsynced());
         for burst in bursts(unsynced) {
             self.file.write_back(burst).map_err(io::Error::other)?;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_reservation_at_the_far_end_does_not_stop_those_at_the_front() {
+    fn a_rejected_reservation_at_the_far_end_does_not_stop_those_at_the_front() {
         let dir = TestDir::new("backend");
         let backend = with_room(&dir, 40 << 20);
         backend.set_len(256 << 20).unwrap();

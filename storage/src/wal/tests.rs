@@ -715,18 +715,18 @@ fn a_pinned_location_stays_true_after_release_and_reuse() {
 }
 
 #[test]
-fn a_full_disk_refuses_without_harm_and_the_reserve_lets_releases_through() {
+fn a_full_disk_rejects_without_harm_and_the_reserve_lets_releases_through() {
     let disk = MemDisk::new();
     let (mut wal, _) = open(&disk).unwrap();
     disk.set_capacity(Some(4 * 8192));
     let mut last = 0;
-    let refused = loop {
+    let rejected = loop {
         match fill(&mut wal, 1, last + 1, 1, 900) {
             Ok(()) => last += 1,
             Err(error) => break error,
         }
     };
-    assert_eq!(refused, WalError::NoSpace);
+    assert_eq!(rejected, WalError::NoSpace);
     assert!(!wal.poisoned);
     let (bytes, used) = (Bytes::from_static(b"still votes"), disk.used());
     let state =
@@ -763,20 +763,20 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
 }
 
 #[test]
-fn entries_that_leave_a_gap_are_refused_and_change_nothing() {
+fn entries_that_leave_a_gap_are_rejected_and_change_nothing() {
     let disk = MemDisk::new();
     let (mut wal, _) = open(&disk).unwrap();
     fill(&mut wal, 1, 1, 3, 10).unwrap();
     wal.release(StreamId(1), Index(2));
-    let refused = |wal: &mut Wal, batch: StreamBatch| {
+    let rejected = |wal: &mut Wal, batch: StreamBatch| {
         let batch = StreamBatch { stream: StreamId(1), ..batch };
         let progress = (wal.next_seq, wal.durable);
         assert!(matches!(wal.append(&[batch]), Err(WalError::Gap { .. })));
         assert_eq!((wal.next_seq, wal.durable), progress);
     };
-    refused(&mut wal, StreamBatch { entries: vec![entry(1, 5, 0, 1, 0)], ..StreamBatch::default() });
-    refused(&mut wal, StreamBatch { entries: vec![entry(1, 3, 0, 1, 0)], ..StreamBatch::default() });
-    refused(&mut wal, StreamBatch { truncate_from: Some(Index(2)), ..StreamBatch::default() });
+    rejected(&mut wal, StreamBatch { entries: vec![entry(1, 5, 0, 1, 0)], ..StreamBatch::default() });
+    rejected(&mut wal, StreamBatch { entries: vec![entry(1, 3, 0, 1, 0)], ..StreamBatch::default() });
+    rejected(&mut wal, StreamBatch { truncate_from: Some(Index(2)), ..StreamBatch::default() });
     fill(&mut wal, 1, 4, 1, 10).unwrap();
 }
 
@@ -798,7 +798,7 @@ fn reads_tell_released_absent_and_unknown_apart() {
 }
 
 #[test]
-fn a_closed_log_opens_clean_and_another_version_is_refused() {
+fn a_closed_log_opens_clean_and_another_version_is_rejected() {
     let disk = MemDisk::new();
     let (wal, recovered) = open(&disk).unwrap();
     assert!(!recovered.clean);

@@ -82,19 +82,20 @@ pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &
 pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts: &mut H) {
     let a = End::bind(hosts.host(), 1, ClusterId(0)).await;
     let b = End::bind(hosts.host(), 2, ClusterId(0)).await;
-    let is_refused = |peer| a.transport.peers().iter().any(|status| status.peer == peer && status.last_error.is_some());
+    let is_rejected =
+        |peer| a.transport.peers().iter().any(|status| status.peer == peer && status.last_error.is_some());
     for (ours, theirs) in [(0, 0), (7, 0), (7, 8)] {
         a.transport.set_cluster(ClusterId(ours));
         b.transport.set_cluster(ClusterId(theirs));
         a.transport.remove_peer(b.id());
         a.transport.set_peer(b.id(), &b.addr);
-        until(hosts, "the link is refused", || is_refused(b.id())).await;
+        until(hosts, "the link is refused", || is_rejected(b.id())).await;
         assert_eq!(a.send(&b, 0), Err(SendError::NotConnected(numbered(0, 8))));
     }
     b.transport.set_cluster(ClusterId(7));
     until(hosts, "the link is up", || a.transport.is_connected(b.id())).await;
     a.transport.set_peer(NodeId(3), &b.addr);
-    until(hosts, "another node at the address is refused", || is_refused(NodeId(3))).await;
+    until(hosts, "another node at the address is refused", || is_rejected(NodeId(3))).await;
     assert!(!a.transport.is_connected(NodeId(3)));
 }
 
@@ -132,7 +133,7 @@ pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: 
     a.link(hosts, &b).await;
     b.sink.is_full.store(true, Ordering::SeqCst);
     (0..FRAMES).for_each(|n| assert_eq!(a.send(&b, n), Ok(())));
-    until(hosts, "the sink refuses", || b.sink.has_refused.load(Ordering::SeqCst)).await;
+    until(hosts, "the sink refuses", || b.sink.has_rejected.load(Ordering::SeqCst)).await;
     b.sink.is_full.store(false, Ordering::SeqCst);
     b.transport.resume();
     until(hosts, "all frames arrive", || b.sink.frames(a.id()) == FRAMES).await;
@@ -193,7 +194,7 @@ impl End {
 struct Sink {
     checker: Mutex<EventChecker>,
     is_full: AtomicBool,
-    has_refused: AtomicBool,
+    has_rejected: AtomicBool,
 }
 
 impl Sink {
@@ -213,7 +214,7 @@ impl Sink {
 impl EventSink for Sink {
     fn deliver(&self, events: &mut Vec<Event>) -> bool {
         if self.is_full.load(Ordering::SeqCst) {
-            self.has_refused.store(true, Ordering::SeqCst);
+            self.has_rejected.store(true, Ordering::SeqCst);
             return false;
         }
         for event in events.drain(..) {

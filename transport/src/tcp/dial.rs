@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::carrier::{Carrier, Direct, Pipe};
-use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
+use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Rejection};
 use super::{Security, Stream};
 use crate::{ExchangeError, NodeId};
 
@@ -40,10 +40,10 @@ pub enum DialError {
     /// Connecting or the handshake took too long. Retry.
     #[error("timed out waiting for the peer")]
     Timeout,
-    /// The peer rejected the handshake. Retry after [`Refusal::Busy`]; otherwise correct the configuration.
-    #[error("refused by {} ({}) of cluster {}: {refusal}", .by.name, .by.node, .by.cluster)]
-    Refused {
-        refusal: Refusal,
+    /// The peer rejected the handshake. Retry after [`Rejection::Busy`]; otherwise correct the configuration.
+    #[error("refused by {} ({}) of cluster {}: {rejection}", .by.name, .by.node, .by.cluster)]
+    Rejected {
+        rejection: Rejection,
         /// The peer's own hello.
         by: Box<Hello>,
     },
@@ -80,7 +80,7 @@ impl DialError {
             Self::Tls(_) => "tls",
             Self::Lost(_) => "lost",
             Self::Timeout => "timeout",
-            Self::Refused { refusal, .. } => refusal.label(),
+            Self::Rejected { rejection, .. } => rejection.label(),
             Self::WrongNode { .. } => "wrong_node",
             Self::Hello(HelloError::Version { .. }) => "bad_version",
             Self::Hello(_) => "bad_hello",
@@ -156,7 +156,7 @@ pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: O
     stream.flush().await.map_err(DialError::Lost)?;
     let (hello_kind, theirs) = read_hello(stream).await.map_err(DialError::Lost)??;
     match hello_kind {
-        HelloKind::Refused(refusal) => Err(DialError::Refused { refusal, by: Box::new(theirs) }),
+        HelloKind::Rejected(rejection) => Err(DialError::Rejected { rejection, by: Box::new(theirs) }),
         HelloKind::Open(_) => Err(HelloError::Malformed.into()),
         // An `expect` of 0 accepts any node, as in an exchange with an unknown member.
         HelloKind::Accepted if hello.expect != NodeId(0) && theirs.node != hello.expect => {

@@ -68,7 +68,7 @@ pub enum Open {
 /// Why the acceptor rejected a handshake. Sent to the dialer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum Rejection {
     /// The two ends belong to different clusters. Check the address.
     WrongCluster,
     /// The acceptor is not the disk the dialer expected: it was replaced, or the address is another member's.
@@ -85,7 +85,7 @@ pub enum Refusal {
     BadHello,
 }
 
-impl Refusal {
+impl Rejection {
     const ALL: [Self; 7] = [
         Self::WrongCluster,
         Self::WrongNode,
@@ -122,7 +122,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::WrongCluster => "wrong cluster",
@@ -144,7 +144,7 @@ pub enum HelloKind {
     /// The acceptor agrees.
     Accepted,
     /// The acceptor rejects the request.
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 impl HelloKind {
@@ -154,7 +154,7 @@ impl HelloKind {
             Self::Open(Open::Link(Lane::Bulk)) => 1,
             Self::Open(Open::Exchange) => 2,
             Self::Accepted => 0x80,
-            Self::Refused(refusal) => refusal.code(),
+            Self::Rejected(rejection) => rejection.code(),
         }
     }
 
@@ -164,7 +164,7 @@ impl HelloKind {
             1 => Some(Self::Open(Open::Link(Lane::Bulk))),
             2 => Some(Self::Open(Open::Exchange)),
             0x80 => Some(Self::Accepted),
-            _ => Refusal::ALL.into_iter().find(|r| r.code() == code).map(Self::Refused),
+            _ => Rejection::ALL.into_iter().find(|r| r.code() == code).map(Self::Rejected),
         }
     }
 }
@@ -218,26 +218,26 @@ impl Hello {
     /// `require_cluster` is set. That setting applies only to links.
     ///
     /// # Errors
-    /// The [`Refusal`] to send back.
+    /// The [`Rejection`] to send back.
     pub(super) fn judge(
         &self,
         open: Open,
         local: NodeId,
         cluster: ClusterId,
         require_cluster: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let formed = self.cluster != ClusterId(0) && cluster != ClusterId(0);
         if formed && self.cluster != cluster {
-            return Err(Refusal::WrongCluster);
+            return Err(Rejection::WrongCluster);
         }
         if self.expect != NodeId(0) && self.expect != local {
-            return Err(Refusal::WrongNode);
+            return Err(Rejection::WrongNode);
         }
         match open {
             Open::Exchange => Ok(()),
-            Open::Link(_) if self.node == NodeId(0) => Err(Refusal::BadHello),
-            Open::Link(_) if self.node == local => Err(Refusal::SameNode),
-            Open::Link(_) if require_cluster && !formed => Err(Refusal::NoCluster),
+            Open::Link(_) if self.node == NodeId(0) => Err(Rejection::BadHello),
+            Open::Link(_) if self.node == local => Err(Rejection::SameNode),
+            Open::Link(_) if require_cluster && !formed => Err(Rejection::NoCluster),
             Open::Link(_) => Ok(()),
         }
     }
@@ -374,7 +374,7 @@ mod tests {
     #[test]
     fn every_code_survives_the_wire() {
         let opens = [Open::Link(Lane::Main), Open::Link(Lane::Bulk), Open::Exchange].map(HelloKind::Open);
-        let all = opens.into_iter().chain([HelloKind::Accepted]).chain(Refusal::ALL.map(HelloKind::Refused));
+        let all = opens.into_iter().chain([HelloKind::Accepted]).chain(Rejection::ALL.map(HelloKind::Rejected));
         for hello_kind in all {
             assert_eq!(decode(&sample().encode(hello_kind)), Ok((hello_kind, sample())));
         }
@@ -390,23 +390,24 @@ mod tests {
 
     #[test]
     fn who_may_talk_to_whom() {
-        let check = |change: fn(&mut Hello), open: Open, cluster: u64, require: bool, expected: Result<(), Refusal>| {
-            let mut theirs = sample();
-            change(&mut theirs);
-            assert_eq!(theirs.judge(open, NodeId(2), ClusterId(cluster), require), expected, "{theirs:?}");
-        };
+        let check =
+            |change: fn(&mut Hello), open: Open, cluster: u64, require: bool, expected: Result<(), Rejection>| {
+                let mut theirs = sample();
+                change(&mut theirs);
+                assert_eq!(theirs.judge(open, NodeId(2), ClusterId(cluster), require), expected, "{theirs:?}");
+            };
         let link = Open::Link(Lane::Main);
         check(|_| {}, link, 7, true, Ok(()));
-        check(|_| {}, link, 8, false, Err(Refusal::WrongCluster));
-        check(|_| {}, Open::Exchange, 8, false, Err(Refusal::WrongCluster));
+        check(|_| {}, link, 8, false, Err(Rejection::WrongCluster));
+        check(|_| {}, Open::Exchange, 8, false, Err(Rejection::WrongCluster));
         check(|_| {}, link, 0, false, Ok(()));
-        check(|_| {}, link, 0, true, Err(Refusal::NoCluster));
-        check(|h| h.cluster = ClusterId(0), link, 7, true, Err(Refusal::NoCluster));
+        check(|_| {}, link, 0, true, Err(Rejection::NoCluster));
+        check(|h| h.cluster = ClusterId(0), link, 7, true, Err(Rejection::NoCluster));
         check(|h| h.cluster = ClusterId(0), Open::Exchange, 7, true, Ok(()));
-        check(|h| h.expect = NodeId(3), link, 7, true, Err(Refusal::WrongNode));
+        check(|h| h.expect = NodeId(3), link, 7, true, Err(Rejection::WrongNode));
         check(|h| h.expect = NodeId(0), link, 7, true, Ok(()));
-        check(|h| h.node = NodeId(2), link, 7, true, Err(Refusal::SameNode));
-        check(|h| h.node = NodeId(0), link, 7, true, Err(Refusal::BadHello));
+        check(|h| h.node = NodeId(2), link, 7, true, Err(Rejection::SameNode));
+        check(|h| h.node = NodeId(0), link, 7, true, Err(Rejection::BadHello));
         check(|h| h.node = NodeId(0), Open::Exchange, 7, true, Ok(()));
     }
 
@@ -431,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_over_the_limit_is_refused_by_its_header() {
+    fn a_body_over_the_limit_is_rejected_by_its_header() {
         let mut wire = sample().encode(HelloKind::Accepted);
         wire[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(decode(&wire), Err(HelloError::TooLarge(u32::MAX)));

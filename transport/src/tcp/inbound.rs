@@ -36,7 +36,7 @@ use super::Shared;
 use super::carrier::{Pipe, PipeHandler};
 use super::dial::{answer, exchange_over, read_hello};
 use super::frame::{FrameDecoder, FrameError};
-use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
+use super::hello::{Hello, HelloError, HelloKind, Open, Rejection};
 use super::outbound::set_tcp_timeouts;
 use crate::{Event, Exchange, Lane, LinkSession, NodeId};
 
@@ -230,9 +230,9 @@ impl PipeHandler for Connection {
         };
         match hello {
             Err(error @ HelloError::Version { .. }) => {
-                self.fault(Refusal::BadVersion.label(), error);
-                let refused = HelloKind::Refused(Refusal::BadVersion);
-                send_hello(&self.shared, &mut pipe, refused, Bytes::new(), self.handshake_timeout()).await;
+                self.fault(Rejection::BadVersion.label(), error);
+                let rejected = HelloKind::Rejected(Rejection::BadVersion);
+                send_hello(&self.shared, &mut pipe, rejected, Bytes::new(), self.handshake_timeout()).await;
             }
             Err(error) => self.fault("handshake_garbage", error),
             Ok((HelloKind::Open(open), hello)) if self.take_place() => admit(self, pipe, open, hello).await,
@@ -247,18 +247,18 @@ async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, h
     let shared = &*connection.shared;
     let from = connection.from;
     let within = connection.handshake_timeout();
-    if let Err(refusal) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
+    if let Err(rejection) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
         // This is normal while a cluster forms: the members that are ready first dial the others too early.
-        if refusal == Refusal::NoCluster {
-            debug!(%from, peer = %hello.node, name = hello.name, reason = %refusal, "connection refused");
+        if rejection == Rejection::NoCluster {
+            debug!(%from, peer = %hello.node, name = hello.name, reason = %rejection, "connection refused");
         } else {
             warn!(
                 %from, peer = %hello.node, name = hello.name, cluster = %hello.cluster, expected = %hello.expect,
-                reason = %refusal, "connection refused"
+                reason = %rejection, "connection refused"
             );
         }
-        shared.stats.inbound_faults.add(refusal.label());
-        return send_hello(shared, &mut stream, HelloKind::Refused(refusal), Bytes::new(), within).await;
+        shared.stats.inbound_faults.add(rejection.label());
+        return send_hello(shared, &mut stream, HelloKind::Rejected(rejection), Bytes::new(), within).await;
     }
 
     connection.admitted.send_modify(|count| *count += 1);
@@ -283,8 +283,8 @@ async fn serve_exchange(
     let (hello_kind, payload) = match timeout(within, answered).await {
         Ok(Ok(payload)) if queued => (HelloKind::Accepted, payload),
         _ => {
-            shared.stats.inbound_faults.add(Refusal::Busy.label());
-            (HelloKind::Refused(Refusal::Busy), Bytes::new())
+            shared.stats.inbound_faults.add(Rejection::Busy.label());
+            (HelloKind::Rejected(Rejection::Busy), Bytes::new())
         }
     };
     send_hello(shared, &mut stream, hello_kind, payload, within).await;

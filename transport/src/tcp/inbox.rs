@@ -26,7 +26,7 @@ struct State {
     events: VecDeque<Event>,
     bytes: usize,
     /// Whether a batch was refused since the readers were last woken.
-    refused: bool,
+    rejected: bool,
     closed: bool,
 }
 
@@ -67,9 +67,9 @@ impl Inbox {
         let bytes: usize = into.iter().skip(before).map(frame_bytes).sum();
         state.bytes -= bytes;
         let is_half_empty = state.events.len() <= self.events_max / 2 && state.bytes <= self.bytes_max / 2;
-        let wake = state.refused && is_half_empty;
+        let wake = state.rejected && is_half_empty;
         if wake {
-            state.refused = false;
+            state.rejected = false;
         }
 
         let more = !state.events.is_empty();
@@ -97,7 +97,7 @@ impl EventSink for Inbox {
             return true;
         }
         if state.events.len() >= self.events_max || state.bytes >= self.bytes_max {
-            state.refused = true;
+            state.rejected = true;
             return false;
         }
 
@@ -139,17 +139,17 @@ mod tests {
     }
 
     #[test]
-    fn refuses_by_what_it_holds_and_takes_again_once_emptied() {
+    fn rejects_by_what_it_holds_and_takes_again_once_emptied() {
         for (events_max, bytes_max) in [(4, 1 << 20), (1 << 20, 40)] {
             let inbox = Inbox::new(events_max, bytes_max, Arc::default());
             assert!(inbox.deliver(&mut batch(3)));
             assert!(inbox.deliver(&mut batch(3)), "below its limits it takes a whole batch");
-            let mut refused = batch(1);
-            assert!(!inbox.deliver(&mut refused));
-            assert_eq!(refused.len(), 1, "a refused batch is untouched");
+            let mut rejected = batch(1);
+            assert!(!inbox.deliver(&mut rejected));
+            assert_eq!(rejected.len(), 1, "a refused batch is untouched");
             let mut out = Vec::new();
             assert_eq!(inbox.take(&mut out, 100), Some(6));
-            assert!(inbox.deliver(&mut refused));
+            assert!(inbox.deliver(&mut rejected));
         }
     }
 

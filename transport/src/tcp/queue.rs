@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn going_down_drops_and_refuses() {
+    fn going_down_drops_and_rejects() {
         let queue = open(10, 100);
         queue.push(Channel::Log, Bytes::from_static(b"x")).unwrap();
         assert_eq!(queue.enter(Phase::Down), 1);

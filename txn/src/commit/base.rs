@@ -7,7 +7,7 @@
 //! | message | from → to | when |
 //! |--|--|--|
 //! | `Prepare` | coordinator → participant | the work, the participants, the low-water mark |
-//! | `Refused` | participant → coordinator | it has not voted yes, and has logged that it never will |
+//! | `Rejected` | participant → coordinator | it has not voted yes, and has logged that it never will |
 //! | `Decide` | deciding site → participants, coordinator | the outcome |
 //! | `Inquire` | participant → anybody | it is in doubt |
 //! | `Collect` | coordinator → participant | outcomes not yet acknowledged, many at a time |
@@ -42,7 +42,7 @@ pub enum Base {
         body: Bytes,
     },
     /// A final no vote.
-    Refused { txn: TxnId },
+    Rejected { txn: TxnId },
     /// Announces the outcome.
     Decide {
         txn: TxnId,
@@ -70,7 +70,7 @@ impl Base {
     pub(crate) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Prepare { txn, .. }
-            | Self::Refused { txn }
+            | Self::Rejected { txn }
             | Self::Decide { txn, .. }
             | Self::Inquire { txn }
             | Self::Forgotten { txn } => Some(*txn),
@@ -85,7 +85,7 @@ impl Base {
                 let fields = Fields::about(PREPARE, *txn).with_mark(*mark).with_participants(participants);
                 Fields { body: body.clone(), ..fields }
             }
-            Self::Refused { txn } => Fields::about(REFUSED, *txn),
+            Self::Rejected { txn } => Fields::about(REJECTED, *txn),
             Self::Decide { txn, mark, outcome } => Fields::about(DECIDE, *txn).with_mark(*mark).with_outcome(*outcome),
             Self::Collect { mark, outcomes } => {
                 let fields = Fields::new(COLLECT).with_mark(*mark).with_txns(outcomes.iter().map(|(txn, _)| *txn));
@@ -100,7 +100,7 @@ impl Base {
     pub(crate) fn from_fields(f: Fields) -> Result<Self, WireError> {
         Ok(match f.kind {
             PREPARE => Self::Prepare { txn: f.txn()?, mark: f.mark()?, participants: f.participants()?, body: f.body },
-            REFUSED => Self::Refused { txn: f.txn()? },
+            REJECTED => Self::Rejected { txn: f.txn()? },
             DECIDE => Self::Decide { txn: f.txn()?, mark: f.mark()?, outcome: f.outcome()? },
             COLLECT => {
                 let mark = f.mark()?;
@@ -125,7 +125,7 @@ pub(crate) fn is_set(nodes: &[NodeId]) -> bool {
 }
 
 const PREPARE: u32 = 0;
-const REFUSED: u32 = 1;
+const REJECTED: u32 = 1;
 const DECIDE: u32 = 2;
 const COLLECT: u32 = 3;
 const DONE: u32 = 4;

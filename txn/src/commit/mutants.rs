@@ -15,7 +15,7 @@ pub enum Mutant {
     /// A vote leaves the participant before it is durable.
     VoteBeforeDurable,
     /// A participant reports an abort to a peer before its refusal is durable.
-    RefusalNotForced,
+    RejectionNotForced,
     /// The coordinator forgets a decision before all participants have acknowledged it.
     ForgottenBeforeAcks,
     /// A duplicate vote counts for two participants.
@@ -36,7 +36,7 @@ impl Mutant {
         Self::LatePrepareJoins,
         Self::VoteChangedAfterTimeout,
         Self::VoteBeforeDurable,
-        Self::RefusalNotForced,
+        Self::RejectionNotForced,
         Self::ForgottenBeforeAcks,
         Self::VoteCountedTwice,
         Self::RedoOutOfOrder,

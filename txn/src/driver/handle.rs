@@ -64,7 +64,7 @@ impl HandleError {
 pub enum CommitFailure {
     /// The coordinator rejected the request.
     #[error("{0}")]
-    Refused(#[source] CommitError),
+    Rejected(#[source] CommitError),
     /// The driver is busy or has stopped.
     #[error("{0}")]
     Driver(#[from] HandleError),
@@ -77,7 +77,7 @@ impl CommitFailure {
     /// Returns whether and when to retry. A retry must use the same id.
     pub const fn advice(&self) -> Advice {
         match self {
-            Self::Refused(error) => error.advice(),
+            Self::Rejected(error) => error.advice(),
             Self::Driver(error) => error.advice(),
             Self::TimedOut => Advice::Wait,
         }
@@ -133,7 +133,7 @@ impl DriverHandle {
     pub async fn commit(&self, txn: TxnId, branches: Vec<Branch>) -> Result<Outcome, CommitFailure> {
         let (reply, answer) = oneshot::channel();
         self.ask(Command::Commit { request: Request { txn, branches }, reply })?;
-        answer.await.map_err(|_| HandleError::Ended)?.map_err(CommitFailure::Refused)
+        answer.await.map_err(|_| HandleError::Ended)?.map_err(CommitFailure::Rejected)
     }
 
     /// Like [`DriverHandle::commit`], with a timeout.

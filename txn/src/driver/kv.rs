@@ -230,16 +230,16 @@ impl KvStore {
                 }
                 KvOp::Expect { key, value } => {
                     if current(key)? != *value {
-                        return Err(refused("a key does not have the expected value"));
+                        return Err(rejected("a key does not have the expected value"));
                     }
                 }
                 KvOp::Add { key, delta, min } => {
                     let before = match current(key)? {
                         None => 0,
-                        Some(value) => number(&value).ok_or_else(|| refused("not a number"))?,
+                        Some(value) => number(&value).ok_or_else(|| rejected("not a number"))?,
                     };
                     let sum = before.checked_add(*delta).filter(|sum| sum >= min);
-                    let sum = sum.ok_or_else(|| refused("the sum is out of bounds"))?;
+                    let sum = sum.ok_or_else(|| rejected("the sum is out of bounds"))?;
                     writes.insert(key.clone(), Some(Bytes::from(sum.to_string())));
                 }
             }
@@ -269,7 +269,7 @@ impl State {
 
     fn lock(&mut self, txn: TxnId, keys: &[Bytes]) -> Result<(), ResourceError> {
         if keys.iter().any(|key| self.locks.get(key).is_some_and(|holder| *holder != txn)) {
-            return Err(refused("a key is locked by another transaction"));
+            return Err(rejected("a key is locked by another transaction"));
         }
         self.locks.extend(keys.iter().map(|key| (key.clone(), txn)));
         Ok(())
@@ -279,17 +279,17 @@ impl State {
 #[async_trait]
 impl Resource for KvStore {
     async fn prepare(&self, txn: TxnId, body: Bytes) -> Result<Promise, ResourceError> {
-        let work = KvWork::decode(body).map_err(|error| ResourceError::Refused { why: error.to_string() })?;
+        let work = KvWork::decode(body).map_err(|error| ResourceError::Rejected { why: error.to_string() })?;
         let mut keys: Vec<Bytes> = work.ops.iter().map(|op| op.key().clone()).collect();
         keys.sort_unstable();
         keys.dedup();
 
         let mut state = self.state();
         if state.prepared.contains_key(&txn) {
-            return Err(refused("prepared before"));
+            return Err(rejected("prepared before"));
         }
         if keys.iter().any(|key| state.locks.contains_key(key)) {
-            return Err(refused("a key is locked by another transaction"));
+            return Err(rejected("a key is locked by another transaction"));
         }
         let writes = self.compute(&state, &work)?;
         if keys.is_empty() {
@@ -304,7 +304,7 @@ impl Resource for KvStore {
     }
 
     async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError> {
-        let (keys, writes) = decode_redo(redo).map_err(|error| ResourceError::Refused { why: error.to_string() })?;
+        let (keys, writes) = decode_redo(redo).map_err(|error| ResourceError::Rejected { why: error.to_string() })?;
         let mut state = self.state();
         state.lock(txn, &keys)?;
         state.prepared.insert(txn, Prepared { keys, writes });
@@ -370,8 +370,8 @@ fn number(value: &Bytes) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-fn refused(why: &str) -> ResourceError {
-    ResourceError::Refused { why: why.to_owned() }
+fn rejected(why: &str) -> ResourceError {
+    ResourceError::Rejected { why: why.to_owned() }
 }
 
 fn failed(error: StoreError) -> ResourceError {

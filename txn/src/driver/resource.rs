@@ -35,7 +35,7 @@ pub enum ResourceError {
     /// The work was rejected, for example by a precondition or a lock conflict. The transaction aborts; the resource
     /// keeps nothing for it.
     #[error("refused: {why}")]
-    Refused { why: String },
+    Rejected { why: String },
     /// The call failed and the resource may still have locks. A failed prepare is followed by an abort. A failed commit
     /// or abort is retried until it succeeds.
     #[error("failed: {why}")]
@@ -59,7 +59,7 @@ pub trait Resource: Send + Sync + 'static {
     /// whose outcome may not be durable. Decided branches then receive their outcome.
     ///
     /// # Errors
-    /// [`ResourceError::Refused`] means that the branch is lost, which is reported as a heuristic abort. After
+    /// [`ResourceError::Rejected`] means that the branch is lost, which is reported as a heuristic abort. After
     /// [`ResourceError::Failed`], a panic or a timeout, the driver does not start.
     async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError>;
 

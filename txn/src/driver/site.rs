@@ -585,7 +585,7 @@ async fn recover_branch(
     let asked = tokio::spawn(async move { resource.recover(txn, redo).await });
     let is_restored = match tokio::time::timeout(limit, asked).await {
         Ok(Ok(Ok(()))) => true,
-        Ok(Ok(Err(error @ ResourceError::Refused { .. }))) => {
+        Ok(Ok(Err(error @ ResourceError::Rejected { .. }))) => {
             tracing::error!(%txn, %error, "the resource has lost a branch it had prepared");
             false
         }

@@ -246,7 +246,7 @@ mod tests {
             write(seq, replaces, &["some record of a transaction"])
         };
         for _ in 0..5 {
-            let refused = loop {
+            let rejected = loop {
                 let write = next(false);
                 if let Err(error) = log.commit(std::slice::from_ref(&write)) {
                     assert!(matches!(error, LogError::NoSpace), "{error}");
@@ -254,7 +254,7 @@ mod tests {
                 }
             };
             log.commit(&[next(true)]).unwrap();
-            log.commit(&[refused]).unwrap();
+            log.commit(&[rejected]).unwrap();
         }
         drop(log);
         assert_eq!(open().unwrap().recover(Role::Participant).unwrap().records.len(), 2);

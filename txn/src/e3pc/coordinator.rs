@@ -16,8 +16,8 @@
 //! |--|--|--|--|
 //! | – | request | force *begun*, then `Prepare` to the participants | W, voting |
 //! | W, voting | `Voted` of all, and nobody else elected | force PC, `Move` to PC in attempt 1 | PC |
-//! | W, voting | `Refused` | write *abort*, answer the client, `Decide` | decided |
-//! | W, voting | `resend` passed | `Prepare` again; after `vote_attempts` as on `Refused` | W, decided |
+//! | W, voting | `Rejected` | write *abort*, answer the client, `Decide` | decided |
+//! | W, voting | `resend` passed | `Prepare` again; after `vote_attempts` as on `Rejected` | W, decided |
 //! | PC | `Moved` of a quorum, its own write included | write *commit*, answer the client, `Decide` | decided |
 //! | W, PC, PA | `Elect`, `Move` of others | elect the sender or move, unless a rival was elected | same |
 //! | W not voting, PC, PA | timer | start or repeat an attempt of its own | same |
@@ -167,7 +167,7 @@ impl Coordinator {
 
         match msg {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
-            Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
+            Msg::Base(Base::Rejected { .. }) => self.on_rejected(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => {
                 // If this site leads an attempt, the others wait for it, so it passes the outcome on.
                 let is_leading = self.site(txn).is_some_and(|site| site.lead.is_some());
@@ -260,7 +260,7 @@ impl Coordinator {
         self.arm(txn, now.after(resend));
     }
 
-    fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
+    fn on_rejected(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can reach PC.
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
@@ -268,7 +268,7 @@ impl Coordinator {
         match self.ledger.outcome(txn) {
             // A refusal is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
-            _ => super::misbehaved(from, &Base::Refused { txn }.into(), out),
+            _ => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
         }
     }
 

@@ -15,14 +15,14 @@
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
 //! | WORKING | resource: yes | force *prepared*, then `Voted` | W |
-//! | WORKING | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | finished |
+//! | WORKING | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | finished |
 //! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to the sender | finished |
 //! | W, PC, PA | `Move` to PC or PA, not outdated | force it, then `Moved` | PC, PA |
 //! | W, PC, PA | `Elect`, not outdated | force the election, then `Report` | same |
 //! | W, PC, PA | `Decide` | write the outcome, resource carries it out | finished |
 //! | W, PC, PA | `inquire` passed | first `Inquire` to the coordinator, then recovery | same |
 //! | finished | `Elect`, `Move` | `Decide` | finished |
-//! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
+//! | finished | `Prepare` | aborted: `Rejected` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
 //! The states are W (wait), PC (pre-commit) and PA (pre-abort). `site.rs` has the rules that all sites share.
@@ -211,7 +211,7 @@ impl Participant {
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
-            self.cohort.refuse(now, txn, out);
+            self.cohort.reject(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(branch) if !branch.includes(from, txn) => {
@@ -318,8 +318,8 @@ impl E3pcBranch {
 impl BranchState for E3pcBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
-        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
+    fn rejection(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Rejected { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {

@@ -24,14 +24,14 @@
 //!
 //! A *share* is the piece of a store's part that belongs to one group. As in etcd, a transaction has compares, and a
 //! success and a failure *branch*. A group's vote says whether its compares hold, and *vetoes* each branch that it
-//! cannot run. `Refusal::as_own` extracts this crate's own errors, such as `RetryReason`, from a group's refusal.
+//! cannot run. `RequestError::as_own` extracts this crate's own errors, such as `RetryReason`, from a group's refusal.
 //! `shell.rs` makes the calls and reads the clocks.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::mem;
 
-use triune_member::api::{Call, FIRST_GROUP, Header, Refusal, Reply};
+use triune_member::api::{Call, FIRST_GROUP, Header, Reply, RequestError};
 use triune_member::store::{Op, Ops, Rng};
 use triune_transport::{GroupId, Nanos};
 
@@ -87,7 +87,7 @@ pub enum Next {
     Done(Result<Committed, Error>),
 }
 
-type Answer = Result<(Header, Reply), Refusal>;
+type Answer = Result<(Header, Reply), RequestError>;
 
 /// The round whose answers the next step takes.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ enum Phase {
     Deciding(Option<Attempt>),
     Committing(Attempt, Decided),
     /// Phase 2 of a failed attempt, with the reason of the failure.
-    Aborting(Refusal),
+    Aborting(RequestError),
 }
 
 /// One try at committing the transaction, under an id of its own.
@@ -149,7 +149,7 @@ impl Coordinator {
     ///
     /// # Panics
     /// If `answers` belong to other calls.
-    pub fn step(&mut self, now: Now, mut answers: Vec<Result<(Header, Reply), Refusal>>) -> Next {
+    pub fn step(&mut self, now: Now, mut answers: Vec<Result<(Header, Reply), RequestError>>) -> Next {
         match mem::replace(&mut self.phase, Phase::Ready) {
             Phase::Ready => self.begin(now),
             Phase::Locating => self.on_located(now, answers.remove(0)),
@@ -188,7 +188,7 @@ impl Coordinator {
         let op = self.ops.get(at).expect("the part has an operation");
         let shares = match answer.and_then(|(_, located)| splitter.split(op, located)) {
             Ok(shares) => shares,
-            Err(refusal) => return self.retry(now, definite(refusal)),
+            Err(error) => return self.retry(now, definite(error)),
         };
 
         let reads = shares.reads();
@@ -202,7 +202,7 @@ impl Coordinator {
     fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, answers: Vec<Answer>) -> Next {
         match answers.into_iter().map(|answer| answer.map(|(_, reply)| reply)).collect() {
             Ok(replies) => shares.run_on_copies(replies, now.log_ms, self.ids.draw()),
-            Err(refusal) => return self.retry(now, definite(refusal)),
+            Err(error) => return self.retry(now, definite(error)),
         }
         self.begin_attempt(now, shares)
     }
@@ -224,7 +224,7 @@ impl Coordinator {
     /// Phase 1: asks the groups that have not voted yet, or decides if all have.
     fn prepare(&mut self, now: Now, attempt: Attempt) -> Next {
         if self.is_abandoned {
-            return self.abort(now, &attempt, Vec::new(), Refusal::Late);
+            return self.abort(now, &attempt, Vec::new(), RequestError::Late);
         }
 
         let mut asked = attempt.shares.groups();
@@ -248,7 +248,7 @@ impl Coordinator {
     }
 
     fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
-        let mut refusals = Vec::new();
+        let mut rejections = Vec::new();
         // The groups that did not answer. Their prepare may have taken effect.
         let mut silent = Vec::new();
 
@@ -258,19 +258,19 @@ impl Coordinator {
                     attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
                 }
                 // The group's wait for a lock has run out. The next round asks it again, and keeps the lower locks.
-                Err(refusal) if attempt.prepare.waits && refusal.as_own() == Some(&RetryReason::Locked) => {}
-                Err(refusal) => {
-                    if refusal.is_outcome_unknown() {
+                Err(rejection) if attempt.prepare.waits && rejection.as_own() == Some(&RetryReason::Locked) => {}
+                Err(rejection) => {
+                    if rejection.is_outcome_unknown() {
                         silent.push(group);
                     }
-                    refusals.push(definite(refusal));
+                    rejections.push(definite(rejection));
                 }
             }
         }
 
         // Another attempt is useless if one of the reasons is final, so prefer such a reason: `false` sorts first.
-        let is_retryable = |refusal: &Refusal| refusal.as_own::<RetryReason>().is_some();
-        match refusals.into_iter().min_by_key(is_retryable) {
+        let is_retryable = |rejection: &RequestError| rejection.as_own::<RetryReason>().is_some();
+        match rejections.into_iter().min_by_key(is_retryable) {
             Some(reason) => self.abort(now, &attempt, silent, reason),
             None => self.prepare(now, attempt),
         }
@@ -301,9 +301,9 @@ impl Coordinator {
             (Ok(answer), _) => answer,
             // The decision may be in the log. An abort could then undo the other groups' shares of a committed
             // transaction, so the locks stay until recovery has read the outcome.
-            (Err(refusal), _) if refusal.is_outcome_unknown() => return Next::Done(Err(Error::Unknown(refusal))),
-            (Err(refusal), Some(attempt)) => return self.abort(now, attempt, Vec::new(), attempt.explain(refusal)),
-            (Err(refusal), None) => return self.retry(now, refusal),
+            (Err(error), _) if error.is_outcome_unknown() => return Next::Done(Err(Error::Unknown(error))),
+            (Err(error), Some(attempt)) => return self.abort(now, attempt, Vec::new(), attempt.explain(error)),
+            (Err(error), None) => return self.retry(now, error),
         };
 
         let (branch, replies) = match reply {
@@ -336,7 +336,7 @@ impl Coordinator {
         // transaction has committed, so the error must be "outcome unknown".
         let merged = attempt.shares.merge(decided.branch, mem::take(&mut decided.shares));
         let (Some(reply), Some((at, _))) = (merged, self.split_part) else {
-            return Next::Done(Err(Error::Unknown(Refusal::Unknown)));
+            return Next::Done(Err(Error::Unknown(RequestError::Unknown)));
         };
         decided.replies.insert(at, reply);
         self.done(decided)
@@ -349,14 +349,14 @@ impl Coordinator {
                 Ok((_, reply)) => {
                     decided.shares.insert(group, reply);
                 }
-                Err(refusal) => failure = Some(refusal),
+                Err(error) => failure = Some(error),
             }
         }
 
         match failure {
             None => self.commit(attempt, decided),
-            Some(Refusal::Stopped | Refusal::Ended) => Next::Done(Err(Error::Unknown(Refusal::Ended))),
-            Some(_) if self.has_given_up(now) => Next::Done(Err(Error::Unknown(Refusal::TimedOut))),
+            Some(RequestError::Stopped | RequestError::Ended) => Next::Done(Err(Error::Unknown(RequestError::Ended))),
+            Some(_) if self.has_given_up(now) => Next::Done(Err(Error::Unknown(RequestError::TimedOut))),
             // After the pause, the next step has no answers, and so repeats the calls to the unfinished groups.
             Some(_) => {
                 self.phase = Phase::Committing(attempt, decided);
@@ -366,7 +366,7 @@ impl Coordinator {
     }
 
     /// Phase 2 of an attempt that has no decision and will get none. The `silent` groups may have locks too.
-    fn abort(&mut self, now: Now, attempt: &Attempt, silent: Vec<GroupId>, reason: Refusal) -> Next {
+    fn abort(&mut self, now: Now, attempt: &Attempt, silent: Vec<GroupId>, reason: RequestError) -> Next {
         let prepared = attempt.votes.keys().copied().chain(silent);
         let calls: Vec<Call> = prepared.map(|group| attempt.finish(group, None)).collect();
         if calls.is_empty() {
@@ -376,15 +376,17 @@ impl Coordinator {
         Next::Calls { calls, timeout: Some(ABORT_WAIT) }
     }
 
-    /// Starts another attempt after one that changed nothing, or ends the transaction if `refusal` is final.
-    fn retry(&mut self, now: Now, refusal: Refusal) -> Next {
-        let Some(&reason) = refusal.as_own::<RetryReason>() else { return Next::Done(Err(Error::Refused(refusal))) };
+    /// Starts another attempt after one that changed nothing, or ends the transaction if `rejection` is final.
+    fn retry(&mut self, now: Now, rejection: RequestError) -> Next {
+        let Some(&reason) = rejection.as_own::<RetryReason>() else {
+            return Next::Done(Err(Error::Rejected(rejection)));
+        };
         if self.is_abandoned || self.has_given_up(now) {
             // No attempt has changed anything, so the client gets a definite refusal.
-            return Next::Done(Err(Error::Refused(match reason {
-                RetryReason::Late => Refusal::NeverProposed,
-                RetryReason::Stale => refusal,
-                _ => Refusal::Busy,
+            return Next::Done(Err(Error::Rejected(match reason {
+                RetryReason::Late => RequestError::NeverProposed,
+                RetryReason::Stale => rejection,
+                _ => RequestError::Busy,
             })));
         }
 
@@ -442,19 +444,19 @@ impl Attempt {
     }
 
     /// Replaces a [`Veto`] by the reason of the group that gave it.
-    fn explain(&self, refusal: Refusal) -> Refusal {
+    fn explain(&self, error: RequestError) -> RequestError {
         let mut vetoes = self.votes.values().flat_map(|vote| &vote.vetoes);
-        let veto = vetoes.find(|(branch, _)| refusal.as_own() == Some(&Veto(*branch)));
-        veto.map_or(refusal, |(_, reason)| reason.clone())
+        let veto = vetoes.find(|(branch, _)| error.as_own() == Some(&Veto(*branch)));
+        veto.map_or(error, |(_, reason)| reason.clone())
     }
 }
 
 /// Replaces "outcome unknown" by a definite refusal. Before the decision, no call can have committed anything.
-fn definite(refusal: Refusal) -> Refusal {
-    match refusal {
-        Refusal::TimedOut | Refusal::Unknown | Refusal::NeverProposed => RetryReason::Late.into(),
-        Refusal::Ended => Refusal::Stopped,
-        refusal => refusal,
+fn definite(rejection: RequestError) -> RequestError {
+    match rejection {
+        RequestError::TimedOut | RequestError::Unknown | RequestError::NeverProposed => RetryReason::Late.into(),
+        RequestError::Ended => RequestError::Stopped,
+        rejection => rejection,
     }
 }
 

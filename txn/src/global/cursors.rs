@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::{Refusal, Reply, Status};
+use triune_member::api::{Reply, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Op, Operation, Origin, Outcome, Payload,
@@ -144,12 +144,12 @@ impl Engine for Cursors {
         self.bytes_max = limits.get(limits::CURSOR_BYTES);
     }
 
-    fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), Refusal> {
+    fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), RequestError> {
         let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        if is_valid { Ok(()) } else { Err(Refusal::Invalid("the name of a cursor has 1 to 512 bytes".into())) }
+        if is_valid { Ok(()) } else { Err(RequestError::Invalid("the name of a cursor has 1 to 512 bytes".into())) }
     }
 
-    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), RequestError> {
         txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
     }
 
@@ -169,7 +169,7 @@ impl Engine for Cursors {
         // store would otherwise stay full forever.
         let freed: u64 = self.removable(steps, origin.stamp_ms).map(|name| cost(name)).sum();
         if added > freed && self.bytes + added - freed > self.bytes_max {
-            return Err(Refusal::Exhausted(FULL.into()).into());
+            return Err(RequestError::Exhausted(FULL.into()).into());
         }
         Ok(())
     }
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_store_refuses_new_cursors_only_until_one_expires() {
+    fn a_full_store_rejects_new_cursors_only_until_one_expires() {
         let cursors = &mut Cursors { bytes_max: cost("a"), ..Cursors::default() };
         let outcomes = [(0, "a"), (1, "b"), (2, "a"), (10, "b")].map(|(ms, name)| apply(cursors, ms, once(name, 10)));
         assert_eq!(outcomes, [Some(true), None, Some(false), Some(true)]);

@@ -70,7 +70,7 @@ mod voter;
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use triune_member::api::{Header, Refusal, Reply, WaitPolicy};
+use triune_member::api::{Header, Reply, RequestError, WaitPolicy};
 pub use triune_member::store::Branch;
 use triune_member::store::Op;
 use triune_member::users::Principal;
@@ -146,21 +146,21 @@ pub struct Options {
 pub enum Error {
     /// Nothing has changed, and nothing will. The refusal says whether a retry can succeed.
     #[error(transparent)]
-    Refused(Refusal),
+    Rejected(RequestError),
     /// The transaction takes effect completely or not at all, possibly later. Retry only if it has a guard.
     #[error(transparent)]
-    Unknown(Refusal),
+    Unknown(RequestError),
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
-        if refusal.is_outcome_unknown() { Self::Unknown(refusal) } else { Self::Refused(refusal) }
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Self {
+        if error.is_outcome_unknown() { Self::Unknown(error) } else { Self::Rejected(error) }
     }
 }
 
-impl From<Error> for Refusal {
-    fn from((Error::Refused(refusal) | Error::Unknown(refusal)): Error) -> Self {
-        refusal
+impl From<Error> for RequestError {
+    fn from((Error::Rejected(rejection) | Error::Unknown(rejection)): Error) -> Self {
+        rejection
     }
 }
 

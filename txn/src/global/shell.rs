@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
-use triune_member::api::{Refusal, WaitPolicy};
+use triune_member::api::{RequestError, WaitPolicy};
 use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
 use triune_member::{DisconnectSignal, MemberClient, Stopwatch};
@@ -55,7 +55,7 @@ impl Transaction {
         } else {
             run.await;
         }
-        let (result, stopwatch) = result.await.map_err(|_| Error::Unknown(Refusal::Ended))?;
+        let (result, stopwatch) = result.await.map_err(|_| Error::Unknown(RequestError::Ended))?;
         stopwatch.make_current();
         result
     }
@@ -87,7 +87,7 @@ async fn run(
             let started: Vec<_> =
                 calls.into_iter().map(|call| member_client.call(call).wait_policy(wait).start()).collect();
             for call in started {
-                answers.push(call.await.map_err(|error| error.refusal));
+                answers.push(call.await.map_err(|error| error.rejection));
             }
             if let Some(time) = pause {
                 sleep(time).await;

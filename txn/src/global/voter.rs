@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::{Call, Reply, RequestError};
 use triune_member::store::{LeaderState, Op};
 use triune_transport::GroupId;
 
@@ -26,7 +26,7 @@ pub trait Splitter: fmt::Debug + Sync {
     ///
     /// # Errors
     /// If a step cannot run with its keys where they are.
-    fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, Refusal>;
+    fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, RequestError>;
 }
 
 /// One store's part of a transaction, divided among groups.
@@ -90,7 +90,7 @@ pub struct Vote {
     /// Whether the compares of this share hold.
     pub compares_hold: bool,
     /// The branches that cannot run, each with the reason.
-    pub vetoes: Vec<(Branch, Refusal)>,
+    pub vetoes: Vec<(Branch, RequestError)>,
 }
 
 /// A transaction that a group has prepared.
@@ -125,7 +125,7 @@ pub enum RetryReason {
     Paused,
 }
 
-impl From<RetryReason> for Refusal {
+impl From<RetryReason> for RequestError {
     fn from(reason: RetryReason) -> Self {
         Self::own(reason)
     }

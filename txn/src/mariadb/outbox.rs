@@ -102,8 +102,8 @@ impl Outbox for MariadbOutbox {
     ) -> Result<bool, Error> {
         let Settlement { applied, rejected, failed, rewind, takes_over } = settlement;
         let ids = json!(Vec::from_iter(rejected.iter().map(|(id, _)| id).chain(applied).map(hex))).to_string();
-        let refusals = rejected.iter().map(|(id, reason)| json!([hex(id), reason]));
-        let reasons = json!(Vec::from_iter(refusals.chain(failures(failed)))).to_string();
+        let rejections = rejected.iter().map(|(id, reason)| json!([hex(id), reason]));
+        let reasons = json!(Vec::from_iter(rejections.chain(failures(failed)))).to_string();
         let rewind_batch = rewind.as_ref().map(|position| position.batch);
         let from_batch = (!takes_over).then_some(from.batch);
         let values = (&from.cluster, from_batch, &to.cluster, to.batch, ids, reasons, rewind_batch);

@@ -18,7 +18,7 @@
 //! | – | request | write *begun* (no force), `Prepare` to the participants | VOTING |
 //! | – | request with an unresolved lost id (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
 //! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (unless `faster`) | DECIDED |
-//! | VOTING, RESOLVING | `Refused` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
+//! | VOTING, RESOLVING | `Rejected` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
 //! | VOTING | `resend` passed | `Prepare` again; after `vote_attempts` `Resolve` to a leader | VOTING, RESOLVING |
 //! | VOTING, RESOLVING | `Resolved` | adopt the outcome; the leader has notified the participants | DECIDED |
 //! | RESOLVING | `resend` passed | `Resolve` to the next leader | RESOLVING |
@@ -177,7 +177,9 @@ impl Coordinator {
             Msg::Resolved { txn, outcome, participants } if from.role == Role::Leader => {
                 self.on_resolved(now, from, txn, outcome, participants, out);
             }
-            Msg::Base(Base::Refused { txn }) if from.role == Role::Participant => self.on_refused(now, from, txn, out),
+            Msg::Base(Base::Rejected { txn }) if from.role == Role::Participant => {
+                self.on_rejected(now, from, txn, out)
+            }
             Msg::Base(Base::Done { txns }) if from.role == Role::Participant => {
                 self.ledger.on_done(from.node, &txns, out);
             }
@@ -239,13 +241,13 @@ impl Coordinator {
         }
     }
 
-    fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
+    fn on_rejected(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if !self.ledger.is_participant(txn, from) {
             // The transaction has ended and is forgotten, or a crash lost it and a leader will resolve it.
             return;
         }
         match self.ledger.outcome(txn) {
-            Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Refused { txn }.into(), out),
+            Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
             _ => {
                 self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
                 // A refusal is durable at its sender, so it also acknowledges the abort.

@@ -15,14 +15,14 @@
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
 //! | WORKING | resource: yes | force *prepared*, then `Prepared` to the F+1 active acceptors | PREPARED |
-//! | WORKING | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | finished |
+//! | WORKING | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | finished |
 //! | – | `Decide` abort | write *aborted* | finished |
 //! | PREPARED | `Prepare` again | `Prepared` to all acceptors | PREPARED |
 //! | PREPARED | `Decide`; faster: `Accepted` of F+1 acceptors | write the outcome, resource carries it out | finished |
 //! | PREPARED | `Forgotten` | as `Decide` abort (invariant 4) | finished |
 //! | PREPARED | `inquire` passed, first | `Prepared` to all acceptors, `Inquire` to the coordinator | PREPARED |
 //! | PREPARED | `inquire` passed, later | `Resolve` to the leaders in turn, then from the start | PREPARED |
-//! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
+//! | finished | `Prepare` | aborted: `Rejected` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
 //! 1. A participant logs either *prepared* or a refusal, and the record is durable before it is announced. A refusal
@@ -232,8 +232,8 @@ impl PaxosBranch {
 impl BranchState for PaxosBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
-        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
+    fn rejection(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Rejected { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {

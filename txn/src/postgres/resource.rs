@@ -221,15 +221,15 @@ impl PostgresResource {
 impl Resource for PostgresResource {
     async fn prepare(&self, txn: TxnId, body: Bytes) -> Result<Promise, ResourceError> {
         // Until PREPARE is sent, dropping the session rolls everything back.
-        let body = str::from_utf8(&body).map_err(|_| refused("the statements are not UTF-8"))?;
+        let body = str::from_utf8(&body).map_err(|_| rejected("the statements are not UTF-8"))?;
         let _turn = self.working.acquire().await;
-        let session = self.take_session().await.map_err(refused)?;
+        let session = self.take_session().await.map_err(rejected)?;
 
         let evidence = match self.work(&session, txn, body).await {
             Ok(Some(evidence)) => evidence,
             // Preparing a branch without writes would take one of the server's slots for nothing.
             Ok(None) => {
-                session.execute("COMMIT").await.map_err(refused)?;
+                session.execute("COMMIT").await.map_err(rejected)?;
                 self.return_session(session);
                 return Ok(Promise::ReadOnly);
             }
@@ -237,7 +237,7 @@ impl Resource for PostgresResource {
                 if error.code().is_some() && session.execute("ROLLBACK").await.is_ok() {
                     self.return_session(session);
                 }
-                return Err(refused(error));
+                return Err(rejected(error));
             }
         };
 
@@ -248,7 +248,7 @@ impl Resource for PostgresResource {
                 self.return_session(session);
                 return Ok(Promise::Yes { redo });
             }
-            Ok(()) => refused("the wait for a synchronous standby was cancelled"),
+            Ok(()) => rejected("the wait for a synchronous standby was cancelled"),
             // An error that ends the session can come after the branch is prepared. If the session still answers an
             // empty `SELECT`, the error was an ordinary one, and the server has rolled back.
             Err(error) if error.code().is_some() && session.execute("SELECT").await.is_ok() => {
@@ -256,9 +256,9 @@ impl Resource for PostgresResource {
                     tracing::error!(%txn, %error, "cannot prepare; check max_prepared_transactions and pg_prepared_xacts");
                 }
                 self.return_session(session);
-                return Err(refused(error));
+                return Err(rejected(error));
             }
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         };
 
         drop(session);
@@ -271,7 +271,7 @@ impl Resource for PostgresResource {
         let session = self.take_session().await?;
         // A finished branch is fine: the log can lack an outcome that was applied just before a crash.
         if !self.list(&session).await?.contains(&txn) && matches!(fate(&session, &evidence).await?, Fate::Lost) {
-            return Err(refused(format!("{} {LOST}", self.id(txn))));
+            return Err(rejected(format!("{} {LOST}", self.id(txn))));
         }
         lock(&self.prepared).insert(txn, evidence);
         self.return_session(session);
@@ -328,8 +328,8 @@ impl From<Error> for ResourceError {
     }
 }
 
-fn refused(why: impl ToString) -> ResourceError {
-    ResourceError::Refused { why: why.to_string() }
+fn rejected(why: impl ToString) -> ResourceError {
+    ResourceError::Rejected { why: why.to_string() }
 }
 
 fn failed(why: String) -> ResourceError {

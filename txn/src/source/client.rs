@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use triune_member::Handle;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::cursor::Cursor;
 use super::outbox::{OutboxPosition, TxnId};
@@ -14,14 +14,19 @@ use super::store::{Answer, Op, Query, SourceStore, View};
 pub(super) struct StoreClient(pub(super) Handle<SourceStore>);
 
 impl StoreClient {
-    pub(super) async fn cursors(&self) -> Result<BTreeMap<String, Cursor>, Refusal> {
+    pub(super) async fn cursors(&self) -> Result<BTreeMap<String, Cursor>, RequestError> {
         match self.0.read(Query::Cursors).await? {
             Answer::Cursors(cursors) => Ok(cursors),
             other => unreachable!("expected cursors, got {other:?}"),
         }
     }
 
-    pub(super) async fn view(&self, name: &str, position: OutboxPosition, ids: Vec<TxnId>) -> Result<View, Refusal> {
+    pub(super) async fn view(
+        &self,
+        name: &str,
+        position: OutboxPosition,
+        ids: Vec<TxnId>,
+    ) -> Result<View, RequestError> {
         match self.0.read(Query::View { name: name.to_owned(), position, ids }).await? {
             Answer::View(view) => Ok(*view),
             other => unreachable!("expected a view, got {other:?}"),
@@ -29,7 +34,7 @@ impl StoreClient {
     }
 
     /// Applies the operation if its guard holds, and returns whether it did.
-    pub(super) async fn change(&self, op: Op) -> Result<bool, Refusal> {
+    pub(super) async fn change(&self, op: Op) -> Result<bool, RequestError> {
         Ok(self.0.write(op).await? == Answer::Changed(true))
     }
 }

@@ -136,7 +136,7 @@ pub enum Outcome {
     /// The guard failed, and nothing has changed.
     Overtaken,
     /// The commit can never be accepted, for this reason. Nothing has changed.
-    Refused(String),
+    Rejected(String),
     /// The commit may succeed later, or its outcome is unknown. The guard makes another attempt safe.
     Failed(String),
 }
@@ -349,11 +349,11 @@ impl Reader {
             match io.commit(op, calls_of(&page)).await {
                 Outcome::Applied { errors } => break errors,
                 // The cause may be one transaction, or the size of the batch. Either way, less of it may pass.
-                Outcome::Refused(_) if page.transactions.len() > 1 => {
+                Outcome::Rejected(_) if page.transactions.len() > 1 => {
                     self.window = half;
                     cut(&mut page, half);
                 }
-                Outcome::Refused(reason) => return self.reject(io, &page, storable(reason)).await,
+                Outcome::Rejected(reason) => return self.reject(io, &page, storable(reason)).await,
                 // A smaller batch may fit the space that is left, or finish in time.
                 Outcome::Failed(reason) => {
                     self.window = half;
@@ -385,7 +385,7 @@ impl Reader {
         let op = self.advance(page, batch);
         let outcome = match io.reject(op.clone(), calls_of(page)).await {
             // Not even the invalidations are possible. They must not block all later transactions.
-            Outcome::Refused(_) => io.write(op).await,
+            Outcome::Rejected(_) => io.write(op).await,
             outcome => outcome,
         };
         if !matches!(outcome, Outcome::Applied { .. }) {
@@ -440,7 +440,7 @@ fn end(outcome: Outcome) -> End {
     match outcome {
         Outcome::Applied { .. } => End::Again,
         Outcome::Overtaken => End::Idle,
-        Outcome::Refused(reason) | Outcome::Failed(reason) => End::Failed(reason),
+        Outcome::Rejected(reason) | Outcome::Failed(reason) => End::Failed(reason),
     }
 }
 

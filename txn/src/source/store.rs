@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::{AuthError, Refusal, Reply};
+use triune_member::api::{AuthError, Reply, RequestError};
 use triune_member::store::{
     self, Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Notice, Operation, Origin, Outcome,
     Payload, Rewound, Setup, StateError, Step, Ticket, Weight,
@@ -405,7 +405,7 @@ impl Engine for SourceStore {
     }
 
     /// A batch runs as the source's user. No client can send one, and the other stores check the rights to its effects.
-    fn may_apply(&self, _: &Account, op: &Op) -> Result<(), Refusal> {
+    fn may_apply(&self, _: &Account, op: &Op) -> Result<(), RequestError> {
         if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
 
@@ -428,7 +428,7 @@ impl Engine for SourceStore {
     fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         if branch.is_success() && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
             let text = format!("a cluster has at most {SOURCES_MAX} sources; delete one with `triune source forget`");
-            return Err(Refusal::Exhausted(text.into()).into());
+            return Err(RequestError::Exhausted(text.into()).into());
         }
         Ok(())
     }

@@ -197,7 +197,7 @@ impl<'a> Task<'a> {
             for calls in calls.chunks(INVALIDATIONS_MAX) {
                 match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
                     Outcome::Applied { .. } => {}
-                    Outcome::Refused(reason) | Outcome::Failed(reason) => return Err(reason),
+                    Outcome::Rejected(reason) | Outcome::Failed(reason) => return Err(reason),
                     Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
                 }
             }
@@ -236,14 +236,14 @@ impl ReaderIo for Task<'_> {
     }
 
     async fn view(&mut self, position: OutboxPosition, ids: Vec<TxnId>) -> Result<View, String> {
-        self.store.view(self.name, position, ids).await.map_err(|refusal| refusal.to_string())
+        self.store.view(self.name, position, ids).await.map_err(|error| error.to_string())
     }
 
     async fn write(&mut self, op: Op) -> Outcome {
         match self.store.change(op).await {
             Ok(true) => Outcome::Applied { errors: Vec::new() },
             Ok(false) => Outcome::Overtaken,
-            Err(refusal) => Outcome::Failed(refusal.to_string()),
+            Err(error) => Outcome::Failed(error.to_string()),
         }
     }
 
@@ -256,7 +256,7 @@ impl ReaderIo for Task<'_> {
                 self.bookmark = None;
             }
             Outcome::Failed(_) => self.sink_state = SinkState::Failed,
-            Outcome::Overtaken | Outcome::Refused(_) => {}
+            Outcome::Overtaken | Outcome::Rejected(_) => {}
         }
         outcome
     }

@@ -14,8 +14,8 @@
 //! |--|--|--|--|
 //! | – | request | force *begun*, then `Prepare` to the participants | w |
 //! | w | `Voted` of all | `PreCommit` to the participants | p |
-//! | w | `Refused` | write *abort*, answer the client, `Decide` | a |
-//! | w | `resend` passed | `Prepare` again; after `vote_attempts` silent sites count as dead: as on `Refused` | w, a |
+//! | w | `Rejected` | write *abort*, answer the client, `Decide` | a |
+//! | w | `resend` passed | `Prepare` again; after `vote_attempts` silent sites count as dead: as on `Rejected` | w, a |
 //! | p | `PreCommitted` of all | write *commit*, answer the client, `Decide` | c |
 //! | p | `resend` passed | `PreCommit` again; after `vote_attempts` silent sites count as dead: commit (invariant 3) | p, c |
 //! | w, p | `Decide` of a backup coordinator | as it says | a, c |
@@ -160,7 +160,7 @@ impl Coordinator {
 
         match msg {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
-            Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
+            Msg::Base(Base::Rejected { .. }) => self.on_rejected(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out),
             Msg::PreCommitted { rank: Rank(0), .. } => self.on_pre_committed(now, from, txn, out),
             Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, state, asks, out),
@@ -208,7 +208,7 @@ impl Coordinator {
         }
     }
 
-    fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
+    fn on_rejected(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can pre-commit.
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
@@ -216,7 +216,7 @@ impl Coordinator {
         match self.ledger.outcome(txn) {
             // A refusal is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
-            _ => super::misbehaved(from, &Base::Refused { txn }.into(), out),
+            _ => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
         }
     }
 

@@ -15,7 +15,7 @@
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | q |
 //! | q | resource: yes | force *prepared*, then `Voted` | w |
-//! | q | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | a |
+//! | q | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | a |
 //! | –, q | a backup coordinator or a recovered site asks | force *refused*, then `Decide` abort | a |
 //! | w, p | `PreCommit`, from its leader or a higher rank | force *pre-committed*, then `PreCommitted` | p |
 //! | w, p | `Decide` | write the outcome, resource carries it out | a, c |
@@ -189,7 +189,7 @@ impl Participant {
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
-            self.cohort.refuse(now, txn, out);
+            self.cohort.reject(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(branch) if !branch.includes(from) => {
@@ -529,8 +529,8 @@ impl ThreePhaseBranch {
 impl BranchState for ThreePhaseBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
-        NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced }
+    fn rejection(&self, txn: TxnId) -> NoVote<Msg> {
+        NoVote { msg: Base::Rejected { txn }.into(), urgency: Urgency::Forced }
     }
 
     fn encode(&self, record: Fields) -> Fields {

@@ -304,13 +304,13 @@ impl Participant {
         } else {
             self.may_have_dropped_out(txn)
         };
-        let can_refuse = match self.cohort.branch_status(txn) {
+        let can_reject = match self.cohort.branch_status(txn) {
             BranchStatus::Unheard => !is_read_only,
             status => matches!(status, BranchStatus::Working(_)),
         };
         // A participant that has not voted may still abort, which frees the asker. A read-only voter may not, because
         // the transaction may have committed with its vote.
-        if can_refuse {
+        if can_reject {
             self.cohort.learn(now, from, txn, Outcome::Abort, Urgency::Soon, out);
         }
         // Below the mark, a checkpoint keeps only the outcome that the resource applied. That may be a heuristic one
@@ -375,7 +375,7 @@ impl TwoPhaseBranch {
 impl BranchState for TwoPhaseBranch {
     type Msg = Msg;
 
-    fn refusal(&self, txn: TxnId) -> NoVote<Msg> {
+    fn rejection(&self, txn: TxnId) -> NoVote<Msg> {
         if self.mode.decides {
             let msg = Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Abort) };
             return NoVote { msg, urgency: Urgency::Forced };

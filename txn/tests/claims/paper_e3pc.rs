@@ -234,7 +234,7 @@ fn nothing_is_sent_before_it_is_durable() {
 
 /// A site that is queried before it votes refuses permanently, and ignores late work.
 #[test]
-fn a_site_asked_before_its_promise_refuses() {
+fn a_site_asked_before_its_promise_rejects() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync_all();
@@ -336,7 +336,7 @@ fn a_repeated_request_is_answered_and_not_done_again() {
 
 /// A branch that the resource holds by its own memory, and that was never promised, is undone, and not begun again.
 #[test]
-fn a_held_branch_without_a_vote_is_refused() {
+fn a_held_branch_without_a_vote_is_rejected() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync(c());

@@ -132,7 +132,7 @@ fn an_acceptor_bundles_its_votes_behind_one_write() {
 
 /// Section 4.1: one participant's abort is final for all.
 #[test]
-fn a_refusal_decides() {
+fn a_rejection_decides() {
     let mut world = world();
     world.votes(p(2), Vote::No);
     world.commit(request(txn(1), 3));
@@ -519,7 +519,7 @@ fn senseless_messages_change_nothing() {
         Msg::Resolve { txn: unheard, mark, participants: too_many.clone() },
         Msg::Phase1a { txn: unheard, mark, ballot, participants: too_many },
         Msg::Accepted { txn: unheard },
-        Msg::Base(Base::Refused { txn: unheard }),
+        Msg::Base(Base::Rejected { txn: unheard }),
         Msg::Base(Base::Forgotten { txn: id }),
         Msg::Base(Base::Done { txns: vec![unheard] }),
         Msg::Resolved { txn: unheard, outcome: Outcome::Commit, participants: vec![node(1)] },

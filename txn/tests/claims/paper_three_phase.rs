@@ -256,7 +256,7 @@ fn the_coordinator_continues_without_dead_participants() {
 
 /// A site that is queried before it votes refuses permanently, and ignores late work.
 #[test]
-fn a_participant_asked_before_its_promise_refuses() {
+fn a_participant_asked_before_its_promise_rejects() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync_all();

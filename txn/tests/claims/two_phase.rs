@@ -327,7 +327,7 @@ fn a_decision_survives_a_coordinator_crash_and_reaches_absent_participants() {
 }
 
 #[test]
-fn a_queried_peer_refuses_if_unprepared_and_reports_a_known_outcome() {
+fn a_queried_peer_rejects_if_unprepared_and_reports_a_known_outcome() {
     let coordinator = Address::coordinator(COORDINATOR);
     let mut world = World::new(2, |_| ());
     let txn = world.commit(1, [1, 2]);
@@ -381,7 +381,7 @@ fn below_the_mark_without_a_record_a_participant_says_unknown() {
 }
 
 #[test]
-fn a_crash_does_not_turn_a_read_only_vote_into_a_refusal() {
+fn a_crash_does_not_turn_a_read_only_vote_into_a_rejection() {
     let me = Address::participant(NodeId(3));
     let mut world = World::new(3, |_| ());
     world.at(3).vote = Vote::ReadOnly;
@@ -484,7 +484,7 @@ fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
 /// An inquiry cancels work that has no vote yet. A crash may lose that refusal, and a late `Prepare` may then start the
 /// work again. This is safe because nobody learns of the refusal before it is durable.
 #[test]
-fn cancelled_work_is_prepared_again_only_if_its_refusal_was_never_sent() {
+fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
     let (coordinator, me, txn) = (hand::c(), hand::p(1), hand::txn(1));
     for is_synced in [false, true] {
         let mut world = hand::World::<TwoPhase>::new([coordinator, me], Config::new);
@@ -660,8 +660,8 @@ fn questions_about_an_earlier_boot_are_bounded() {
         let branches = (1..=participants).map(|n| Branch { node: NodeId(n), body: "work".into() }).collect();
         world.step(coordinator, Input::Commit(Request { txn, branches }));
     }
-    let refused = [Err(CommitError::Busy { count_max: 2 }), Err(CommitError::Empty)];
-    assert_eq!(world.replies.drain(..).map(|(_, result)| result).collect::<Vec<_>>(), refused);
+    let rejected = [Err(CommitError::Busy { count_max: 2 }), Err(CommitError::Empty)];
+    assert_eq!(world.replies.drain(..).map(|(_, result)| result).collect::<Vec<_>>(), rejected);
 }
 
 /// Redo data of in-doubt branches is bounded. A flush frees that of applied outcomes.
@@ -734,7 +734,7 @@ fn logs_are_checkpointed_and_replayed_to_the_same_state() {
 }
 
 #[test]
-fn a_damaged_log_is_refused_with_the_record_that_is_wrong() {
+fn a_corrupt_log_is_rejected_with_the_record_that_is_wrong() {
     let mut world = World::new(2, |_| ());
     world.commit(1, [1, 2]);
     world.settle_down();

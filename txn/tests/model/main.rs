@@ -441,7 +441,7 @@ mod mutants {
         Mutant::LatePrepareJoins,
         Mutant::VoteChangedAfterTimeout,
         Mutant::VoteBeforeDurable,
-        Mutant::RefusalNotForced,
+        Mutant::RejectionNotForced,
         Mutant::ForgottenBeforeAcks,
         Mutant::VoteCountedTwice,
     ];
@@ -453,7 +453,7 @@ mod mutants {
         Mutant::LatePrepareJoins,
         Mutant::VoteChangedAfterTimeout,
         Mutant::VoteBeforeDurable,
-        Mutant::RefusalNotForced,
+        Mutant::RejectionNotForced,
         Mutant::VoteCountedTwice,
     ];
     const IN_PAXOS_COMMIT: [Mutant; 2] = [Mutant::PresumptionReversed, Mutant::VoteChangedAfterTimeout];

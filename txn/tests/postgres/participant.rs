@@ -44,8 +44,8 @@ async fn prepared(resource: &PostgresResource, seq: u64) -> Bytes {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, ResourceError>, message: &str) {
-    assert!(matches!(&result, Err(ResourceError::Refused { why }) if why.contains(message)), "{result:?}");
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ResourceError>, message: &str) {
+    assert!(matches!(&result, Err(ResourceError::Rejected { why }) if why.contains(message)), "{result:?}");
 }
 
 #[track_caller]
@@ -64,16 +64,16 @@ async fn only_work_that_is_really_prepared_votes_yes() {
         ("ROLLBACK AND CHAIN; INSERT INTO t VALUES (1)", "ended the transaction"),
         ("INSERT INTO t VALUES (1); NOTIFY changes", "cannot PREPARE"),
     ] {
-        assert_refused(resource.prepare(txn(1), body.into()).await, message);
+        assert_rejected(resource.prepare(txn(1), body.into()).await, message);
     }
     let read = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; TABLE t";
     assert_eq!(resource.prepare(txn(1), read.into()).await, Ok(Promise::ReadOnly));
     assert_eq!(server.sql(COUNTS), "0|0");
 
     prepared(&resource, 2).await;
-    assert_refused(resource.prepare(txn(2), INSERT.into()).await, "42710");
+    assert_rejected(resource.prepare(txn(2), INSERT.into()).await, "42710");
     prepared(&resource, 3).await;
-    assert_refused(resource.prepare(txn(4), INSERT.into()).await, "53200");
+    assert_rejected(resource.prepare(txn(4), INSERT.into()).await, "53200");
     for _ in 0..2 {
         resource.commit(txn(2)).await.unwrap();
         resource.abort(txn(3)).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_prepare_that_outlasts_our_patience_never_completes() {
     let resource = resource(&server.url());
     let body = format!("SET LOCAL statement_timeout = 0; {INSERT}");
     let impatient = PostgresResource::new(format!("{}?user=me&reply_timeout=2", server.url()).parse().unwrap(), "ours");
-    assert_refused(impatient.prepare(txn(1), body.clone().into()).await, "no reply");
+    assert_rejected(impatient.prepare(txn(1), body.clone().into()).await, "no reply");
     let preparing = "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'PREPARE%'";
     assert_eq!(server.sql(preparing), "0");
 
@@ -171,7 +171,7 @@ async fn nothing_counts_until_the_synchronous_standby_has_it() {
         let vote = tokio::spawn(async move { preparing.prepare(txn(seq), INSERT.into()).await });
         interrupt(how, "PREPARE");
         standby.restart();
-        assert_refused(vote.await.unwrap(), "");
+        assert_rejected(vote.await.unwrap(), "");
         resource.commit(txn(seq + 10)).await.unwrap();
         assert_eq!(primary.sql(COUNTS), format!("{seq}|0"));
     }
@@ -203,7 +203,7 @@ async fn a_branch_that_a_failover_lost_is_not_taken_for_finished() {
     standby.sql("INSERT INTO t VALUES (7)");
     assert_eq!(standby.sql(&format!("SELECT pg_xact_status('{xid}')")), "committed");
     assert_failed(resource.commit(txn(1)).await, "may have lost it");
-    assert_refused(resource.recover(txn(1), redo).await, "may have lost it");
+    assert_rejected(resource.recover(txn(1), redo).await, "may have lost it");
 }
 
 /// Runs the example, and returns its last two lines.

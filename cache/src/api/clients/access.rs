@@ -17,7 +17,7 @@ use std::sync::Arc;
 use triune_transport::Nanos;
 
 use super::Clients;
-use super::commands::Refusal;
+use super::commands::Violation;
 use super::connection::Connection;
 use super::login::{Expiry, Login};
 use super::progress::{AccessDenied, CommandKind, Progress, Stop};
@@ -125,12 +125,12 @@ impl Clients {
                     let expiry = Expiry { ends_at, grace_ends_at: ends_at.after(grace) };
                     // The subject may have lost its rights while the token was checked.
                     let Some(login) = Login::of_subject(&self.users, &subject, Some(expiry)) else {
-                        return Err(self.refuse_token(conn, "the token's subject has no role, or is disabled"));
+                        return Err(self.reject_token(conn, "the token's subject has no role, or is disabled"));
                     };
                     self.set_login(conn, login);
                     return Ok(());
                 }
-                UserResult::TokenRejected(reason) => return Err(self.refuse_token(conn, &reason)),
+                UserResult::TokenRejected(reason) => return Err(self.reject_token(conn, &reason)),
                 _ => {}
             }
         }
@@ -147,7 +147,7 @@ impl Clients {
         Ok(())
     }
 
-    fn refuse_token(&mut self, conn: &mut Connection, reason: &str) -> Stop {
+    fn reject_token(&mut self, conn: &mut Connection, reason: &str) -> Stop {
         // The name beside a token means nothing, and a client may have put the token there too.
         self.log_failed_login(conn, b"(token)");
         format!("WRONGPASS {reason}").into()
@@ -166,7 +166,7 @@ impl Clients {
     /// Returns the result of a request to the user table, or sends the request and returns `Stop::Wait`.
     pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
         match mem::take(&mut conn.pending.kind) {
-            CommandKind::Users(UserResult::Refused(error)) => Err(error.into()),
+            CommandKind::Users(UserResult::Rejected(error)) => Err(error.into()),
             CommandKind::Users(result) => Ok(result),
             _ => {
                 let call = self.start_call(conn, Progress::AwaitsUsers);
@@ -236,20 +236,23 @@ impl Clients {
     }
 
     pub(super) fn log_denied(&mut self, conn: &Connection, Denied { reason, object }: Denied, context: &'static str) {
-        self.log_refusal(conn, Refusal { reason, context, object, user: conn.user().to_owned() });
+        self.log_violation(conn, Violation { reason, context, object, user: conn.user().to_owned() });
     }
 
     fn log_failed_login(&mut self, conn: &mut Connection, name: &[u8]) {
         conn.pending.denied = Some(AccessDenied::Unauthenticated);
 
         let object = conn.last_command.to_uppercase();
-        self.log_refusal(conn, Refusal { reason: "auth".into(), context: "toplevel", object, user: printable(name) });
+        self.log_violation(
+            conn,
+            Violation { reason: "auth".into(), context: "toplevel", object, user: printable(name) },
+        );
     }
 
-    fn log_refusal(&mut self, conn: &Connection, refusal: Refusal) {
+    fn log_violation(&mut self, conn: &Connection, violation: Violation) {
         self.counters.denied += 1;
         let client = self.describe(conn);
-        self.acl_log.add(refusal, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
+        self.acl_log.add(violation, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
     }
 
     /// Applies a new user table to a connection: renews its login, and ends what it may no longer do.

@@ -372,7 +372,7 @@ impl Clients {
         // A blocking command has no time limit, but ends when its element could no longer reach this member.
         let must_unblock = conn.pending.is_blocking() && !self.router.is_following(conn.pending.group);
 
-        let refuse = match conn.progress {
+        let reject = match conn.progress {
             Progress::Ready => false,
             _ if optional => overdue,
             _ if must_unblock && in_doubt => return self.close_in_doubt(conn),
@@ -398,7 +398,7 @@ impl Clients {
             Progress::InLog(_) | Progress::AwaitsElement(_) => must_unblock,
             Progress::AtOwner(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
         };
-        if refuse {
+        if reject {
             conn.pending.overdue = true;
             // A wait for the link has sent nothing that could be cancelled. Its state must also stay: in any other,
             // `retry_call` closes a connection that has ended its input, and the client would miss the error.
@@ -438,7 +438,7 @@ impl Clients {
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
         // A long batch may be refused for its size, where the member has room for a short one. That is tried next.
-        if reply.status() == Status::Refused && limit != BatchLimit::SHORT && reply.bytes != LOADING {
+        if reply.status() == Status::Rejected && limit != BatchLimit::SHORT && reply.bytes != LOADING {
             let is_long = sizes.iter().sum::<usize>() > BatchLimit::SHORT.bytes();
             if is_long && sizes.len() > 1 {
                 return;
@@ -446,7 +446,7 @@ impl Clients {
         }
         // A full disk refuses the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own.
-        if reply.status() == Status::Refused && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
+        if reply.status() == Status::Rejected && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
             conn.pending.travels_alone = true;
             return;
         }
@@ -456,7 +456,7 @@ impl Clients {
         conn.active_at = self.router.time.now;
         let start = conn.output.len();
         let earlier_output_bytes = conn.output_bytes();
-        if reply.status() == Status::Refused {
+        if reply.status() == Status::Rejected {
             for _ in &sizes {
                 conn.reply().error(&reply.bytes);
             }
@@ -481,7 +481,7 @@ impl Clients {
 
 /// Returns the reply, or its error if it is a refusal.
 pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
-    if reply.status() == Status::Refused { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
+    if reply.status() == Status::Rejected { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
 }
 
 /// How long a command may wait for a leader. Some libraries report a timeout but keep the connection open, and their

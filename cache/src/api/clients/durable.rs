@@ -68,16 +68,16 @@ impl Clients {
                     }
                     End::TurnedAway => Reply::with_status(Status::TurnedAway),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
-                    End::TooMuchWork => Reply::refused(Error::TOO_MUCH_WORK),
-                    End::OutOfMemory => Reply::refused(Error::OOM),
+                    End::TooMuchWork => Reply::rejected(Error::TOO_MUCH_WORK),
+                    End::OutOfMemory => Reply::rejected(Error::OOM),
                 },
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Denied(error) => {
                     conn.pending.denied = Some(AccessDenied::Unauthorized);
-                    Reply::refused(error)
+                    Reply::rejected(error)
                 }
-                DurableResult::Refused(error) => Reply::refused(error),
+                DurableResult::Rejected(error) => Reply::rejected(error),
                 DurableResult::Step(_)
                 | DurableResult::Loan(_)
                 | DurableResult::LoanUnavailable

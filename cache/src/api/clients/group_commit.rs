@@ -202,7 +202,7 @@ impl GroupCommit {
                 }
                 // `LOADING` means that no leader was found in time, which is true for all parts. Any other refusal may
                 // be one part's fault, so each is sent again alone.
-                DurableResult::Refused(error) => (*error == LOADING).then(|| DurableResult::Refused(error.clone())),
+                DurableResult::Rejected(error) => (*error == LOADING).then(|| DurableResult::Rejected(error.clone())),
                 _ => Some(DurableResult::Unknown),
             };
             first += part.count;

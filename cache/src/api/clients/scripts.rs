@@ -179,7 +179,7 @@ impl Clients {
         // lost a right meanwhile. The surplus commands have then run, and cannot be answered.
         let is_too_long = commands > 0 && reply.ends.len() > commands;
         // An error would tell the client that nothing has run.
-        let is_refused_too_late = is_in_doubt && reply.status() == Status::Refused;
+        let is_rejected_too_late = is_in_doubt && reply.status() == Status::Rejected;
         match reply.status() {
             Status::NeedsSources => attempts.sends_sources = true,
             Status::Paused => attempts.may_write = true,
@@ -189,7 +189,7 @@ impl Clients {
                 conn.pending.in_doubt = true;
                 conn.pending.overdue = false;
             }
-            status if status == Status::Unknown || is_too_long || is_refused_too_late => {
+            status if status == Status::Unknown || is_too_long || is_rejected_too_late => {
                 self.close_in_doubt(conn);
                 return true;
             }

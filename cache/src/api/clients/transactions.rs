@@ -106,7 +106,7 @@ impl Clients {
         let results = match result {
             DurableResult::Replies(replies) if replies.sections.is_empty() => split_read(&replies, units),
             DurableResult::Replies(replies) => replies.sections,
-            DurableResult::Refused(error) => {
+            DurableResult::Rejected(error) => {
                 // No leader was found in time, so the commands in the input are refused without another wait.
                 conn.pending.overdue = error == LOADING;
                 Vec::new()

@@ -49,8 +49,8 @@ pub struct Exec {
 pub enum ExecError {
     /// Nothing has changed. The client gets this text, which begins with an error code such as `ERR`.
     #[error("{0}")]
-    Refused(String),
-    /// Like `Refused`, because the user lacks a permission. The audit log records it.
+    Rejected(String),
+    /// Like `Rejected`, because the user lacks a permission. The audit log records it.
     #[error("{0}")]
     Denied(String),
     /// The transaction may have taken effect. An error would be a lie, so the connection is closed.
@@ -60,7 +60,7 @@ pub enum ExecError {
 
 /// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or refuses it if the program has no [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
-    let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
+    let Some(commits) = commits else { return DurableResult::Rejected(ONLY_CACHE.into()) };
     let CommitRequest { by, resp3, watches, tracker, commands, scripts } = request;
     let principal = by.is_some().then(|| principal(by));
     match commits.exec(Exec { principal, resp3, watches, tracker, commands, scripts }).await {
@@ -73,7 +73,7 @@ pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitReque
             DurableResult::Replies(replies)
         }
         Ok(None) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
-        Err(ExecError::Refused(error)) => DurableResult::Refused(error),
+        Err(ExecError::Rejected(error)) => DurableResult::Rejected(error),
         Err(ExecError::Denied(error)) => DurableResult::Denied(error),
         Err(ExecError::Unknown) => DurableResult::Unknown,
     }

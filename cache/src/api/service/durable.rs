@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use triune_member::MemberClient;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, RequestError};
 use triune_transport::GroupId;
 
 use crate::Classes;
@@ -22,7 +22,7 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
     let (durable, mut call) = DurableCall::new(group, request, member_client.clock.now().log_ms, is_known);
     loop {
         let result = member_client.call(call).await;
-        call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.refusal)) {
+        call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.rejection)) {
             Continue(next) => next,
             Break(result) => return result,
         };
@@ -33,7 +33,7 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
 ///
 /// # Errors
 /// If the member cannot serve the read.
-pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, Refusal> {
+pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, RequestError> {
     match member_client.ask(Call::read_local::<CacheStore>(Query::Ownership)).await?.answer() {
         Some(CacheReply::Ownership(ownership)) => Ok(ownership.layout.classes()),
         other => unreachable!("{other:?} does not answer the query"),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use triune_listener::login::{Issuer, Logins, Verifiers as _, random, time_left};
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, RequestError};
 use triune_member::users::{Account, Accounts, Claims, Op, Password, Principal, ROOT, User};
 
 use crate::api::hosting::{error_text, is_in_doubt};
@@ -64,11 +64,11 @@ pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
         UserRequest::Update { update, by } => update_user(logins, &principal(by), *update).await,
         UserRequest::Delete { names, by } => delete_users(logins, &principal(by), names).await,
     };
-    changed.unwrap_or_else(|refusal| match refusal {
-        Refusal::Auth(AuthError::Conflict) => UserResult::Conflict,
-        Refusal::Auth(AuthError::InvalidChange) => UserResult::Refused(ROOT_IS_NEEDED.into()),
-        _ if is_in_doubt(&refusal) => UserResult::Unknown,
-        _ => UserResult::Refused(error_text(&refusal)),
+    changed.unwrap_or_else(|error| match error {
+        RequestError::Auth(AuthError::Conflict) => UserResult::Conflict,
+        RequestError::Auth(AuthError::InvalidChange) => UserResult::Rejected(ROOT_IS_NEEDED.into()),
+        _ if is_in_doubt(&error) => UserResult::Unknown,
+        _ => UserResult::Rejected(error_text(&error)),
     })
 }
 
@@ -78,7 +78,7 @@ async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> U
     let principal = match logins.login(from, name.as_bytes(), password).await {
         Ok(principal) => principal,
         Err(AuthError::Token(reason)) => return UserResult::TokenRejected(reason.to_string()),
-        Err(_) => return UserResult::Rejected,
+        Err(_) => return UserResult::WrongPassword,
     };
     if let Some(subject) = subject_of(&principal) {
         let lifetime = time_left(&principal).unwrap_or_default().into();
@@ -86,11 +86,13 @@ async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> U
         return UserResult::Token { subject, lifetime, grace };
     }
     let accounts = logins.accounts();
-    accounts.resolve(&principal).map_or(UserResult::Rejected, |account| UserResult::Verified(account.user.logins_since))
+    accounts
+        .resolve(&principal)
+        .map_or(UserResult::WrongPassword, |account| UserResult::Verified(account.user.logins_since))
 }
 
 /// `ACL SETUSER`. The update was computed for one revision of the user, and conflicts with any other.
-async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<UserResult, Refusal> {
+async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<UserResult, RequestError> {
     let Update { name, revision, enabled, rules, passwords: changes } = update;
     let old = logins.catch_up().await.user(&name).map(|account| account.user.clone()).unwrap_or_default();
     if old.revision != revision {
@@ -108,11 +110,11 @@ async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<
     };
     match logins.blocking(change_passwords).await {
         Ok(user) => logins.change(by, Op::PutUser(user.into())).await.map(|_| UserResult::Changed(1)),
-        Err(error) => Ok(UserResult::Refused(error)),
+        Err(error) => Ok(UserResult::Rejected(error)),
     }
 }
 
-async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Result<UserResult, Refusal> {
+async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Result<UserResult, RequestError> {
     if logins.accounts().is_enabled() && names.iter().any(|name| name == ROOT) {
         return Err(AuthError::InvalidChange.into());
     }
@@ -122,10 +124,10 @@ async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Re
     for name in others.into_iter().chain(own.into_iter().take(1)) {
         match logins.change(by, Op::DeleteUser(name)).await {
             Ok(_) => count += 1,
-            Err(Refusal::Auth(AuthError::UserNotFound)) => {}
+            Err(RequestError::Auth(AuthError::UserNotFound)) => {}
             // An error would claim that nothing has changed.
             Err(_) if count > 0 => return Ok(UserResult::Unknown),
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         }
     }
     Ok(UserResult::Changed(count))

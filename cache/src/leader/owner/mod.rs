@@ -563,7 +563,7 @@ impl Owner {
                 return Attempt::Deferred;
             }
             if grows && !self.keyspace.make_room() {
-                return Attempt::Done(Reply::refused(Error::OOM));
+                return Attempt::Done(Reply::rejected(Error::OOM));
             }
             if self.batch_awaits_keys(time, batch) {
                 return Attempt::Deferred;

@@ -330,7 +330,7 @@ impl Owner {
                     self.scripts.committing = Some((call, tasks));
                     return (notice, Some(Effect::Durable(call, self.group, commit)));
                 }
-                (None, Some(Failure::Unavailable(error))) => self.refuse_round(tasks, &Reply::refused(error)),
+                (None, Some(Failure::Unavailable(error))) => self.reject_round(tasks, &Reply::rejected(error)),
                 (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
                 (None, _) => self.defer_tasks(tasks),
             },
@@ -359,7 +359,7 @@ impl Owner {
                 tasks.iter_mut().for_each(Task::reset);
                 self.finish_tasks(tasks);
             }
-            DurableResult::Refused(error) => self.refuse_round(tasks, &Reply::refused(error)),
+            DurableResult::Rejected(error) => self.reject_round(tasks, &Reply::rejected(error)),
             _ => {
                 // If the commit was applied, a retry finds the reply in its receipt, but not the messages.
                 for publication in tasks.iter().flat_map(|task| &task.publications) {
@@ -506,9 +506,9 @@ impl Owner {
 
     /// Handles a round that was refused as a whole. That may be one job's fault, as when it adds data while the disk is
     /// full. Only the lack of a leader is true for all.
-    fn refuse_round(&mut self, tasks: Vec<Task>, refusal: &Reply) {
-        if tasks.len() == 1 || refusal.bytes == LOADING {
-            self.fail_tasks(tasks, refusal);
+    fn reject_round(&mut self, tasks: Vec<Task>, error: &Reply) {
+        if tasks.len() == 1 || error.bytes == LOADING {
+            self.fail_tasks(tasks, error);
         } else {
             self.retry_alone(tasks);
         }
@@ -530,7 +530,7 @@ impl Owner {
         self.scripts.conflicts = 0;
         let mut others = tasks.split_off(1);
         others.iter_mut().for_each(Task::reset);
-        self.fail_tasks(tasks, &Reply::refused(CONTENDED));
+        self.fail_tasks(tasks, &Reply::rejected(CONTENDED));
         self.finish_tasks(others);
     }
 

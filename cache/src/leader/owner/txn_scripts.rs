@@ -111,8 +111,8 @@ impl Owner {
         };
         let replies = match reply.status() {
             // A member that shuts down kills its script. A SQL source must not reject a transaction for that.
-            Status::Refused if self.scripts.has_ended => return Effect::Prepared(id, *txn),
-            Status::Refused => Err(&*reply.bytes),
+            Status::Rejected if self.scripts.has_ended => return Effect::Prepared(id, *txn),
+            Status::Rejected => Err(&*reply.bytes),
             _ => Ok((0..reply.ends.len()).map_while(|index| reply.part(index)).collect()),
         };
         Effect::Prepared(id, txn.with_outcome(SpeculativeResult { writes, replies, publications }))

@@ -75,7 +75,7 @@ impl Frame {
     }
 
     /// The answer to this frame if its link is closed.
-    pub(crate) fn refusal(&self) -> Self {
+    pub(crate) fn rejection(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
 }

@@ -85,7 +85,7 @@ impl Router {
         frame: &Frame,
     ) -> Option<(Vec<Envelope>, bool)> {
         if self.by_group[group].closed_links.contains(&(from, frame.link)) {
-            self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
+            self.effects.push(Effect::Send(from, frame.rejection().encode_to_vec().into()));
             return None;
         }
         // The member has restarted, or has given up its old link.

@@ -143,7 +143,7 @@ impl Transfers {
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
         // Any other result is an error or an unknown outcome. Both count as a refusal, because a step is safe to
         // repeat.
-        let result = if let DurableResult::Step(result) = result { result } else { StepResult::Refused };
+        let result = if let DurableResult::Step(result) = result { result } else { StepResult::Rejected };
         for group in router.groups() {
             self.on_succession_result(router, group, call, &result);
         }

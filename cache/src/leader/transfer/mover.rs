@@ -205,7 +205,7 @@ impl Transfers {
         if owner.transfer.layout.move_number() > move_number
             || owner.transfer.layout.is_at(move_number, Phase::Acquired)
         {
-            return Some(StepResult::Refused);
+            return Some(StepResult::Rejected);
         }
         // This owner is about to hand its values to a successor. A stream that is already open may finish, unless the
         // handover's copy has begun. Any other must go to the successor.

@@ -317,7 +317,7 @@ impl Transfers {
         let is_too_late =
             if is_offer { start.as_ref().is_none_or(|start| start.task != Task::Inherit) } else { self.is_stopping };
         if is_too_late {
-            return Some(StepResult::Refused);
+            return Some(StepResult::Rejected);
         }
         // Of several offers, only the one from the latest owner matters. Of its copies, the one that has been through
         // the most terms is needed.
@@ -335,7 +335,7 @@ impl Transfers {
             && arrived.any(|arrived| arrived.keyspace.exceeds(SHORTAGE_ARRIVAL_BYTES_MAX))
         {
             self.successions[group].arrival = None;
-            return Some(StepResult::Refused);
+            return Some(StepResult::Rejected);
         }
 
         let result = self.store_chunk(router, group, from, message);
@@ -400,7 +400,7 @@ impl Transfers {
                     catch_up_call: None,
                 })
             }
-            _ => return StepResult::Refused,
+            _ => return StepResult::Rejected,
         };
 
         arrival.heard_at = router.time.now;

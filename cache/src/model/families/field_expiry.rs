@@ -226,25 +226,25 @@ impl<'a> Clauses<'a> {
     }
 }
 
-/// Applies the change to each field and replies with a code for each. `refuse` gets the field's deadline, and returns
+/// Applies the change to each field and replies with a code for each. `reject` gets the field's deadline, and returns
 /// the code if the field is to stay as it is.
 fn change_each(
     cx: &mut Context,
     key: &[u8],
     names: Args,
     change: Change,
-    refuse: impl Fn(Option<u64>) -> Option<i64>,
+    reject: impl Fn(Option<u64>) -> Option<i64>,
 ) -> Result {
     pay_for_values(cx, key, names)?;
     change.announce(cx);
     cx.out.array(names.len());
     cx.db.edit_fields(key, names.iter().copied(), |hash| {
         for name in names {
-            let refusal = hash.field(name).map_or(Some(NO_FIELD), |field| refuse(field.deadline()));
-            if refusal.is_none() {
+            let error = hash.field(name).map_or(Some(NO_FIELD), |field| reject(field.deadline()));
+            if error.is_none() {
                 change.apply(hash, name);
             }
-            cx.out.int(refusal.unwrap_or(if change == Change::Delete { DELETED } else { CHANGED }));
+            cx.out.int(error.unwrap_or(if change == Change::Delete { DELETED } else { CHANGED }));
         }
     })
 }

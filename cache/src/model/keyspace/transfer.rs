@@ -184,7 +184,7 @@ impl Keyspace {
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
                 if self.unpack(&complete).is_err() {
                     self.share.intake = None;
-                    return StepResult::Refused;
+                    return StepResult::Rejected;
                 }
                 StepResult::Done
             }
@@ -199,7 +199,7 @@ impl Keyspace {
                 self.share.strays_from = Some(0);
                 StepResult::Done
             }
-            _ => StepResult::Refused,
+            _ => StepResult::Rejected,
         }
     }
 

@@ -128,7 +128,7 @@ pub enum StepResult {
     /// A part of the work is done, or a transaction has locked a key of the moving slots. Repeat the step.
     Again,
     /// The step is invalid, or its stream has ended.
-    Refused,
+    Rejected,
     /// Answers [`Step::Export`].
     Chunk(Chunk),
     /// Answers [`Step::RegisterOwner`] with the number of this owner.

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_beyond_a_limit_is_refused() {
+    fn a_value_beyond_a_limit_is_rejected() {
         let list_of_20_bytes = b"\x01\x01\xc3\x05\x14\0a\xe0\x0a\0";
         assert!(decode(list_of_20_bytes, 20, 1000).is_ok());
         assert!(decode(list_of_20_bytes, 19, 1000).is_err());

@@ -104,7 +104,7 @@ struct SpareWork {
 enum Verdict {
     Run,
     /// The command is a write above the limit, and gets an error.
-    Refuse,
+    Reject,
     /// The pipeline has used its part of the limit. The client's member sends the rest again.
     EndEarly,
     /// The command is a long read, which runs on another thread.
@@ -382,9 +382,9 @@ impl BatchExecution {
                 (Some(work_max), Some(call)) => self.judge(call.command, cost, work_max),
                 _ => Verdict::Run,
             };
-            let is_refused = match verdict {
+            let is_rejected = match verdict {
                 Verdict::Run => false,
-                Verdict::Refuse => true,
+                Verdict::Reject => true,
                 Verdict::EndEarly => break,
                 Verdict::Defer => {
                     self.batch.commands.truncate(args.consumed);
@@ -394,14 +394,14 @@ impl BatchExecution {
                     break;
                 }
             };
-            if !budget.spend(|| if is_skipped || is_refused { args.consumed as u64 } else { cost.total() }) {
+            if !budget.spend(|| if is_skipped || is_rejected { args.consumed as u64 } else { cost.total() }) {
                 return false;
             }
 
             let reply_start = self.replies.bytes.len();
             let replies_before = self.replies.total_bytes();
             let bytes_before = keyspace.used_bytes();
-            let command = if is_refused { Err(Error::TOO_MUCH_WORK) } else { command };
+            let command = if is_rejected { Err(Error::TOO_MUCH_WORK) } else { command };
             let unforeseen = self.execute_metered(keyspace, command, &args);
             if limit.is_some() {
                 self.work = self.work.saturating_add(cost.total()).saturating_add(unforeseen);
@@ -460,7 +460,7 @@ impl BatchExecution {
         } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
             Verdict::Defer
         } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
-            Verdict::Refuse
+            Verdict::Reject
         } else {
             Verdict::Run
         }

@@ -83,7 +83,7 @@ impl Durable {
         match step {
             Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
-            Step::Assign(_) | Step::Advance(_) => return StepResult::Refused,
+            Step::Assign(_) | Step::Advance(_) => return StepResult::Rejected,
             Step::Rebalance(groups) => *goal = goal.balanced(groups),
             Step::Export(export) if reply_policy == ReplyPolicy::Collect => return self.export(&export),
             // Another member reads the chunks now, so a stream that this one has begun is obsolete.
@@ -175,13 +175,13 @@ impl Durable {
                 self.keyspace.export(stream, self.clock_ms(), phase)
             }
         };
-        chunk.map_or(StepResult::Refused, StepResult::Chunk)
+        chunk.map_or(StepResult::Rejected, StepResult::Chunk)
     }
 
     fn import(&mut self, Import { move_number, chunk, .. }: &Import) -> StepResult {
         let layout = &mut self.ownership.layout;
         if !layout.is_at(*move_number, Phase::Importing) {
-            return StepResult::Refused;
+            return StepResult::Rejected;
         }
         let result = self.keyspace.import(chunk);
         if result == StepResult::Done && chunk.is_last {
@@ -195,7 +195,7 @@ impl Durable {
     fn sweep(&mut self, move_number: u64) -> StepResult {
         // A late sweep of an earlier move would delete keys that have not been copied yet.
         if !self.ownership.layout.is_at(move_number, Phase::Released) {
-            return StepResult::Refused;
+            return StepResult::Rejected;
         }
         self.keyspace.end_export();
         self.keyspace.sweep();

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Context, FlushOutcome, FlushPriority, Ticket};
 use triune_storage::{OrderedStore, StoreBatch};
 
@@ -82,7 +82,7 @@ impl Background {
     /// Answers a long read. Without replies it has failed, and its client may repeat it.
     pub(super) fn on_read(&mut self, cx: &mut Context<CacheStore>, ticket: Ticket, replies: Option<Replies>) {
         self.running -= 1;
-        cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(Refusal::Busy));
+        cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(RequestError::Busy));
         self.request_flush(cx);
     }
 
@@ -102,12 +102,12 @@ impl Background {
         if let Some((checkpoint, reads)) = self.covered.take() {
             for read in reads {
                 if outcome == FlushOutcome::DiskFull {
-                    cx.answer(read.ticket, Err(Refusal::NoSpace));
+                    cx.answer(read.ticket, Err(RequestError::NoSpace));
                 } else if let Ok(view) = self.rows.view() {
                     self.running += 1;
                     Job::Read(Reading { view, checkpoint: checkpoint.clone(), read }).offload(cx);
                 } else {
-                    cx.answer(read.ticket, Err(Refusal::Busy));
+                    cx.answer(read.ticket, Err(RequestError::Busy));
                 }
             }
         }

@@ -49,7 +49,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 use std::{cmp, mem};
 
-use triune_member::api::{AuthError, FIRST_GROUP, Refusal, Status};
+use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Groups, Notice, Origin, Outcome, Setup, StateError,
@@ -229,15 +229,16 @@ impl Engine for CacheStore {
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
     }
 
-    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
         // The memory class needs this query, and does not depend on the damaged data.
-        if corrupt && *query != Query::Ownership { Err(Refusal::Corrupt) } else { Ok(()) }
+        if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 
     /// The Redis API checks rights itself. Only a transaction across stores names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
-        txn.denied_key(rules_of(account)).map_or(Ok(()), |key| Err(Refusal::denied("run this on the cache key", key)))
+        txn.denied_key(rules_of(account))
+            .map_or(Ok(()), |key| Err(RequestError::denied("run this on the cache key", key)))
     }
 
     fn before_entry(&mut self) {
@@ -550,11 +551,16 @@ impl CacheStore {
     }
 
     /// Answers a query that need not wait for the keyspace. Only a request for a loan is answered later.
-    fn answer(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Result<Option<CacheReply>, Refusal> {
+    fn answer(
+        &mut self,
+        cx: &mut Context<Self>,
+        ticket: Ticket,
+        query: Query,
+    ) -> Result<Option<CacheReply>, RequestError> {
         let durable = &self.durable;
         Ok(Some(match query {
             Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
-            Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase)),
+            Query::Versions { db: DATABASES.., .. } => return Err(rejection(TxnError::NoSuchDatabase)),
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
                 Some(versions) => CacheReply::Versions(versions),
                 // A key belongs to another group, or is locked.
@@ -566,7 +572,7 @@ impl CacheStore {
                 CacheReply::Slots(newest.map.clone(), newest.classes())
             }
             Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
-                return Err(refusal(TxnError::NoSuchDatabase));
+                return Err(rejection(TxnError::NoSuchDatabase));
             }
             // A command with keys in several groups, such as `RENAME`, runs at the client's member on these copies.
             Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
@@ -610,14 +616,14 @@ impl CacheStore {
 }
 
 /// Returns the refusal that the caller of a transaction gets for this error.
-pub fn refusal(error: TxnError) -> Refusal {
+pub fn rejection(error: TxnError) -> RequestError {
     match error {
-        TxnError::OutOfMemory => Refusal::Exhausted(error.to_string().into()),
+        TxnError::OutOfMemory => RequestError::Exhausted(error.to_string().into()),
         // The entry lacks valid results of the leader for its memory-class keys. Nothing ran, so a retry is safe.
-        TxnError::NotEvaluated => Refusal::NoLeader,
+        TxnError::NotEvaluated => RequestError::NoLeader,
         TxnError::OtherGroup => RetryReason::Moved.into(),
         TxnError::Stale => RetryReason::Stale.into(),
-        _ => Refusal::Invalid(error.to_string().into()),
+        _ => RequestError::Invalid(error.to_string().into()),
     }
 }
 

@@ -11,13 +11,13 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::api::{Call, FIRST_GROUP, RequestError};
 use triune_member::store::{self, Reply};
 use triune_transport::GroupId;
 use triune_txn::global::{self, Branch, Participant, Shares, Splitter, Vote};
 
 use super::op::Finish;
-use super::{CacheReply, CacheStore, Op, Query, refusal};
+use super::{CacheReply, CacheStore, Op, Query, rejection};
 use crate::model::partition::SlotMap;
 use crate::store::durable::Stamp;
 use crate::store::txn::{Optimistic, Prepare, Step, StepResult, Txn, TxnError};
@@ -65,11 +65,11 @@ impl Splitter for BySlot {
         Call::read_local::<CacheStore>(Query::Slots)
     }
 
-    fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, Refusal> {
+    fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, RequestError> {
         let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.answer()) else {
             unreachable!("the coordinator passes this store's operation and answer");
         };
-        Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(refusal)?))
+        Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(rejection)?))
     }
 }
 

@@ -20,7 +20,7 @@ use std::ops::Bound::Unbounded;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Rng, StateError};
 use triune_storage::{StoreBatch, StoreView, Table};
 use triune_txn::global::{self, PreparedTxn, RetryReason};
@@ -101,14 +101,14 @@ impl PreparedLocks {
     }
 
     /// Refuses a prepare for the reasons that do not depend on its keys.
-    pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), Refusal> {
+    pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), RequestError> {
         // After its deadline the transaction would only block the keys until recovery finds it. A deadline too far
         // ahead is refused too, so that no lock lasts long.
         let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::LOCK_MS_MAX);
         if !is_timely || self.by_id.contains_key(&id) {
             Err(RetryReason::Late.into())
         } else if self.by_id.len() >= TRANSACTIONS_MAX || self.bytes >= BYTES_MAX {
-            Err(Refusal::Busy)
+            Err(RequestError::Busy)
         } else {
             Ok(())
         }

@@ -111,7 +111,7 @@ fn whatever_could_touch_a_locked_key_is_turned_away_until_the_outcome() {
     assert_eq!(replica.0.durable.versions(8, &["k".into()]), None);
     let read = Txn::new(vec![], vec![txn::Step::get(8, "k".into())], vec![]);
     for txn in [prepared(2, read.clone()), read] {
-        assert_eq!(replica.apply(Op::Txn(txn)), Err(Refusal::from(RetryReason::Locked).into()));
+        assert_eq!(replica.apply(Op::Txn(txn)), Err(RequestError::from(RetryReason::Locked).into()));
     }
     replica.apply(CacheStore::finish(1, None)).unwrap();
     assert_eq!(commands.map(|it| replica.run(it)), [End::Complete; 6]);

@@ -11,14 +11,14 @@
 //! The *service* is this member's thread with the Redis connections. At the leader it is the *owner* of the keys that
 //! are not replicated, and has its own locks on them.
 
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 use triune_member::store::{Context, Origin, Step};
 use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::job::Work;
 use super::op::Finish;
 use super::prepared::{Prepared, Uncollected};
-use super::{CacheReply, CacheStore, Event, Op, refusal};
+use super::{CacheReply, CacheStore, Event, Op, rejection};
 use crate::Class;
 use crate::model::partition::{self, GROUPS_MAX};
 use crate::store::durable::{ReplyPolicy, Stamp};
@@ -43,7 +43,7 @@ impl Voter for CacheStore {
 impl CacheStore {
     /// Refuses a transaction before any store has changed. A prepare is refused only for reasons that a retry can
     /// remove. Its other errors become vetoes.
-    pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), Refusal> {
+    pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), RequestError> {
         let keys = self.durable.locked_keys();
         if !keys.is_empty() && (txn.scripts_reach_any_key() || txn.key_names().any(|key| keys.contains(key))) {
             return Err(RetryReason::Locked.into());
@@ -138,10 +138,10 @@ impl CacheStore {
     }
 }
 
-/// Like [`refusal`], but it quotes the error of a script.
-fn explained(error: TxnError, txn: &Txn) -> Refusal {
+/// Like [`rejection`], but it quotes the error of a script.
+fn explained(error: TxnError, txn: &Txn) -> RequestError {
     match (error, txn.script_failure()) {
-        (TxnError::ScriptFailed, Some(failure)) => Refusal::Invalid(format!("{error}: {failure}").into()),
-        _ => refusal(error),
+        (TxnError::ScriptFailed, Some(failure)) => RequestError::Invalid(format!("{error}: {failure}").into()),
+        _ => rejection(error),
     }
 }

@@ -498,9 +498,9 @@ impl Keyspace {
     /// `group` and `epoch` identify the owner of this keyspace. A watch from another owner fails.
     pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
         let part = Part { txn, class: Class::Memory, now_ms };
-        let refused = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
+        let rejected = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
         let memory = if self.is_full() { Memory::Full } else { Memory::Available };
-        let preview = |succeeded| part.preview(self, succeeded, memory).unwrap_or_else(refused);
+        let preview = |succeeded| part.preview(self, succeeded, memory).unwrap_or_else(rejected);
         let succeeded = part.compares_hold(self, group.0, Some(epoch));
         Evaluation { succeeded, success: preview(true), failure: preview(false) }
     }

@@ -177,8 +177,8 @@ impl Optimistic {
         }
 
         // The first argument is `succeeded`, which selects the branch.
-        self.failure_results = self.run_or_refuse(false, copies, stamp);
-        self.success_results = self.run_or_refuse(true, copies, stamp);
+        self.failure_results = self.run_or_reject(false, copies, stamp);
+        self.success_results = self.run_or_reject(true, copies, stamp);
 
         for writeback in self.writebacks.values_mut() {
             writeback.steps = self.txn.all_steps().cloned().collect();
@@ -201,7 +201,7 @@ impl Optimistic {
     }
 
     /// Runs a branch. If it cannot run, every group's writeback gets the error, and there are no results.
-    fn run_or_refuse(&mut self, succeeded: bool, copies: &[Copies], stamp: Stamp) -> Vec<StepResult> {
+    fn run_or_reject(&mut self, succeeded: bool, copies: &[Copies], stamp: Stamp) -> Vec<StepResult> {
         match self.run_branch(succeeded, copies, stamp) {
             Ok(results) => results,
             Err(error) => {

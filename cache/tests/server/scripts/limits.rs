@@ -149,17 +149,17 @@ fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_lis
 
 #[test]
 fn a_full_disk_stops_only_the_scripts_that_add_data() {
-    assert_eq!(replies_if_new_data_is_refused("MISCONF"), ["+PONG", ":40", "-MISCONF", "$1 x"]);
+    assert_eq!(replies_if_new_data_is_rejected("MISCONF"), ["+PONG", ":40", "-MISCONF", "$1 x"]);
 }
 
 #[test]
-fn the_refusal_of_a_shared_entry_reaches_only_the_script_that_causes_it() {
-    assert_eq!(replies_if_new_data_is_refused("OOM"), ["+PONG", ":40", "-OOM", "$1 x"]);
-    assert_eq!(replies_if_new_data_is_refused("LIMIT"), ["+PONG", ":40", "-LIMIT", "$1 x"]);
+fn the_rejection_of_a_shared_entry_reaches_only_the_script_that_causes_it() {
+    assert_eq!(replies_if_new_data_is_rejected("OOM"), ["+PONG", ":40", "-OOM", "$1 x"]);
+    assert_eq!(replies_if_new_data_is_rejected("LIMIT"), ["+PONG", ":40", "-LIMIT", "$1 x"]);
 }
 
 /// Runs four scripts, of which only the third adds data.
-fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
+fn replies_if_new_data_is_rejected(error: &str) -> [String; 4] {
     let mut world = World::with_list(0);
     let calls = ["'ping'", "'llen', 'list'", "'set', 'k', 1", "'lpop', 'list'"];
     let conns = calls.map(|_| world.connect(0, 9));
@@ -170,9 +170,9 @@ fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
     while let Some((member, effect)) = world.cluster.effects.first() {
         match effect {
             Effect::Durable(call, _, DurableRequest::Write(batch)) if batch.adds_data() => {
-                let (member, refusal) = (*member, Input::Durable(*call, DurableResult::Refused(error.into())));
+                let (member, rejection) = (*member, Input::Durable(*call, DurableResult::Rejected(error.into())));
                 world.cluster.effects.remove(0);
-                world.cluster.step(member, refusal);
+                world.cluster.step(member, rejection);
             }
             _ => world.carry_out(0, &mut |_| ()),
         }
@@ -182,7 +182,7 @@ fn replies_if_new_data_is_refused(error: &str) -> [String; 4] {
 
 #[test]
 #[ignore = "slow: .ci/run has it"]
-fn a_script_is_not_refused_for_its_reads_or_the_number_of_its_writes() {
+fn a_script_is_not_rejected_for_its_reads_or_the_number_of_its_writes() {
     let mut world = World::with_list(0);
     world.log.replica.set_work_max(10_000);
     let conn = world.connect(0, 9);

@@ -109,7 +109,7 @@ fn a_replica_makes_the_random_choices_that_the_script_has_seen() {
 }
 
 #[test]
-fn an_outcome_is_refused_if_an_undeclared_key_has_changed_since_the_script_read_it() {
+fn an_outcome_is_rejected_if_an_undeclared_key_has_changed_since_the_script_read_it() {
     for (meanwhile, expected) in [("SET other 5", Ok(String::new())), ("SET n 5", Err(TxnError::Stale))] {
         let mut world = start();
         let txn = unattended(None, &[&["EVAL", "redis.call('set', 'copy', redis.call('get', 'n'))", "0"]]);
@@ -130,7 +130,7 @@ fn a_failure_does_not_count_if_a_key_has_changed_since_the_script_read_it() {
 }
 
 #[test]
-fn a_vote_is_refused_if_a_key_of_the_script_has_expired_or_cannot_be_locked() {
+fn a_vote_is_rejected_if_a_key_of_the_script_has_expired_or_cannot_be_locked() {
     let vote = |txn: &Txn| Txn { prepare: Some(Prepare { id: 1, deadline_ms: 1, waits: false }), ..txn.clone() };
     let mut world = start();
     let now_ms = world.cluster.now.as_millis();
@@ -168,7 +168,7 @@ fn an_unattended_script_that_fails_takes_its_transaction_along() {
 }
 
 #[test]
-fn a_full_store_refuses_the_outcome_and_does_not_fail_the_script() {
+fn a_full_store_rejects_the_outcome_and_does_not_fail_the_script() {
     let mut world = start();
     for (script, expected) in
         [("redis.call('set', 'k', 1)", Err(TxnError::OutOfMemory)), ("redis.call('del', 'n')", Ok(()))]
@@ -248,7 +248,7 @@ fn messages_leave_with_the_entry_and_in_the_order_of_the_steps() {
 }
 
 #[test]
-fn a_script_without_permission_or_without_speculation_is_refused() {
+fn a_script_without_permission_or_without_speculation_is_rejected() {
     let mut world = start();
     let txn = unattended(None, &[&["EVAL", "return 1", "0"]]);
     assert_eq!(world.apply(&txn), Err(TxnError::Stale));

@@ -40,7 +40,7 @@ fn slots_move_to_a_group_without_commands_after_its_transfer_of_leadership_has_f
 }
 
 #[test]
-fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
+fn the_standalone_port_covers_all_groups_and_rejects_to_mix_them() {
     for db in [0, 8] {
         let (mut world, conn) = start(db);
         for commands in [

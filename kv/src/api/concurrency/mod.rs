@@ -18,9 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};
-use triune_member::api::{Header, Refusal};
+use triune_member::api::{Header, RequestError};
 
-use super::errors::refusal_of;
+use super::errors::rejection_of;
 use super::streams::retry_busy;
 use super::watches::WatchItem;
 use super::{CallOptions, EtcdApi, convert, mismatch, status_of};
@@ -35,7 +35,7 @@ pub(super) fn error(path: &str, status: Status) -> Status {
     let loses_code = path.starts_with("/v3lockpb.") || path.starts_with("/v3electionpb.");
     // These two codes are kept, because they tell a client to retry.
     let is_final =
-        refusal_of(&status).is_some() && !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
+        rejection_of(&status).is_some() && !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     if loses_code && is_final { Status::unknown(status.message()) } else { status }
 }
 
@@ -63,7 +63,7 @@ impl Caller {
             let _cancelled = answer.send(result);
         });
         match tokio::time::timeout(timeout, answered).await {
-            Ok(result) => result.map_err(|_| status_of(&Refusal::Ended))?,
+            Ok(result) => result.map_err(|_| status_of(&RequestError::Ended))?,
             Err(_) => Err(Status::deadline_exceeded("context deadline exceeded")),
         }
     }
@@ -136,9 +136,9 @@ impl Caller {
         let mut stream = retry_busy(|| ready(self.etcd.open_watch(self.options.wait.require_leader))).await?;
         retry_busy(|| ready(stream.send(kv::WatchRequest::Create(watch.clone())))).await?;
         loop {
-            let responses = match stream.next().await.unwrap_or(WatchItem::End(Refusal::Stopped)) {
+            let responses = match stream.next().await.unwrap_or(WatchItem::End(RequestError::Stopped)) {
                 WatchItem::Responses { responses, .. } => responses,
-                WatchItem::End(refusal) => return Err(status_of(&refusal)),
+                WatchItem::End(error) => return Err(status_of(&error)),
             };
             let bytes = responses.bytes();
             for response in responses.into_responses() {

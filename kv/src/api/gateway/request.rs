@@ -9,7 +9,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{self, HeaderMap, HeaderName, Request, Response, Uri, header};
 use triune_listener::http::client;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::routes::ROUTES;
 use super::schema::Method;
@@ -133,11 +133,11 @@ impl Reader {
     }
 
     /// Counts the JSON that is buffered. An idle stream has none, and costs nothing.
-    fn charge(&self, json: &[u8]) -> Result<Option<Charge>, Refusal> {
+    fn charge(&self, json: &[u8]) -> Result<Option<Charge>, RequestError> {
         let Exchange { buffers, owner, .. } = &self.exchange;
         if json.is_empty() {
             return Ok(None);
         }
-        buffers.charge(*owner, json.len()).map(Some).ok_or(Refusal::Busy)
+        buffers.charge(*owner, json.len()).map(Some).ok_or(RequestError::Busy)
     }
 }

@@ -36,7 +36,7 @@ fn keep_alive() -> Exchange {
 }
 
 #[tokio::test]
-async fn unfinished_json_is_refused_while_its_connection_holds_too_much() {
+async fn unfinished_json_is_rejected_while_its_connection_holds_too_much() {
     let exchange = keep_alive();
     let _held: Vec<_> = std::iter::from_fn(|| exchange.buffers.charge(None, 1 << 20)).collect();
     let frames = Reader::new(exchange, Body::new(axum::body::Body::from("{")), 100).into_frames();

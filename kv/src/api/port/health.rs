@@ -14,7 +14,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
-use triune_member::api::{AlarmKind, Call, Consistency, DiskLevel, Refusal, Status};
+use triune_member::api::{AlarmKind, Call, Consistency, DiskLevel, RequestError, Status};
 use triune_member::calls::{self, TypedCall};
 use triune_member::{MemberClient, Topology};
 
@@ -178,12 +178,12 @@ fn check_ports(member_client: &MemberClient) -> Result<(), String> {
 
 async fn ask<T>(member_client: &MemberClient, call: impl Into<TypedCall<T>>) -> Result<T, String> {
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
-    let refusal = match tokio::time::timeout(WITHIN, member_client.call(call).timeout(WITHIN)).await {
+    let rejection = match tokio::time::timeout(WITHIN, member_client.call(call).timeout(WITHIN)).await {
         Ok(Ok((_, reply))) => return Ok(reply),
-        Ok(Err(error)) => error.refusal,
-        Err(_) => Refusal::TimedOut,
+        Ok(Err(error)) => error.rejection,
+        Err(_) => RequestError::TimedOut,
     };
-    Err(status_of(&refusal).message().to_owned())
+    Err(status_of(&rejection).message().to_owned())
 }
 
 fn is_excluded(uri: &Uri, name: &str) -> bool {

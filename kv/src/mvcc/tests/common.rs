@@ -61,7 +61,7 @@ pub enum Outcome {
     Delete(DeleteRangeResult),
     Txn(TxnResult),
     Other(i64),
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 #[derive(Clone, Default)]
@@ -164,10 +164,10 @@ impl Model {
         match op {
             Op::Put(op) => {
                 if op.lease != 0 && !self.leases.contains_key(&op.lease) {
-                    return Outcome::Refused("LeaseNotFound");
+                    return Outcome::Rejected("LeaseNotFound");
                 }
                 if (op.ignore_value || op.ignore_lease) && !self.state_at(main).contains_key(&op.key) {
-                    return Outcome::Refused("KeyNotFound");
+                    return Outcome::Rejected("KeyNotFound");
                 }
                 Outcome::Put(self.put(op, main))
             }
@@ -177,29 +177,29 @@ impl Model {
             }
             Op::Txn(op) => {
                 let before = self.state_at(main);
-                if let Err(refused) = self.check_puts(op, &before).and_then(|()| self.check_ranges(op, &before)) {
-                    return Outcome::Refused(refused);
+                if let Err(rejected) = self.check_puts(op, &before).and_then(|()| self.check_ranges(op, &before)) {
+                    return Outcome::Rejected(rejected);
                 }
                 let started = self.versions.len();
                 let mut result = self.txn(op, &before, main, started);
                 result.revision = self.revision + i64::from(self.versions.len() > started);
                 Outcome::Txn(result)
             }
-            Op::Compact(op) if op.revision <= self.compacted => Outcome::Refused("Compacted"),
-            Op::Compact(op) if op.revision > self.revision => Outcome::Refused("FutureRev"),
+            Op::Compact(op) if op.revision <= self.compacted => Outcome::Rejected("Compacted"),
+            Op::Compact(op) if op.revision > self.revision => Outcome::Rejected("FutureRev"),
             Op::Compact(op) => {
                 self.compacted = op.revision;
                 Outcome::Other(self.revision)
             }
-            Op::Grant(op) if op.id == 0 => Outcome::Refused("LeaseNotFound"),
-            Op::Grant(op) if self.leases.contains_key(&op.id) => Outcome::Refused("LeaseExists"),
+            Op::Grant(op) if op.id == 0 => Outcome::Rejected("LeaseNotFound"),
+            Op::Grant(op) if self.leases.contains_key(&op.id) => Outcome::Rejected("LeaseExists"),
             Op::Grant(op) => {
                 self.leases.insert(op.id, op.ttl_s);
                 Outcome::Other(op.ttl_s)
             }
             Op::Revoke(op) => {
                 if self.leases.remove(&op.id).is_none() {
-                    return Outcome::Refused("LeaseNotFound");
+                    return Outcome::Rejected("LeaseNotFound");
                 }
                 let keys: Vec<Bytes> =
                     self.state_at(main).into_values().filter(|kv| kv.lease == op.id).map(|kv| kv.key).collect();

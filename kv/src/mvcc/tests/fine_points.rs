@@ -53,7 +53,7 @@ impl World {
         let index = self.next();
         match self.store.apply_put(index, &op) {
             Ok(applied) => Ok(self.told(applied)),
-            Err(ApplyError::Refused(refusal)) => Err(refusal),
+            Err(ApplyError::Rejected(rejection)) => Err(rejection),
             Err(error) => panic!("{error}"),
         }
     }
@@ -73,7 +73,7 @@ impl World {
         let index = self.next();
         match self.store.apply_txn(index, op) {
             Ok(applied) => Ok(self.told(applied)),
-            Err(ApplyError::Refused(refusal)) => Err(refusal),
+            Err(ApplyError::Rejected(rejection)) => Err(rejection),
             Err(error) => panic!("{error}"),
         }
     }
@@ -82,7 +82,7 @@ impl World {
         let index = self.next();
         match self.store.apply_compact(index, &CompactOp { revision, physical: false }) {
             Ok(applied) => Ok(applied.result.revision),
-            Err(ApplyError::Refused(refusal)) => Err(refusal),
+            Err(ApplyError::Rejected(rejection)) => Err(rejection),
             Err(error) => panic!("{error}"),
         }
     }
@@ -105,7 +105,7 @@ impl World {
                 let result = self.told(applied);
                 Ok((result.revision, result.deleted))
             }
-            Err(ApplyError::Refused(refusal)) => Err(refusal),
+            Err(ApplyError::Rejected(rejection)) => Err(rejection),
             Err(error) => panic!("{error}"),
         }
     }
@@ -408,26 +408,26 @@ fn nested_compares_see_the_state_before_and_ranges_the_steps_before() {
 }
 
 #[test]
-fn a_refused_transaction_has_done_nothing() {
+fn a_rejected_transaction_has_done_nothing() {
     let mut world = World::new();
     for _ in 0..3 {
         world.put("a", "1");
     }
     world.compact(3).unwrap();
     let old = RangeOp { revision: 2, ..range("a", "") };
-    let refused = success(vec![Request::Put(put("b", "1")), Request::Range(old)]);
-    assert_eq!(world.txn(&refused), Err(TxnError::Compacted { compacted: 3 }));
+    let rejected = success(vec![Request::Put(put("b", "1")), Request::Range(old)]);
+    assert_eq!(world.txn(&rejected), Err(TxnError::Compacted { compacted: 3 }));
     let future = RangeOp { revision: 9, ..range("a", "") };
-    let refused = success(vec![Request::Put(put("b", "1")), Request::Range(future)]);
-    assert_eq!(world.txn(&refused), Err(TxnError::FutureRev { current: 4 }));
+    let rejected = success(vec![Request::Put(put("b", "1")), Request::Range(future)]);
+    assert_eq!(world.txn(&rejected), Err(TxnError::FutureRev { current: 4 }));
     let leased = PutOp { lease: 5, ..put("c", "1") };
-    let refused = success(vec![Request::Put(put("b", "1")), Request::Put(leased)]);
-    assert_eq!(world.txn(&refused), Err(TxnError::LeaseNotFound));
+    let rejected = success(vec![Request::Put(put("b", "1")), Request::Put(leased)]);
+    assert_eq!(world.txn(&rejected), Err(TxnError::LeaseNotFound));
     assert_eq!((world.store.revision(), world.keys(&all())), (4, vec!["a".to_owned()]));
 }
 
 #[test]
-fn members_refuse_alike_whether_swept_or_not() {
+fn members_reject_alike_whether_swept_or_not() {
     let (mut swept, mut lazy) = (World::new(), World::new());
     for world in [&mut swept, &mut lazy] {
         for value in ["1", "2", "3"] {
@@ -684,7 +684,7 @@ fn an_empty_key_is_the_lowest_and_a_zero_end_is_unbounded() {
 }
 
 #[test]
-fn refused_watches_are_created_and_cancelled_at_once_without_a_number() {
+fn rejected_watches_are_created_and_cancelled_at_once_without_a_number() {
     let mut world = World::new();
     let stream = world.watch(&WatchCreate { watch_id: 5, ..watch_request("a", "", 0) });
     world.hub.create(stream, &world.store, &WatchCreate { watch_id: 5, ..watch_request("b", "", 0) });

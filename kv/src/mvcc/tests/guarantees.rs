@@ -210,11 +210,11 @@ fn wanted(record: &Recorded, event: &Event) -> bool {
         [0] => key >= from,
         end => from <= key && key < end,
     };
-    let refused = match event.kind {
+    let rejected = match event.kind {
         EventKind::Put => watch_request.no_put,
         EventKind::Delete => watch_request.no_delete,
     };
-    inside && !refused
+    inside && !rejected
 }
 
 fn check_order(record: &Recorded) -> Result<(), Violation> {

@@ -37,11 +37,11 @@ fn settle<T, E: std::error::Error>(
 ) -> (Outcome, Vec<Event>) {
     match outcome {
         Ok(Applied { result, events }) => (answer(result), events.to_vec()),
-        Err(ApplyError::Refused(refusal)) => {
-            let name = format!("{refusal:?}");
+        Err(ApplyError::Rejected(rejection)) => {
+            let name = format!("{rejection:?}");
             let known = ["LeaseNotFound", "LeaseExists", "KeyNotFound", "Compacted", "FutureRev"];
             let known = known.into_iter().find(|known| name.starts_with(known));
-            (Outcome::Refused(known.expect("a known refusal")), Vec::new())
+            (Outcome::Rejected(known.expect("a known refusal")), Vec::new())
         }
         Err(ApplyError::Store(error)) => panic!("{error}"),
     }
@@ -196,7 +196,7 @@ fn check_snapshot(store: &Store, disk: &MemStore, seed: u64) {
 struct Seen {
     snapshots: u64,
     applied: u64,
-    refused: u64,
+    rejected: u64,
     reads: u64,
     compacted_reads: u64,
     reads_across_compactions: u64,
@@ -204,7 +204,7 @@ struct Seen {
     crashes: u64,
     replayed: u64,
     flushes: u64,
-    flushes_refused: u64,
+    flushes_rejected: u64,
     sweeps_done: u64,
 }
 
@@ -237,8 +237,8 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         let expected = model.apply(&op);
         assert_eq!(apply(&mut store, index, &op), expected, "seed {seed} step {step} {op:?}");
         assert_eq!(apply_in_slices(&mut twin, index, &op), expected.0, "seed {seed} step {step} twin {op:?}");
-        if matches!(expected.0, Outcome::Refused(_)) {
-            seen.refused += 1
+        if matches!(expected.0, Outcome::Rejected(_)) {
+            seen.rejected += 1
         } else {
             seen.applied += 1
         }
@@ -272,9 +272,9 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         if rng.chance(10)
             && let Some(flush) = out.take()
         {
-            store.flush_refused(flush.mark);
+            store.flush_rejected(flush.mark);
             held = flush.batch;
-            seen.flushes_refused += 1;
+            seen.flushes_rejected += 1;
         }
         if rng.chance(flush_percent)
             && let Some(flush) = out.take()
@@ -335,11 +335,11 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
     println!(
         "{} applied, {} refused, {} reads ({} compacted), {} flushes ({} refused), {} crashes, {} entries replayed, {} sweeps",
         seen.applied,
-        seen.refused,
+        seen.rejected,
         seen.reads,
         seen.compacted_reads,
         seen.flushes,
-        seen.flushes_refused,
+        seen.flushes_rejected,
         seen.crashes,
         seen.replayed,
         seen.sweeps_done
@@ -348,10 +348,10 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
         seen.snapshots,
         seen.reads_across_compactions,
         seen.reads_lost_to_the_sweep,
-        seen.refused,
+        seen.rejected,
         seen.compacted_reads,
         seen.flushes,
-        seen.flushes_refused,
+        seen.flushes_rejected,
         seen.crashes,
         seen.replayed,
         seen.sweeps_done,

@@ -67,7 +67,7 @@ struct Seen {
     stream_progress: u64,
     resyncs: u64,
     publish_paused: u64,
-    refused: u64,
+    rejected: u64,
     checked: u64,
 }
 
@@ -102,9 +102,9 @@ impl Client {
                 let (watch_request, created_at) = self.asked.remove(0);
                 if let Some(reason) = response.canceled {
                     assert_eq!(response.watch_id, WATCH_ID_NONE, "a refused watch has no number");
-                    let refused = [CancelReason::Compacted, CancelReason::EmptyRange, CancelReason::DuplicateId];
-                    assert!(refused.contains(&reason));
-                    seen.refused += 1;
+                    let rejected = [CancelReason::Compacted, CancelReason::EmptyRange, CancelReason::DuplicateId];
+                    assert!(rejected.contains(&reason));
+                    seen.rejected += 1;
                 } else {
                     let record = Recorded { watch_request, created_at, responses: Vec::new() };
                     assert!(self.open.insert(response.watch_id, record).is_none(), "numbers are unique");
@@ -266,7 +266,7 @@ fn every_client_sees_the_nine_guarantees_kept() {
         seen.stream_progress,
         seen.resyncs,
         seen.publish_paused,
-        seen.refused,
+        seen.rejected,
     ] {
         assert!(counter > 0, "a case was never met: {seen:?}");
     }

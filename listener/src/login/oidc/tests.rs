@@ -115,24 +115,27 @@ fn a_header_only_selects_a_public_key_of_the_set() {
 
 #[test]
 fn only_a_bearer_token_logs_in() {
-    let refusal = |header, claims| keys(&[jwk(1)]).verify(&token(header, claims), &settings(), NOW_MS).err();
+    let rejection = |header, claims| keys(&[jwk(1)]).verify(&token(header, claims), &settings(), NOW_MS).err();
     for kind in ["JWT", "JOSE", "at+jwt", "application/at+JWT"] {
-        assert_eq!(refusal(json!({ "typ": kind }), json!({ "typ": "Bearer" })), None, "{kind}");
+        assert_eq!(rejection(json!({ "typ": kind }), json!({ "typ": "Bearer" })), None, "{kind}");
     }
     for kind in ["logout+jwt", "secevent+jwt", "dpop+jwt", "token-introspection+jwt"] {
-        assert!(matches!(refusal(json!({ "typ": kind }), json!({})), Some(TokenError::NotBearer(_))), "{kind}");
+        assert!(matches!(rejection(json!({ "typ": kind }), json!({})), Some(TokenError::NotBearer(_))), "{kind}");
     }
     for claims in [json!({ "events": {} }), json!({ "cnf": { "jkt": "a" } }), json!({ "typ": "Refresh" })] {
-        assert!(matches!(refusal(json!({ "typ": "JWT" }), claims.clone()), Some(TokenError::NotBearer(_))), "{claims}");
+        assert!(
+            matches!(rejection(json!({ "typ": "JWT" }), claims.clone()), Some(TokenError::NotBearer(_))),
+            "{claims}"
+        );
     }
 }
 
 #[test]
 fn a_forged_token_learns_no_setting() {
     let forged = keys(&[with(jwk(2), json!({ "kid": "1" }))]);
-    let refusal = |claims| forged.verify(&token(json!({}), claims), &settings(), NOW_MS).err();
-    assert_eq!(refusal(json!({ "aud": "other" })), Some(TokenError::Signature));
-    assert_eq!(refusal(json!({ "iss": "other" })), Some(TokenError::Issuer("check oidc.issuer".into())));
+    let rejection = |claims| forged.verify(&token(json!({}), claims), &settings(), NOW_MS).err();
+    assert_eq!(rejection(json!({ "aud": "other" })), Some(TokenError::Signature));
+    assert_eq!(rejection(json!({ "iss": "other" })), Some(TokenError::Issuer("check oidc.issuer".into())));
 }
 
 #[test]
@@ -239,6 +242,6 @@ async fn a_login_waits_for_its_key_as_long_as_necessary_and_no_longer() {
 fn keys_never_come_over_plain_http_from_another_machine() {
     let accepts = |url: &str| Issuer::new(OidcSettings { jwks_url: Some(url.into()), ..settings() }).is_ok();
     assert!(["http://localhost/keys", "http://[::1]:8080/keys"].into_iter().all(accepts));
-    let refused = ["http://192.0.2.1/keys", "http://localhost.example/keys", "http://a:b@localhost/keys", "/keys"];
-    assert!(!refused.into_iter().any(accepts));
+    let rejected = ["http://192.0.2.1/keys", "http://localhost.example/keys", "http://a:b@localhost/keys", "/keys"];
+    assert!(!rejected.into_iter().any(accepts));
 }

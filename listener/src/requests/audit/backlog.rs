@@ -63,7 +63,7 @@ impl Backlog {
 
     pub(super) fn add(&mut self, kind: AuditKind, event: Event) {
         // The order of changes matters, so only the last one can be repeated.
-        let candidates = if kind == AuditKind::Refusal { 2 * REFUSALS_MAX } else { 1 };
+        let candidates = if kind == AuditKind::Denial { 2 * REJECTIONS_MAX } else { 1 };
         if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
             earlier.count += event.count;
         } else if self.has_room_for(kind, &event) {
@@ -84,7 +84,7 @@ impl Backlog {
         }
         self.by_user.retain(|_, count| *count > 0);
         if self.events.is_empty() {
-            self.events.shrink_to(REFUSALS_MAX);
+            self.events.shrink_to(REJECTIONS_MAX);
         }
         if self.dropped > 0 {
             let outcome_count = std::mem::take(&mut self.dropped);
@@ -95,7 +95,7 @@ impl Backlog {
     }
 
     fn has_room_for(&self, kind: AuditKind, event: &Event) -> bool {
-        if kind != AuditKind::Refusal {
+        if kind != AuditKind::Denial {
             // A user may hold only as much as is still free, so its flood leaves room for the others.
             let own = self.by_user.get(&event.caller.user).copied().unwrap_or(0);
             return own < CHANGES_MAX - self.events.len();
@@ -104,16 +104,16 @@ impl Backlog {
         let alike = || self.events.iter().filter(|it| it.is_login() == event.is_login());
         let user = event.caller.user;
         let own = alike().filter(|it| it.caller.user == user && (!user.is_empty() || it.host() == event.host()));
-        alike().count() < REFUSALS_MAX && own.count() < CLIENT_REFUSALS_MAX
+        alike().count() < REJECTIONS_MAX && own.count() < CLIENT_REJECTIONS_MAX
     }
 }
 
 /// An event takes about 500 bytes.
 const CHANGES_MAX: usize = 20_000;
 /// The most failed logins, and the most other refusals.
-const REFUSALS_MAX: usize = 64;
+const REJECTIONS_MAX: usize = 64;
 /// The same for one user, or without a login for one host.
-const CLIENT_REFUSALS_MAX: usize = 16;
+const CLIENT_REJECTIONS_MAX: usize = 16;
 const BATCH_EVENTS_MAX: usize = 256;
 
 #[cfg(test)]
@@ -127,16 +127,16 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_refusals_is_counted_and_leaves_room_for_another_host() {
+    fn a_flood_of_rejections_is_counted_and_leaves_room_for_another_host() {
         let mut backlog = Backlog::default();
         for number in 0..10_000 {
-            backlog.add(AuditKind::Refusal, event(1, number % 100));
+            backlog.add(AuditKind::Denial, event(1, number % 100));
         }
-        backlog.add(AuditKind::Refusal, event(2, 0));
+        backlog.add(AuditKind::Denial, event(2, 0));
 
         let events = backlog.take(Nanos::ZERO);
         let [flood @ .., other_host, dropped] = &events[..] else { panic!("{events:?}") };
-        assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; CLIENT_REFUSALS_MAX]);
+        assert_eq!(Vec::from_iter(flood.iter().map(|event| event.count)), [100; CLIENT_REJECTIONS_MAX]);
         assert!(other_host.is_repeated_by(&event(2, 0)));
         assert_eq!((dropped.operation, dropped.count), ("dropped", 8400));
         assert!(backlog.take(Nanos::ZERO).is_empty());
@@ -150,13 +150,13 @@ mod tests {
         };
         let mut backlog = Backlog::default();
         let mut add = |operation, caller| {
-            backlog.add(AuditKind::Refusal, Event::new(None, &Record::new(operation, caller, Nanos::ZERO)));
+            backlog.add(AuditKind::Denial, Event::new(None, &Record::new(operation, caller, Nanos::ZERO)));
         };
         (0..1000).for_each(|host| add("get", from(1, host)));
         add("login", from(1, 0));
         add("set", from(2, 0));
         let operations = Vec::from_iter(backlog.take(Nanos::ZERO).iter().map(|event| event.operation));
-        assert_eq!(operations[CLIENT_REFUSALS_MAX..], ["login", "set", "dropped"]);
+        assert_eq!(operations[CLIENT_REJECTIONS_MAX..], ["login", "set", "dropped"]);
     }
 
     #[test]

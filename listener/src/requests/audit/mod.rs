@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::store::{Plain, PlainAnswer};
@@ -95,10 +95,10 @@ impl AuditLog {
         member_client: &MemberClient,
         query: AuditQuery,
         consistency: Consistency,
-    ) -> Result<AuditPage, Refusal> {
+    ) -> Result<AuditPage, RequestError> {
         match member_client.ask(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?.answer() {
             Some(PlainAnswer::Done(page)) => Ok(page),
-            _ => Err(Refusal::Unknown),
+            _ => Err(RequestError::Unknown),
         }
     }
 
@@ -156,15 +156,15 @@ impl Writer {
                 id,
                 entries: self.unconfirmed.clone(),
             };
-            while let Err(refusal) = self.store.write(batch.clone()).await {
-                tracing::debug!(%refusal, "cannot write to the audit log; retrying");
+            while let Err(error) = self.store.write(batch.clone()).await {
+                tracing::debug!(%error, "cannot write to the audit log; retrying");
                 sleep(RETRY_PAUSE).await;
             }
             self.unconfirmed.clear();
             self.set_writing(false);
 
             // Equal events of this time become one entry, and all share one write.
-            let pause = if self.kind == AuditKind::Refusal { REFUSALS_PAUSE } else { CHANGES_PAUSE };
+            let pause = if self.kind == AuditKind::Denial { REJECTIONS_PAUSE } else { CHANGES_PAUSE };
             let _is_stopping = timeout(pause, self.log.queue(self.kind).must_hurry.notified()).await;
         }
     }
@@ -203,7 +203,7 @@ impl Writer {
 /// A member that stops, for example because it was removed, leaves the changes that it could not write in its own log.
 impl Drop for Writer {
     fn drop(&mut self) {
-        if self.kind == AuditKind::Refusal {
+        if self.kind == AuditKind::Denial {
             return;
         }
         for entry in self.unconfirmed.iter().chain(&self.take_entries()) {
@@ -214,6 +214,6 @@ impl Drop for Writer {
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The least time between two of a member's writes of refusals.
-const REFUSALS_PAUSE: Duration = Duration::from_secs(5);
+const REJECTIONS_PAUSE: Duration = Duration::from_secs(5);
 /// The same for each of the other kinds.
 const CHANGES_PAUSE: Duration = Duration::from_millis(50);

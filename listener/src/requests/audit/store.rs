@@ -279,10 +279,10 @@ mod tests {
         let mut rows = Rows::default();
         write(&mut rows, AuditKind::Administration, 1, 100);
         for id in 0..100 {
-            write(&mut rows, AuditKind::Refusal, id, 1_000_000);
+            write(&mut rows, AuditKind::Denial, id, 1_000_000);
         }
-        assert_eq!(offsets(&rows, AuditKind::Refusal, AuditFrom::Offset(0)), [96, 97, 98, 99]);
-        assert_eq!(offsets(&rows, AuditKind::Refusal, AuditFrom::Time(975)), [98, 99]);
+        assert_eq!(offsets(&rows, AuditKind::Denial, AuditFrom::Offset(0)), [96, 97, 98, 99]);
+        assert_eq!(offsets(&rows, AuditKind::Denial, AuditFrom::Time(975)), [98, 99]);
         assert_eq!(offsets(&rows, AuditKind::Administration, AuditFrom::Offset(0)), [0]);
         assert_eq!(rows.scan("e").count(), 5);
     }

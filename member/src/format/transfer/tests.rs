@@ -249,7 +249,7 @@ fn only_missing_records_are_read_and_written() {
 }
 
 #[test]
-fn any_flipped_bit_is_refused() {
+fn any_flipped_bit_is_rejected() {
     let (mut leader, follower) = pair(0);
     let mut outgoing = leader.snapshot();
     for at in 0..outgoing.meta().bytes {
@@ -262,7 +262,7 @@ fn any_flipped_bit_is_refused() {
 }
 
 #[test]
-fn a_lost_piece_or_an_early_install_is_refused() {
+fn a_lost_piece_or_an_early_install_is_rejected() {
     let (mut leader, follower) = pair(1);
     let (mut outgoing, successor) = (leader.snapshot(), follower.store.successor(no_rows()).unwrap());
     let stores = StorePair { old: &*follower.store, successor: &successor };

@@ -17,7 +17,8 @@ use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};
 use crate::api::{
-    AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status, Timeline, WaitPolicy,
+    AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Reply, RequestError, RequestId, Status, Timeline,
+    WaitPolicy,
 };
 use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
@@ -42,7 +43,7 @@ pub(super) struct Caller {
 
 impl Frontend {
     /// Starts a call. On an error, the caller must send the reply.
-    pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), Refusal> {
+    pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), RequestError> {
         let (principal, call) = match call {
             Call::By { principal, call } => (Some(principal), *call),
             call => (None, call),
@@ -50,7 +51,7 @@ impl Frontend {
         let (previous, call) = match call {
             // The rights for a group other than 0 are checked before a call gets here, and only those of a `Write`.
             Call::WriteAfter { .. } if principal.is_some() => {
-                return Err(Refusal::Invalid("a write that follows another has no principal".into()));
+                return Err(RequestError::Invalid("a write that follows another has no principal".into()));
             }
             Call::WriteAfter { previous, group, ops } => (Some(previous), Call::Write { group, ops }),
             call => (None, call),
@@ -123,21 +124,21 @@ impl Frontend {
                 turn.reply(caller.id, self.state.header, Ok(Reply::Placement(self.placement_status(now).into())));
             }
             Call::Defragment => turn.queues.state.push_back(ToState::Defragment(caller.id)),
-            Call::By { .. } => return Err(Refusal::Invalid("a call has at most one principal".into())),
+            Call::By { .. } => return Err(RequestError::Invalid("a call has at most one principal".into())),
             call => unreachable!("{call:?} is a call to the system tables"),
         }
         Ok(())
     }
 
     /// Fails if this member cannot serve the call's group now.
-    fn check_serving(&self, caller: Caller, call: &Call) -> Result<(), Refusal> {
+    fn check_serving(&self, caller: Caller, call: &Call) -> Result<(), RequestError> {
         // A continuation fetches the next part of a read that has begun.
         let survives_shutdown = match call {
             Call::Read { query, .. } => query.is_continuation(),
             call => matches!(call, Call::Status),
         };
         if self.duties.is_stopping() && !survives_shutdown {
-            return Err(Refusal::Stopped);
+            return Err(RequestError::Stopped);
         }
 
         let group = match call {
@@ -150,23 +151,23 @@ impl Frontend {
         // Group 0 has the users, so no permission can be checked without its state.
         let is_state_lost = self.repairing.contains(&group) || self.repairing.contains(&FIRST_GROUP);
         if is_state_lost && !matches!(call, Call::Status | Call::Groups | Call::Placement) {
-            return Err(Refusal::NoLeader);
+            return Err(RequestError::NoLeader);
         }
         // A question needs no local replica, and this member's table may not have a new data group yet.
         let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
         let lane = self.lanes.get(&group).filter(|lane| lane.is_hosted || is_remote);
         match lane {
             None if !is_data_group(group) => {
-                Err(Refusal::NoSuchGroup { group: group.0, count: self.config.form.groups })
+                Err(RequestError::NoSuchGroup { group: group.0, count: self.config.form.groups })
             }
-            None if !is_remote => Err(Refusal::NotHosted(group)),
-            _ if caller.wait.require_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
+            None if !is_remote => Err(RequestError::NotHosted(group)),
+            _ if caller.wait.require_leader && lane.and_then(Lane::leader).is_none() => Err(RequestError::NoLeader),
             _ => Ok(()),
         }
     }
 
     /// etcd's strict reconfiguration check: a voter that keeps restarting must not be what a change relies on.
-    fn check_stable_quorum(&self, now: Nanos, call: &Call) -> Result<(), Refusal> {
+    fn check_stable_quorum(&self, now: Nanos, call: &Call) -> Result<(), RequestError> {
         let period = self.config.limits.member_stable_for;
         let leaving = match call {
             _ if period == Nanos::ZERO => return Ok(()),
@@ -179,17 +180,17 @@ impl Frontend {
         let is_stable =
             |node| node == self.config.node || self.links.get(&node).is_some_and(|since| now >= since.after(period));
         // Removing the last voter has an error of its own.
-        if rest.voters.is_empty() || rest.is_commit_quorum(is_stable) { Ok(()) } else { Err(Refusal::Unhealthy) }
+        if rest.voters.is_empty() || rest.is_commit_quorum(is_stable) { Ok(()) } else { Err(RequestError::Unhealthy) }
     }
 
     /// The newest version of any member, if all of them understand it. A member that was added but has not started
     /// does not count: if it turns out to be too old, it stops when it joins.
-    fn next_version(&self) -> Result<ClusterVersion, Refusal> {
+    fn next_version(&self) -> Result<ClusterVersion, RequestError> {
         let node = self.config.node;
         let own = self.config.version_max;
         let started = || self.state.members.iter().filter(|record| record.is_started());
         let version_of = |record: &MemberRecord| if record.node() == node { own } else { record.version_max() };
-        let next = started().map(version_of).max().ok_or(Refusal::Unhealthy)?.max(own);
+        let next = started().map(version_of).max().ok_or(RequestError::Unhealthy)?.max(own);
         let obstacle = |record: &MemberRecord| {
             let name = &record.name;
             let version = version_of(record);
@@ -208,11 +209,11 @@ impl Frontend {
         }
         let obstacles = obstacles.join(", ");
         let advice = "run the new release on every member, or remove those that are gone";
-        Err(Refusal::Invalid(format!("cannot raise the cluster version to {next}: {obstacles}; {advice}").into()))
+        Err(RequestError::Invalid(format!("cannot raise the cluster version to {next}: {obstacles}; {advice}").into()))
     }
 
     /// Rewrites a call about members, groups or alarms as a read or write of the system tables. Other calls stay as they are.
-    fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, Refusal> {
+    fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, RequestError> {
         let change = |member, intent| system::Op::MemberChange(MemberChange::new(member, intent));
         Ok(Call::write(match call {
             Call::MemberList(consistency) => {
@@ -237,7 +238,7 @@ impl Frontend {
             // To keep a member is to withdraw its pending removal.
             Call::MemberKeep { member } => system::Op::MemberWithdraw(MemberChange::new(member, Intent::Remove)),
             Call::AddDataGroups { .. } if !self.config.stores.can_use_data_groups() => {
-                return Err(Refusal::Invalid("no store of this cluster uses data groups".into()));
+                return Err(RequestError::Invalid("no store of this cluster uses data groups".into()));
             }
             Call::AddDataGroups { total } => self.overview(now).add_groups(total)?.into(),
             Call::MoveGroup { group, target } => self.overview(now).move_group(group, &target)?.into(),
@@ -245,7 +246,7 @@ impl Frontend {
                 self.plan_recovery(now, group, from, allow_empty)?.into()
             }
             Call::SetPace(pace) if pace.bytes_per_s() < Pace::BYTES_PER_S_MIN => {
-                return Err(Refusal::Invalid("the pace must be at least 1 MiB a second".into()));
+                return Err(RequestError::Invalid("the pace must be at least 1 MiB a second".into()));
             }
             Call::SetPace(pace) => Change::Pace(pace).into(),
             Call::MemberPromote { member } => change(member, Intent::Promote),
@@ -264,32 +265,32 @@ impl Frontend {
     }
 
     /// Returns the disks that the member `name` has now. Fails if a process still runs on one that `new` would replace.
-    fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, Refusal> {
+    fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, RequestError> {
         let record = self.state.members.iter().find(|record| record.name == name);
         // If `new` is the member's disk already, the request is a repetition and replaces nothing.
         let mut disks = record.filter(|record| record.node() != new).into_iter().flat_map(MemberRecord::peers);
         if disks.any(|(disk, _)| disk != new && self.is_reachable(disk)) {
-            return Err(Refusal::StillHere { name: name.to_owned() });
+            return Err(RequestError::StillHere { name: name.to_owned() });
         }
         Ok(record.map(MemberRecord::current_disks).unwrap_or_default())
     }
 
     /// Refuses a write for lack of disk space or memory. This raises no alarm: other stores continue, and retention may make room.
-    fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), Refusal> {
+    fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), RequestError> {
         let lacks_spare = self.lacks_spare(group) && ops.needs(Space::Spare);
         let Shortage { disk, lacks_memory } = self.shortage(group);
         let grows = ops.weight() == Weight::Growing;
         if lacks_spare || (grows && disk >= DiskLevel::Full) {
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
-        if grows && lacks_memory { Err(Refusal::NoMemory) } else { Ok(()) }
+        if grows && lacks_memory { Err(RequestError::NoMemory) } else { Ok(()) }
     }
 
     /// Fails while the archive is further behind than the operator allows. A standby may have taken over, so clients
     /// can neither write nor renew a lease.
-    fn check_archive(&self, now: Nanos) -> Result<(), Refusal> {
+    fn check_archive(&self, now: Nanos) -> Result<(), RequestError> {
         if self.config.limits.archive == ArchiveMode::Required && now >= self.writable_until {
-            return Err(Refusal::Exhausted(
+            return Err(RequestError::Exhausted(
                 "the archive is more than --archive-lag-max behind; check its bucket".into(),
             ));
         }
@@ -312,17 +313,23 @@ impl Frontend {
     }
 
     /// Checks a write against its stores, the cluster version, the size limits and the alarms, and encodes it.
-    fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
+    fn admit(
+        &mut self,
+        now: Nanos,
+        caller: Caller,
+        mut ops: Ops,
+        by: Option<&Principal>,
+    ) -> Result<Pending, RequestError> {
         let FrontendConfig { limits, stores, .. } = &self.config;
         if limits.is_read_only && !ops.as_slice().iter().all(Op::passes_read_only) {
-            return Err(Refusal::Invalid("this cluster is a read-only copy of a backup".into()));
+            return Err(RequestError::Invalid("this cluster is a read-only copy of a backup".into()));
         }
         stores.admit(&mut ops, &mut self.rng)?;
         let version = self.state.version;
         if let Some(since) = ops.as_slice().iter().map(Op::since).find(|since| *since > version) {
             let advice = "upgrade all members, then run `triune upgrade finish`";
             let text = format!("this request needs cluster version {since}, but the cluster has {version}; {advice}");
-            return Err(Refusal::Invalid(text.into()));
+            return Err(RequestError::Invalid(text.into()));
         }
 
         let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
@@ -345,25 +352,25 @@ impl Frontend {
         // An `Essential` write is one that the cluster needs to recover, so no alarm refuses it. A `Growing` one adds
         // data.
         if weight > Weight::Essential && self.state.corrupt {
-            return Err(Refusal::Corrupt);
+            return Err(RequestError::Corrupt);
         }
         if weight == Weight::Growing && self.state.no_space {
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
         if has_quota && self.state.quota_alarm {
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
         // This write would exceed the quota. The member proposes the alarm at the end of the turn.
         if has_quota && self.state.bytes + head_bytes as u64 > limits.quota_bytes {
             self.duties.needs_alarm = true;
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
         Ok(pending)
     }
 
     /// Keeps a fifth of the room for waiting calls from the stores with `Engine::IS_MULTIPLEXED`. Most connections have
     /// one call at a time, but a single multiplexed one could fill the member.
-    fn check_multiplexed_share(&self, call: &Call) -> Result<(), Refusal> {
+    fn check_multiplexed_share(&self, call: &Call) -> Result<(), RequestError> {
         let stores = &self.config.stores;
         let is_multiplexed = match call {
             Call::Write { ops, .. } => ops.as_slice().iter().any(|op| stores.is_multiplexed(op.store())),
@@ -374,26 +381,26 @@ impl Frontend {
             _ => false,
         };
         let max = self.config.limits.waiting_max;
-        if is_multiplexed && self.waiting() >= max - max / 5 { Err(Refusal::Busy) } else { Ok(()) }
+        if is_multiplexed && self.waiting() >= max - max / 5 { Err(RequestError::Busy) } else { Ok(()) }
     }
 
     /// Passes a command to its lane, unless too much waits already. It is applied after the call `previous`, if any.
-    fn enqueue(&mut self, group: GroupId, pending: Pending, previous: Option<RequestId>) -> Result<(), Refusal> {
+    fn enqueue(&mut self, group: GroupId, pending: Pending, previous: Option<RequestId>) -> Result<(), RequestError> {
         self.check_can_wait()?;
         let needed_bytes = self.waiting_bytes() + pending.command.bytes();
-        let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(Refusal::Busy)?;
+        let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(RequestError::Busy)?;
         // One store may hold only a multiple (`SHARE`) of the room that is still free. So the store that takes most is
         // refused first, and room remains for the others.
         let store_bytes: usize = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum();
         if store_bytes / SHARE > free_bytes {
-            return Err(Refusal::Busy);
+            return Err(RequestError::Busy);
         }
 
         let lane = self.lane(group);
         // The lane's *window* spans all sequence numbers from its oldest unanswered command on. The group remembers
         // each of them to discard duplicates, so one stuck command must not let the span grow without bound.
         if lane.window.span() > SPAN_MAX {
-            return Err(Refusal::Busy);
+            return Err(RequestError::Busy);
         }
         if let Some(previous) = previous {
             lane.push_after(previous, pending)?;
@@ -411,7 +418,7 @@ impl Frontend {
         group: GroupId,
         read: Read,
         consistency: Consistency,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         if consistency == Consistency::Linearizable {
             self.check_can_wait()?;
             self.lane(group).reads.push(read);
@@ -424,7 +431,7 @@ impl Frontend {
     }
 
     /// Starts a question to the group's leader.
-    fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
+    fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), RequestError> {
         self.check_can_ask()?;
         self.check_archive(now)?;
         self.config.stores.require(request.store)?;
@@ -441,11 +448,11 @@ impl Frontend {
     }
 
     /// Starts the transfer of group 0's leadership to the member with this ID, as etcd's `MoveLeader` does.
-    fn move_leader(&mut self, turn: &mut Turn<'_>, id: RequestId, member: u64) -> Result<(), Refusal> {
+    fn move_leader(&mut self, turn: &mut Turn<'_>, id: RequestId, member: u64) -> Result<(), RequestError> {
         if !self.first().role.leads() {
-            return Err(Refusal::NotLeader);
+            return Err(RequestError::NotLeader);
         }
-        let to = self.state.members.iter().find(|r| r.member_id == member).ok_or(Refusal::BadTransferee)?.node();
+        let to = self.state.members.iter().find(|r| r.member_id == member).ok_or(RequestError::BadTransferee)?.node();
         if to == self.config.node {
             turn.reply(id, self.state.header, Ok(Reply::MoveLeader));
         } else {
@@ -491,16 +498,16 @@ impl Frontend {
     }
 }
 
-const fn check_size(bytes: usize, bytes_max: usize) -> Result<(), Refusal> {
-    if bytes > bytes_max { Err(Refusal::TooLarge { bytes, bytes_max }) } else { Ok(()) }
+const fn check_size(bytes: usize, bytes_max: usize) -> Result<(), RequestError> {
+    if bytes > bytes_max { Err(RequestError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
 }
 
 /// Accepts exactly one `host:port`.
-fn checked_addr(addr: String) -> Result<String, Refusal> {
-    let (host, port) = addr.rsplit_once(':').ok_or(Refusal::BadPeerUrl)?;
+fn checked_addr(addr: String) -> Result<String, RequestError> {
+    let (host, port) = addr.rsplit_once(':').ok_or(RequestError::BadPeerUrl)?;
     let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
     if host.is_empty() || !has_port || addr.contains(['/', ' ', ',']) {
-        return Err(Refusal::BadPeerUrl);
+        return Err(RequestError::BadPeerUrl);
     }
     Ok(addr)
 }

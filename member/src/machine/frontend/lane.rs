@@ -31,7 +31,7 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK, WAIT_MAX};
 use super::window::{Duty, Pending, Waiter, Window};
-use crate::api::{FIRST_GROUP, Header, Output, Refusal, Resend, Timeline};
+use crate::api::{FIRST_GROUP, Header, Output, RequestError, Resend, Timeline};
 use crate::format::command::{Command, ControlOp, Envelope, OpenSession, Probe};
 use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
 use crate::machine::forward::{Rejection, put_command};
@@ -127,11 +127,11 @@ impl Lane {
     }
 
     /// Queues a command that is applied only after that of the call `previous` (rule 5).
-    pub(super) fn push_after(&mut self, previous: RequestId, mut pending: Pending) -> Result<(), Refusal> {
+    pub(super) fn push_after(&mut self, previous: RequestId, mut pending: Pending) -> Result<(), RequestError> {
         // A call that has left the window may have been refused, and its client may be about to repeat it.
-        let before = self.window.find_recent(previous, Envelope::FOLLOWS_MAX.into()).ok_or(Refusal::Busy)?;
+        let before = self.window.find_recent(previous, Envelope::FOLLOWS_MAX.into()).ok_or(RequestError::Busy)?;
         let seq = self.window.acked_below() + self.window.span() as u64;
-        let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(Refusal::Busy)?;
+        let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(RequestError::Busy)?;
         predecessor.successor = Some(seq);
         pending.command.envelope.follows = (seq - before) as u16;
         self.push(pending);
@@ -160,14 +160,14 @@ impl Lane {
             turn.output(Output::Hosting { group: self.group, is_hosted });
         }
         if !is_hosted {
-            let refusal = Refusal::NotHosted(self.group);
-            self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
+            let error = RequestError::NotHosted(self.group);
+            self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
             // A command that was sent may be in the log. Only the others get a definite error.
-            self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
-            self.give_up(turn, |_| true, &refusal);
+            self.give_up(turn, |pending| pending.tries > 0, &RequestError::Unknown);
+            self.give_up(turn, |_| true, &error);
             // A question is answered by the leader and not from the local state, so it can go on without a replica.
             let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
-            self.refuse_reads(turn, local, &refusal);
+            self.reject_reads(turn, local, &error);
         }
     }
 
@@ -235,21 +235,21 @@ impl Lane {
     pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         self.expire_commands(turn, until);
         let expired = self.reads.remove(|read| read.deadline <= until);
-        self.refuse_reads(turn, expired, &Refusal::TimedOut);
+        self.reject_reads(turn, expired, &RequestError::TimedOut);
     }
 
     /// Gives up everything that waits for this member to apply an entry. Only the requests to the leader go on.
     pub(super) fn expire_local(&mut self, turn: &mut Turn<'_>) {
         self.expire_commands(turn, Nanos::MAX);
         let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
-        self.refuse_reads(turn, local, &Refusal::TimedOut);
+        self.reject_reads(turn, local, &RequestError::TimedOut);
     }
 
     fn expire_commands(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         // The outcome of a command that was sent is unknown. One that was never sent gets a definite error (rule 2).
-        self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
-        self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
-        self.abandon_deferred(turn, |call| call.deadline <= until, Some(&Refusal::TimedOut));
+        self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &RequestError::TimedOut);
+        self.give_up(turn, |pending| pending.deadline <= until, &RequestError::NeverProposed);
+        self.abandon_deferred(turn, |call| call.deadline <= until, Some(&RequestError::TimedOut));
     }
 
     /// Drops the calls whose clients have gone, without a reply.
@@ -261,7 +261,7 @@ impl Lane {
             self.take(seq);
         }
         for seq in successors {
-            self.fail(turn, seq, &Refusal::Unknown);
+            self.fail(turn, seq, &RequestError::Unknown);
         }
         self.abandon_deferred(turn, |call| tickets.contains(&Ticket::Call(call.id)), None);
         self.reads.remove(|read| tickets.contains(&read.ticket));
@@ -270,11 +270,11 @@ impl Lane {
     /// Answers everything, because the member has left its cluster. `Ended` leaves the outcome open, and is for the
     /// commands that were sent. `Stopped` says that the call had no effect.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.abandon_deferred(turn, |_| true, Some(&Refusal::Ended));
-        self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
-        self.give_up(turn, |_| true, &Refusal::Stopped);
+        self.abandon_deferred(turn, |_| true, Some(&RequestError::Ended));
+        self.give_up(turn, |pending| pending.tries > 0, &RequestError::Ended);
+        self.give_up(turn, |_| true, &RequestError::Stopped);
         let all = self.reads.remove(|_| true);
-        self.refuse_reads(turn, all, &Refusal::Stopped);
+        self.reject_reads(turn, all, &RequestError::Stopped);
     }
 
     /// Removes a command that has its result. Returns its call, if a client waits for it.
@@ -327,7 +327,7 @@ impl Lane {
         // If the only copy was rejected, the command is in no log, so its client can get a definite `Busy` (rule 2). In
         // any other case the next tick sends it again.
         if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
-            self.fail(turn, id.seq, &Refusal::Busy);
+            self.fail(turn, id.seq, &RequestError::Busy);
         } else {
             pending.needs_retry = true;
         }
@@ -366,7 +366,11 @@ impl Lane {
             return;
         }
         // `decided_in` marks a command that this member decided as the leader of that epoch (rule 3).
-        self.give_up(turn, |pending| pending.decided_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
+        self.give_up(
+            turn,
+            |pending| pending.decided_in.is_some_and(|epoch| !role.leads_in(epoch)),
+            &RequestError::Unknown,
+        );
         if role.leader.is_some() {
             self.resend_all = true;
             self.open_at = Nanos::ZERO;
@@ -379,7 +383,7 @@ impl Lane {
         if self.session != session {
             // The commands in `deferred` took effect in the old session, and their answers are lost. Those in the
             // window did not, or the local apply would have answered them. So they are safe to send again.
-            self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
+            self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
             self.session = session;
             self.resend_all = true;
             self.open_at = Nanos::ZERO;
@@ -388,7 +392,7 @@ impl Lane {
 
     /// Gives up the commands that an installed snapshot may include, because their results are lost.
     pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
-        self.abandon_deferred(turn, |_| true, Some(&Refusal::Unknown));
+        self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
         // A command that was sent may wait on only if the snapshot has the same session, and has not applied the
         // command.
         let same_session = session.filter(|_| self.session == session);
@@ -398,7 +402,7 @@ impl Lane {
             // only the verdict matters, and the index is arbitrary.
             let is_unapplied = tag.is_some_and(|tag| sessions.check(Index(u64::MAX), tag) == Verdict::Fresh);
             if !is_unapplied {
-                self.fail(turn, seq, &Refusal::Unknown);
+                self.fail(turn, seq, &RequestError::Unknown);
             }
         }
         self.on_session(turn, session);
@@ -446,40 +450,40 @@ impl Lane {
         &mut self,
         turn: &mut Turn<'_>,
         which: impl Fn(WaitingCall) -> bool,
-        refusal: Option<&Refusal>,
+        error: Option<&RequestError>,
     ) {
         for (seq, WaitingCall { id, .. }) in self.deferred.extract_if(.., |_, call| which(*call)) {
             turn.push_group(self.group, ToGroup::Abandon(seq));
-            if let Some(refusal) = refusal {
-                turn.reply(id, self.header, Err(refusal.clone()));
+            if let Some(error) = error {
+                turn.reply(id, self.header, Err(error.clone()));
             }
         }
     }
 
     /// Gives up a command and its successors. A definite refusal is true for those too: all their copies name a
     /// command that is in no log.
-    fn fail(&mut self, turn: &mut Turn<'_>, first: u64, refusal: &Refusal) {
+    fn fail(&mut self, turn: &mut Turn<'_>, first: u64, error: &RequestError) {
         let mut next = Some(first);
         while let Some(seq) = next {
             next = self.successor_of(seq);
             if let Some(WaitingCall { id, sent_at, .. }) = self.take(seq) {
                 self.failed += 1;
-                turn.reply_timed(id, self.header, Err(refusal.clone()), Timeline { sent_at, ..Timeline::default() });
+                turn.reply_timed(id, self.header, Err(error.clone()), Timeline { sent_at, ..Timeline::default() });
             }
         }
     }
 
     /// Removes the selected commands from the window, and gives their clients the refusal.
-    fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, refusal: &Refusal) {
+    fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, error: &RequestError) {
         for seq in self.window.find(which) {
-            self.fail(turn, seq, refusal);
+            self.fail(turn, seq, error);
         }
     }
 
-    fn refuse_reads(&self, turn: &mut Turn<'_>, tickets: Vec<Ticket>, refusal: &Refusal) {
+    fn reject_reads(&self, turn: &mut Turn<'_>, tickets: Vec<Ticket>, error: &RequestError) {
         for ticket in tickets {
             if let Ticket::Call(id) = ticket {
-                turn.reply(id, self.header, Err(refusal.clone()));
+                turn.reply(id, self.header, Err(error.clone()));
             }
         }
     }

@@ -42,7 +42,7 @@ use super::forward::Forward;
 use super::queues::{
     Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToFrontend, ToLane, ToReplica, ToState, Turn,
 };
-use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room, Timeline};
+use crate::api::{FIRST_GROUP, Reply, RequestError, RequestId, Room, Timeline};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
@@ -179,8 +179,8 @@ impl Frontend {
         match message {
             ToFrontend::Call { id, wait, call } => {
                 let caller = calls::Caller { id, wait };
-                if let Err(refusal) = self.on_call(turn, caller, call) {
-                    turn.reply(id, self.state.header, Err(refusal));
+                if let Err(error) = self.on_call(turn, caller, call) {
+                    turn.reply(id, self.state.header, Err(error));
                 }
             }
             ToFrontend::Lane(group, message) => self.step_lane(turn, group, message),
@@ -274,7 +274,7 @@ impl Frontend {
         self.each_busy_lane(|lane| lane.stop(turn));
         for wait in std::mem::take(&mut self.admin).into_values() {
             if let AdminWait::MoveLeader { id, .. } = wait {
-                turn.reply(id, self.state.header, Err(Refusal::Ended));
+                turn.reply(id, self.state.header, Err(RequestError::Ended));
             }
         }
     }
@@ -430,13 +430,13 @@ impl Frontend {
             (Some(AdminWait::MoveLeader { id, .. }), _) => {
                 let result = match outcome {
                     Ok(()) => Ok(Reply::MoveLeader),
-                    Err(AdminError::NotLeader { .. }) => Err(Refusal::NotLeader),
-                    Err(AdminError::Invalid(_)) => Err(Refusal::BadTransferee),
-                    Err(_) => Err(Refusal::TransferTimedOut),
+                    Err(AdminError::NotLeader { .. }) => Err(RequestError::NotLeader),
+                    Err(AdminError::Invalid(_)) => Err(RequestError::BadTransferee),
+                    Err(_) => Err(RequestError::TransferTimedOut),
                 };
                 turn.reply(id, self.state.header, result);
             }
-            (Some(AdminWait::Reconcile { intent, at }), Err(error)) => self.steps.on_refused(intent, error, at),
+            (Some(AdminWait::Reconcile { intent, at }), Err(error)) => self.steps.on_rejected(intent, error, at),
             // The request is repeated at a later tick if it is still needed.
             _ => {}
         }
@@ -486,18 +486,18 @@ impl Frontend {
     }
 
     /// Fails if the member takes no further call that would have to wait for its log.
-    fn check_can_wait(&self) -> Result<(), Refusal> {
-        if self.storage_fault.is_some() { Err(Refusal::NoLeader) } else { self.check_can_ask() }
+    fn check_can_wait(&self) -> Result<(), RequestError> {
+        if self.storage_fault.is_some() { Err(RequestError::NoLeader) } else { self.check_can_ask() }
     }
 
     /// Fails if the member takes no further request to a leader. A stalled member still passes them on, so a client that
     /// knows no other member keeps its leases.
-    fn check_can_ask(&self) -> Result<(), Refusal> {
+    fn check_can_ask(&self) -> Result<(), RequestError> {
         // A member with a full disk ignores its peers' replicas, and so loses track of the leader.
         if self.storage_fault == Some(StorageFault::Full) {
-            return Err(Refusal::NoLeader);
+            return Err(RequestError::NoLeader);
         }
-        if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }
+        if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(RequestError::Busy) }
     }
 
     /// How long a call may wait: its own `wait_max`, and the time for an election.

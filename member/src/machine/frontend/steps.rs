@@ -31,15 +31,15 @@ pub(super) struct Steps {
     /// Selects the step to request next. It advances with each refusal.
     next: usize,
     /// When a step that a client waits for was first refused, by member ID and kind of change.
-    refused_since: BTreeMap<(u64, Intent), Nanos>,
+    rejected_since: BTreeMap<(u64, Intent), Nanos>,
 }
 
 impl Steps {
     /// Notes that the replica has refused a step that was requested at `at`.
-    pub(super) fn on_refused(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
+    pub(super) fn on_rejected(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
         self.next = self.next.wrapping_add(1);
         if let (Some(intent), AdminError::LearnerLags | AdminError::NoQuorum) = (intent, error) {
-            self.refused_since.entry(intent).or_insert(at);
+            self.rejected_since.entry(intent).or_insert(at);
         }
     }
 }
@@ -52,7 +52,7 @@ impl Frontend {
 
     /// Discards the progress after a change of leader or term.
     pub(super) fn forget_steps(&mut self) {
-        self.steps.refused_since.clear();
+        self.steps.rejected_since.clear();
     }
 
     /// Moves the configuration a step towards what the member table asks for. Retried at every tick; the replica
@@ -71,7 +71,7 @@ impl Frontend {
             self.missing_steps().into_iter().partition(|step| self.waits_for_groups(step));
         // With data groups, a removal waits until they have moved off the member. That may take hours, and goes on after
         // its call has timed out. So a waiting step is never withdrawn there.
-        self.withdraw_refused(now, &steps, if self.state.placement.has_data_groups() { &[] } else { &waiting });
+        self.withdraw_rejected(now, &steps, if self.state.placement.has_data_groups() { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
         if self.first().is_pending(Duty::Withdraw) {
             steps.retain(|step| step.intent.is_none());
@@ -99,26 +99,27 @@ impl Frontend {
 
     /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
     /// `waiting` steps are not yet done in the other groups.
-    fn withdraw_refused(&mut self, now: Nanos, ready: &[ConfigStep], waiting: &[ConfigStep]) {
+    fn withdraw_rejected(&mut self, now: Nanos, ready: &[ConfigStep], waiting: &[ConfigStep]) {
         // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
         let blocked: Vec<_> =
             waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
-        let refused_since = &mut self.steps.refused_since;
-        refused_since
+        let rejected_since = &mut self.steps.rejected_since;
+        rejected_since
             .retain(|intent, _| blocked.contains(intent) || ready.iter().any(|step| step.intent == Some(*intent)));
         for intent in blocked {
-            refused_since.entry(intent).or_insert(now);
+            rejected_since.entry(intent).or_insert(now);
         }
 
         let withdrawal_if_due = |(member, intent): (u64, Intent), since: Nanos| {
             let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
             (now >= since.after(patience)).then_some(MemberChange::new(member, intent))
         };
-        let withdrawal = self.steps.refused_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
+        let withdrawal =
+            self.steps.rejected_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
         if let Some(op) = withdrawal
             && !self.first().is_pending(Duty::Withdraw)
         {
-            self.steps.refused_since.remove(&(op.member, op.intent()));
+            self.steps.rejected_since.remove(&(op.member, op.intent()));
             self.propose_system(now, Duty::Withdraw, Op::MemberWithdraw(op));
         }
     }
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_step_does_not_block_another() {
+    fn a_rejected_step_does_not_block_another() {
         let mut frontend = leader(&[4, 5], Row::founded_by(vec![1, 2, 3]));
         assert_eq!([(); 2].map(|()| tick(&mut frontend)), [Some(4), Some(5)]);
     }

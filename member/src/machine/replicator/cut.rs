@@ -23,7 +23,7 @@ use triune_consensus::{Index, Input, ReadId};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Replicator;
-use crate::api::{FIRST_GROUP, Header, Refusal, Reply, RequestId};
+use crate::api::{FIRST_GROUP, Header, Reply, RequestError, RequestId};
 use crate::cut::{Cut, CutOutcome, CutPoint};
 use crate::machine::forward::{CutFrame, CutStep, Forward};
 use crate::machine::queues::{StateAtCut, ToGroup, ToReplica, Turn};
@@ -118,8 +118,8 @@ impl Cuts {
 /// The coordinator's side.
 impl Replicator {
     pub(super) fn begin_cut(&mut self, turn: &mut Turn<'_>, call: RequestId, unless_at: BTreeMap<GroupId, u64>) {
-        if let Err(refusal) = self.check_can_cut() {
-            return turn.reply(call, Header::default(), Err(refusal));
+        if let Err(error) = self.check_can_cut() {
+            return turn.reply(call, Header::default(), Err(error));
         }
         let id = self.rng.draw() | ID_FLAG;
         let hold_time = self.cuts.hold_time();
@@ -138,16 +138,16 @@ impl Replicator {
     }
 
     /// Refuses an attempt that is bound to fail, because it would delay the clients of the other groups for nothing.
-    fn check_can_cut(&self) -> Result<(), Refusal> {
+    fn check_can_cut(&self) -> Result<(), RequestError> {
         if !self.leads(FIRST_GROUP) || self.clocks.get().is_none() {
-            return Err(Refusal::NotLeader);
+            return Err(RequestError::NotLeader);
         }
         if self.cuts.attempt.is_some() {
-            return Err(Refusal::Busy);
+            return Err(RequestError::Busy);
         }
         let is_reachable = |leader: NodeId| leader == self.node || self.links.contains_key(&leader);
         let has_leader = |group| self.slots.get(&group).and_then(|slot| slot.role.leader).is_some_and(is_reachable);
-        if (0..self.factory.groups).map(GroupId).all(has_leader) { Ok(()) } else { Err(Refusal::NoLeader) }
+        if (0..self.factory.groups).map(GroupId).all(has_leader) { Ok(()) } else { Err(RequestError::NoLeader) }
     }
 
     fn on_held(&mut self, turn: &mut Turn<'_>, from: NodeId, frame: CutFrame) {
@@ -213,7 +213,7 @@ impl Replicator {
             }
         }
         if ends.iter().any(|(group, end)| end.leader == from.0 && !cut.points.contains_key(group)) {
-            self.end_cut(turn, Err(Refusal::NoLeader));
+            self.end_cut(turn, Err(RequestError::NoLeader));
         } else if cut.points.len() == ends.len() {
             let cut = std::mem::take(cut);
             self.end_cut(turn, Ok(CutOutcome::Taken(cut)));
@@ -227,11 +227,11 @@ impl Replicator {
         cut.parent = state.parent;
         let recoveries = |table: &Placement| Vec::from_iter(table.data_rows().map(|(_, row)| row.recovered_at));
         if recoveries(table) != recoveries(&state.table) {
-            self.end_cut(turn, Err(Refusal::Busy));
+            self.end_cut(turn, Err(RequestError::Busy));
         }
     }
 
-    fn end_cut(&mut self, turn: &mut Turn<'_>, result: Result<CutOutcome, Refusal>) {
+    fn end_cut(&mut self, turn: &mut Turn<'_>, result: Result<CutOutcome, RequestError>) {
         let Some(attempt) = self.cuts.attempt.take() else { return };
         if attempt.involves_peers && attempt.cut.is_none() {
             self.send_to_peers(turn, CutFrame::new(attempt.id, CutStep::Abandon));
@@ -276,7 +276,7 @@ impl Replicator {
             self.end_hold(turn);
         }
         if self.cuts.attempt.as_ref().is_some_and(|attempt| attempt.deadline <= turn.now) {
-            self.end_cut(turn, Err(Refusal::TimedOut));
+            self.end_cut(turn, Err(RequestError::TimedOut));
         }
     }
 

@@ -210,7 +210,7 @@ impl Replicator {
             ToReplicator::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToReplicator::CrashHint { peer, except } => self.on_crash_hint(turn, peer, &except),
             ToReplicator::Timeout => self.on_timeout(turn),
-            ToReplicator::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
+            ToReplicator::SnapshotRejected(rejected) => self.space.set_snapshot_rejected(turn.now, rejected),
             ToReplicator::DiskSpace(space) => {
                 let spare_bytes = self.space.on_measured(turn.now, space);
                 turn.queues.frontend.push_back(ToFrontend::SpareBytes(self.node, spare_bytes));

@@ -45,7 +45,7 @@ pub(super) struct Space {
     /// The log or a store file has found the disk full.
     is_full: bool,
     /// The disk lacks the room for a snapshot that this member needs.
-    snapshot_refused: bool,
+    snapshot_rejected: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
     /// The levels of this member and of group 0's quorum, as last sent to the frontend.
@@ -102,8 +102,8 @@ impl Space {
         self.review_at = Some(now);
     }
 
-    pub(super) const fn set_snapshot_refused(&mut self, now: Nanos, refused: bool) {
-        self.snapshot_refused = refused;
+    pub(super) const fn set_snapshot_rejected(&mut self, now: Nanos, rejected: bool) {
+        self.snapshot_rejected = rejected;
         self.review_at = Some(now);
     }
 
@@ -114,7 +114,7 @@ impl Space {
     /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
     /// only lacks the room for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
-        let awaits_snapshot = self.snapshot_refused && self.waiting_since.is_none();
+        let awaits_snapshot = self.snapshot_rejected && self.waiting_since.is_none();
         self.room.own_memory == MemoryLevel::Stuck || (self.room.drops_behind() && !awaits_snapshot)
     }
 
@@ -210,7 +210,7 @@ impl Replicator {
         }
         match space.waiting_since {
             Some(since) if now >= since.after(STUCK_AFTER) => DiskLevel::Stuck,
-            _ if space.snapshot_refused => DiskLevel::Stuck,
+            _ if space.snapshot_rejected => DiskLevel::Stuck,
             _ if space.is_full => DiskLevel::Full,
             _ => space.measured,
         }
@@ -274,9 +274,9 @@ impl Replicator {
 
     /// Applies rules 2 and 6.
     fn hand_over_if_full(&mut self, turn: &mut Turn<'_>) {
-        let Space { room, snapshot_refused, memory, .. } = self.space;
+        let Space { room, snapshot_rejected, memory, .. } = self.space;
         // If the quorum is full too, another leader would be no better.
-        if (room.own == DiskLevel::Full || snapshot_refused) && room.quorum < DiskLevel::Full {
+        if (room.own == DiskLevel::Full || snapshot_rejected) && room.quorum < DiskLevel::Full {
             self.give_up_leaderships(turn, |peer| peer.disk() < DiskLevel::Tight);
         } else if let Some(used) = memory.filter(|_| room.is_short_of_memory()) {
             self.give_up_leaderships(turn, |peer| {

@@ -7,7 +7,7 @@ use triune_transport::{GroupId, NodeId};
 use super::State;
 use super::group::Urgency;
 use crate::api::{
-    AlarmKind, DEFRAGMENT_CALLS_MAX, FIRST_GROUP, GroupStatus, Output, Refusal, Reply, RequestId, Status,
+    AlarmKind, DEFRAGMENT_CALLS_MAX, FIRST_GROUP, GroupStatus, Output, Reply, RequestError, RequestId, Status,
 };
 use crate::machine::queues::Turn;
 
@@ -51,7 +51,7 @@ impl State {
     /// Queues a call for a defragmentation. [`Self::maintain`] passes it to the host.
     pub(super) fn on_defragment(&mut self, turn: &mut Turn<'_>, id: RequestId) {
         if self.maintenance.defragments.len() >= DEFRAGMENT_CALLS_MAX {
-            return turn.reply(id, self.first().header(), Err(Refusal::Busy));
+            return turn.reply(id, self.first().header(), Err(RequestError::Busy));
         }
         self.maintenance.defragments.push(id);
         // Flushes remove the compacted rows, and after a restart none may be scheduled.

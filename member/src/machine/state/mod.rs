@@ -32,7 +32,7 @@ use triune_transport::{GroupId, Nanos};
 use super::config::MemberLimits;
 use super::data_log::Owner;
 use super::queues::{KeepLog, STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
-use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
+use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, RequestError, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{FlushOutcome, Notice, Setup};
 use crate::system::SystemStore;
@@ -123,7 +123,7 @@ impl State {
 
     pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToState) {
         if self.fatal.is_some() {
-            return self.refuse(turn, message);
+            return self.reject(turn, message);
         }
         // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox, or
         // the process did not run. The stores must hear of it before their timers fire.
@@ -143,7 +143,7 @@ impl State {
                 self.shared_file.hasten(turn.now, Urgency::Soon);
             }
             ToState::Flushed(file) => self.on_flushed(turn, file),
-            ToState::FlushRefused(flush) => self.on_flush_refused(turn, flush),
+            ToState::FlushRejected(flush) => self.on_flush_rejected(turn, flush),
             ToState::LogSpace { full } => {
                 self.log_full = full;
                 self.report_space(turn);
@@ -256,21 +256,21 @@ impl State {
 
     /// Ends all streams and refuses all reads, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.run_all(turn, |group, turn| group.stop(turn, &Refusal::Stopped));
+        self.run_all(turn, |group, turn| group.stop(turn, &RequestError::Stopped));
     }
 
     /// Handles a message after the member has left its cluster.
-    pub(super) fn refuse(&mut self, turn: &mut Turn<'_>, message: ToState) {
+    pub(super) fn reject(&mut self, turn: &mut Turn<'_>, message: ToState) {
         match message {
             ToState::Group(_, ToGroup::Read { reads, .. }) => {
                 for read in reads {
-                    self.first().answer(turn, read.ticket, Err(Refusal::Stopped));
+                    self.first().answer(turn, read.ticket, Err(RequestError::Stopped));
                 }
             }
             // A stopped store ends new streams by itself.
             ToState::Group(id, input @ ToGroup::Input(_)) => self.step_group(turn, id, input),
             ToState::Status(id, _) | ToState::GroupList(id, _) | ToState::Defragment(id) => {
-                turn.reply(id, self.first().header(), Err(Refusal::Stopped));
+                turn.reply(id, self.first().header(), Err(RequestError::Stopped));
             }
             _ => {}
         }
@@ -278,7 +278,7 @@ impl State {
 
     /// Checks the rights of a call to a group other than 0, and returns it without its principal. Those groups have no
     /// users, so they cannot check at apply. Any other call is returned as it is.
-    pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, Refusal> {
+    pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, RequestError> {
         let Call::By { principal, call } = call else { return Ok(call) };
         let stores = &self.first().stores;
         match &*call {
@@ -345,7 +345,7 @@ impl State {
         if !self.groups.contains_key(&id) {
             if let ToGroup::Read { reads, .. } = message {
                 for read in reads {
-                    self.first().answer(turn, read.ticket, Err(Refusal::NotHosted(id)));
+                    self.first().answer(turn, read.ticket, Err(RequestError::NotHosted(id)));
                 }
             }
             return;
@@ -481,10 +481,10 @@ impl State {
         }
     }
 
-    fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
+    fn on_flush_rejected(&mut self, turn: &mut Turn<'_>, flush: Flush) {
         let groups = self.finish_flush(turn, flush.file, FlushOutcome::DiskFull);
         for (id, batch) in flush.batches.into_iter().filter(|(id, _)| groups.contains(id)) {
-            self.run(turn, id, |group, _| group.on_flush_refused(batch));
+            self.run(turn, id, |group, _| group.on_flush_rejected(batch));
         }
         self.report_space(turn);
         self.shrink_logs(turn);

@@ -111,7 +111,7 @@ fn read_base(
     if base.parts == 0 {
         return Ok(());
     }
-    let refuse = |error: ReadError| match error {
+    let reject = |error: ReadError| match error {
         ReadError::Older(older) => StateError::from(older).into(),
         error => archive.damaged(&base.folder, error),
     };
@@ -120,10 +120,10 @@ fn read_base(
     in_order(archive.concurrency, 0..base.parts, get, |part| {
         let part = part?;
         let mut batch = StoreBatch::default();
-        reader.push(&part, &mut batch).map_err(refuse)?;
+        reader.push(&part, &mut batch).map_err(reject)?;
         consume(batch, part.len() as u64)
     })?;
-    reader.finish().map_err(refuse)
+    reader.finish().map_err(reject)
 }
 
 /// Returns the time and the group in the name of a base's folder.

@@ -114,7 +114,7 @@ fn restore(archive: &Archive, at_ms: Option<u64>) -> Result<u64, ArchiveError> {
 }
 
 #[test]
-fn a_time_gives_the_last_cut_before_it_and_a_time_outside_is_refused() {
+fn a_time_gives_the_last_cut_before_it_and_a_time_outside_is_rejected() {
     let mut primary = Primary::new();
     primary.archive.concurrency = 3;
     let cuts = [(); 3].map(|()| primary.write_and_cut());

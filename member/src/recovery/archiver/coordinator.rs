@@ -17,7 +17,7 @@ use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
 use super::threads::{contain, on_archive};
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
-use crate::api::Refusal;
+use crate::api::RequestError;
 use crate::calls;
 use crate::cut::{Cut, CutOutcome};
 use crate::handle::{MemberClient, Relay, Topology};
@@ -41,7 +41,7 @@ pub(super) struct Coordinator<'a> {
 /// Why a round has archived nothing.
 enum Failure {
     /// A group is between two leaders, or one has answered too late. The next attempt may succeed at once.
-    NoCut(Refusal),
+    NoCut(RequestError),
     /// The bucket or a member has failed, for this reason.
     Upload(String),
 }
@@ -108,8 +108,8 @@ impl Coordinator<'_> {
                     succeeded_at = began;
                     CUT_INTERVAL
                 }
-                Err(Failure::NoCut(refusal)) => {
-                    tracing::debug!(%refusal, "cannot take a cut for the archive");
+                Err(Failure::NoCut(rejection)) => {
+                    tracing::debug!(%rejection, "cannot take a cut for the archive");
                     self.status.update(|status| status.error = Some(NO_CUT.into()));
                     // Each attempt can hold the writes of the healthy groups, so only an election is worth the hurry.
                     if succeeded_at.elapsed() < ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }

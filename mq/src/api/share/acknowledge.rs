@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use triune_member::api::{Consistency, Refusal};
+use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
-use super::super::errors::{Kind, Rejection, Results, all_refused};
+use super::super::errors::{Kind, Rejection, Results, all_rejected};
 use super::super::rights::{Need, Rights};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::session::ConnectionId;
@@ -196,7 +196,7 @@ impl KafkaApi {
             // No record can fail here, so the dead-letter topic is left out. An operation that names one may send to
             // other groups, and would have to wait while too many such messages are undelivered.
             Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
-            Err(refusal) => return all_refused(settlements.len(), &refusal, Kind::Read),
+            Err(error) => return all_rejected(settlements.len(), &error, Kind::Read),
         };
 
         let group_id = consumer.name.0.clone();
@@ -246,7 +246,7 @@ impl KafkaApi {
         let call = requests::share_copies(partition, rest.offsets.clone()).local();
         match self.call_in(group, call, LEADER_WAIT_MAX).await {
             Ok(plan) => Ok(finish(plan).await.remove(0)?),
-            Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
+            Err(error) => Err(Rejection::rejected(&error, Kind::Read)),
         }
     }
 
@@ -266,7 +266,7 @@ impl KafkaApi {
         // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
-        if let (Err(Refusal::NoSpace | Refusal::NoMemory), Some(mut settle)) = (&outcome, fallback) {
+        if let (Err(RequestError::NoSpace | RequestError::NoMemory), Some(mut settle)) = (&outcome, fallback) {
             // A full disk refuses an operation that can append dead letters. So ask for copies without supplying any:
             // the failed records are then left as the rest, nothing is appended, and all other records are settled.
             settle.rules.copies_records = true;
@@ -280,7 +280,7 @@ impl KafkaApi {
         match outcome {
             Ok(ShareReply::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
             Ok(other) => vec![Err(super::code_in(&other).into()); count],
-            Err(refusal) => all_refused(count, &refusal, Kind::Produce),
+            Err(error) => all_rejected(count, &error, Kind::Produce),
         }
     }
 }

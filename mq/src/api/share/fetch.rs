@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, select_all};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
-use triune_member::api::{Consistency, Refusal};
+use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, code_of};
@@ -112,7 +112,7 @@ impl KafkaApi {
         if epoch == CLOSE {
             self.close_share_session(consumer.name.clone()).await;
         } else if is_unavailable {
-            found.fail(&consumer.partitions, unavailable(Refusal::NoLeader));
+            found.fail(&consumer.partitions, unavailable(RequestError::NoLeader));
         } else if !request.is_renew_ack && request.max_records > 0 {
             // Only this case acquires records. A request that renews locks, or asks for 0 records, only acknowledges.
             let poll = Poll {
@@ -186,7 +186,7 @@ impl KafkaApi {
             }
 
             for (_, poll) in search.polls.iter().filter(|(group, _)| !self.member_client.is_following(*group)) {
-                search.found.fail(&poll.partitions, unavailable(Refusal::NoLeader));
+                search.found.fail(&poll.partitions, unavailable(RequestError::NoLeader));
             }
             if search.found.partitions.values().any(|slot| slot.error_code != ErrorCode::NONE) {
                 sleep(ERROR_DELAY).await;
@@ -361,8 +361,8 @@ impl Found<'_> {
     }
 }
 
-fn unavailable(refusal: Refusal) -> ErrorCode {
-    code_of(&refusal, Kind::Read)
+fn unavailable(error: RequestError) -> ErrorCode {
+    code_of(&error, Kind::Read)
 }
 
 /// Up to this size, a response needs no room in the budget of fetches. Only its first batch can exceed it.

@@ -12,7 +12,7 @@ mod fetch;
 mod sessions;
 mod settings;
 
-use triune_member::api::{Consistency, Refusal};
+use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
@@ -23,26 +23,26 @@ use crate::store::requests;
 use crate::wire::ErrorCode;
 
 impl KafkaApi {
-    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
+    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, RequestError> {
         self.call_in(group, requests::change_share_group(op), LEADER_WAIT_MAX).await
     }
 
     /// Logs an operation in the group that coordinates the share group.
     async fn coordinate(&self, op: share::Op) -> share::ShareReply {
         let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
-        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(coordinator_code(refusal)))
+        outcome.unwrap_or_else(|error| share::ShareReply::Code(coordinator_code(error)))
     }
 
     /// Returns the settings of a share group, and whether it exists.
-    async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), Refusal> {
+    async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), RequestError> {
         let call = requests::share_settings(id.into()).with_consistency(consistency);
         self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await
     }
 }
 
-/// Returns the code with which a coordinator reports `refusal`.
-fn coordinator_code(refusal: Refusal) -> ErrorCode {
-    code_of(&refusal, Kind::ConsumerGroup)
+/// Returns the code with which a coordinator reports `error`.
+fn coordinator_code(error: RequestError) -> ErrorCode {
+    code_of(&error, Kind::ConsumerGroup)
 }
 
 fn code_in(answer: &share::ShareReply) -> ErrorCode {

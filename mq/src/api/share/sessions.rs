@@ -227,7 +227,7 @@ const UNUSABLE_MAX: usize = 100;
 mod tests {
     use super::*;
 
-    const REFUSED: Result<(), ErrorCode> = Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+    const REJECTED: Result<(), ErrorCode> = Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
 
     fn name(member: usize) -> Name {
         ("g".into(), member.to_string())
@@ -240,8 +240,8 @@ mod tests {
         let other = ConnectionId::new();
         let open = |member, connection| sessions.open(&name(member), connection);
         (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
-        assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);
-        assert_eq!([open(99, other), open(99, greedy)], [Ok(()), REFUSED]);
+        assert_eq!([open(99, greedy), open(0, greedy)], [REJECTED, Ok(())]);
+        assert_eq!([open(99, other), open(99, greedy)], [Ok(()), REJECTED]);
         assert!(sessions.close(name(0)).is_some() && open(99, greedy).is_ok());
     }
 
@@ -250,7 +250,7 @@ mod tests {
         let sessions = Sessions::new(1 << 20);
         let open = |name| sessions.open(&name, ConnectionId::new());
         assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);
-        assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
+        assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REJECTED, Ok(())]);
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(add(0, all_but_one.clone()), Ok(()));
         sessions.will_lock(&name(0), all_but_one.into_iter());
         assert_eq!(add(1, vec![(1, 0)]), Ok(()));
-        assert_eq!(add(2, vec![(2, 0)]), REFUSED);
+        assert_eq!(add(2, vec![(2, 0)]), REJECTED);
     }
 
     #[test]
@@ -273,7 +273,10 @@ mod tests {
             let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();
             sessions.advance(name(0), Change { epoch, unusable: added.clone(), added, forgotten }).map(drop)
         };
-        assert_eq!([add(0, 1, UNUSABLE_MAX + 1, vec![]), add(0, 1, UNUSABLE_MAX, vec![])], [REFUSED, Ok(())]);
-        assert_eq!([add(1, 2, 1, vec![]), add(1, 1, 1, vec![(1, 5)]), add(2, 2, 1, vec![])], [REFUSED, Ok(()), Ok(())]);
+        assert_eq!([add(0, 1, UNUSABLE_MAX + 1, vec![]), add(0, 1, UNUSABLE_MAX, vec![])], [REJECTED, Ok(())]);
+        assert_eq!(
+            [add(1, 2, 1, vec![]), add(1, 1, 1, vec![(1, 5)]), add(2, 2, 1, vec![])],
+            [REJECTED, Ok(()), Ok(())]
+        );
     }
 }

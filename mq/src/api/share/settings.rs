@@ -26,7 +26,7 @@ impl KafkaApi {
         check_group(rights, Need::DescribeConfigs, id)?;
         let found = self.share_settings(id, Consistency::Linearizable).await;
         // The second value says whether the share group exists. An id can have settings before that.
-        let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
+        let (settings, _) = found.map_err(|rejection| Rejection::rejected(&rejection, Kind::Metadata))?;
         let configs = GroupSetting::ALL.into_iter().map(|setting| {
             let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
             described(setting.name(), type_of(setting), [(setting.name(), source, settings.text(setting).into())])
@@ -61,7 +61,7 @@ impl KafkaApi {
 
     pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
         let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
-        let answer = outcome.map_err(|refusal| Rejection::refused(&refusal, Kind::Admin))?;
+        let answer = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
         Ok(code_in(&answer).into_result()?)
     }
 

@@ -77,8 +77,8 @@ fn a_partition_moves_after_its_release_and_older_commits_are_fenced() {
     );
     broker.topic.partitions = 10;
     assert_eq!((a.beat(broker), a.epoch), (Ok(5), 3));
-    let (accepted, refused) = (ErrorCode::NONE, ErrorCode::STALE_MEMBER_EPOCH);
-    assert_eq!([1, 2, 3, 4].map(|epoch| broker.commit("a", epoch, 7, 5)), [refused, accepted, accepted, refused]);
+    let (accepted, rejected) = (ErrorCode::NONE, ErrorCode::STALE_MEMBER_EPOCH);
+    assert_eq!([1, 2, 3, 4].map(|epoch| broker.commit("a", epoch, 7, 5)), [rejected, accepted, accepted, rejected]);
     let fetch = |(id, member_epoch): (&str, i32)| {
         let groups = vec![OffsetFetchRequestGroup { member_id: Some(id.into()), member_epoch, ..Default::default() }];
         let request = OffsetFetchRequest { group_id: "g".into(), groups, ..Default::default() };
@@ -89,7 +89,7 @@ fn a_partition_moves_after_its_release_and_older_commits_are_fenced() {
         }
     };
     let askers = [("a", 1), ("a", 3), ("x", 3), ("x", -1)];
-    assert_eq!(askers.map(fetch), [refused, accepted, ErrorCode::UNKNOWN_MEMBER_ID, accepted]);
+    assert_eq!(askers.map(fetch), [rejected, accepted, ErrorCode::UNKNOWN_MEMBER_ID, accepted]);
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
 }
 
 #[test]
-fn a_refused_heartbeat_leaves_nothing_behind() {
+fn a_rejected_heartbeat_leaves_nothing_behind() {
     type Change = fn(&mut ConsumerGroupHeartbeatRequest);
     let cases: [(Change, _); 4] = [
         (|request| request.member_epoch = 1, ErrorCode::UNKNOWN_MEMBER_ID),

@@ -238,8 +238,8 @@ fn an_expiry_that_a_join_overtakes_has_no_effect() {
 #[test]
 fn the_majority_chooses_among_the_common_protocols() {
     let (mut broker, id) = Broker::with_member(offering("", &["a", "b"]));
-    let refused = broker.apply(Op::Join(offering("", &["c"])));
-    assert_eq!(refused, ConsumerGroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    let rejected = broker.apply(Op::Join(offering("", &["c"])));
+    assert_eq!(rejected, ConsumerGroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     assert_eq!(joined(broker.apply(Op::Join(offering(&id, &["a", "b"])))).protocol_name.unwrap(), "b");

@@ -167,11 +167,11 @@ fn deleting_records_makes_room_on_a_full_disk_in_the_topic_that_filled_it() {
     restart(&mut queue);
     disk.set_capacity(Some(disk.used()));
     append_at(&mut queue, [4], 100_000);
-    let refused = take(&mut queue);
-    assert!(queue.store.rows.commit(refused.clone()).is_err());
+    let rejected = take(&mut queue);
+    assert!(queue.store.rows.commit(rejected.clone()).is_err());
     delete(&mut queue, Some(2)).unwrap();
     run_cleaner(&mut queue, 0);
-    assert_eq!(clean_after(&mut queue, refused), [2, 3]);
+    assert_eq!(clean_after(&mut queue, rejected), [2, 3]);
 }
 
 fn clean_after(queue: &mut Queue, uncommitted: StoreBatch) -> Vec<i64> {

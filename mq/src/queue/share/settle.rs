@@ -30,7 +30,7 @@ struct Settling<'a> {
     window: Window,
     rest: Rest,
     /// Whether the dead-letter topic has refused a record.
-    is_refused: bool,
+    is_rejected: bool,
     /// How many more dead letters the entry may append.
     letters_left: &'a mut usize,
 }
@@ -69,7 +69,7 @@ impl Queue {
         let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
         let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
         let rest = Rest::default();
-        let mut settling = Settling { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
+        let mut settling = Settling { op, settlement, now_ms, place, window, rest, is_rejected: false, letters_left };
         if settlement.acks.is_empty() {
             settling.settle_exhausted(self);
         } else {
@@ -80,7 +80,7 @@ impl Queue {
         }
 
         self.shares.put_window(&op.group_id, settling.place.name, settling.window);
-        if settling.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(settling.rest) }
+        if settling.is_rejected { Err(ErrorCode::INVALID_CONFIG) } else { Ok(settling.rest) }
     }
 
     /// Locks the available records of an acquisition, as far as the window allows.
@@ -196,7 +196,7 @@ impl Settling<'_> {
             return Vec::new();
         }
         let Some(partitions) = queue.dead_letter_partitions(rules) else {
-            self.is_refused = true;
+            self.is_rejected = true;
             return vec![offsets];
         };
         let mut left = Vec::<Range<i64>>::new();
@@ -212,7 +212,7 @@ impl Settling<'_> {
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
                 }
-                self.is_refused = true;
+                self.is_rejected = true;
             } else {
                 extend(&mut self.rest.offsets, offset);
             }

@@ -241,7 +241,7 @@ fn an_offset_is_committed_while_its_group_has_members() {
 }
 
 #[test]
-fn a_refusal_names_what_can_never_work() {
+fn a_rejection_names_what_can_never_work() {
     let mut c = Cluster::new();
     let missing = c.run(&Txn { requires_topics: true, ..txn([record("t", 1), record("typo", 0)]) });
     assert_eq!(missing, Err(TxnError::NoTopic { topic: "typo".into() }));
@@ -252,7 +252,7 @@ fn a_refusal_names_what_can_never_work() {
 }
 
 #[test]
-fn a_full_outbox_refuses_only_what_it_would_have_to_carry() {
+fn a_full_outbox_rejects_only_what_it_would_have_to_carry() {
     let mut c = Cluster::new();
     assert_eq!((0..1_000).find_map(|_| c.commit([record("t", 1)]).err()), Some(TxnError::OutboxFull));
     for step in [record("new", 0), offset(&c.group_in(2), 0, 0), Publish::new("t", "v").into()] {

@@ -42,11 +42,11 @@ fn sequence_numbers_from_before_an_abort_are_neither_duplicates_nor_fatal() {
     broker.act("a", producer, ABORT).unwrap();
     broker.fail_over();
     broker.act("a", producer, add("t", [0])).unwrap();
-    let refused = Err(QueueError::Transaction(ErrorCode::UNKNOWN_PRODUCER_ID));
-    assert_eq!(broker.send("a", &record(producer, 0, 2)), refused);
+    let rejected = Err(QueueError::Transaction(ErrorCode::UNKNOWN_PRODUCER_ID));
+    assert_eq!(broker.send("a", &record(producer, 0, 2)), rejected);
     // The batch behind it fits by chance. The first must not succeed even then.
     assert_eq!(broker.send("a", &record(producer, 1, 3)), Ok(2));
-    assert_eq!(broker.send("a", &record(producer, 0, 2)), refused);
+    assert_eq!(broker.send("a", &record(producer, 0, 2)), rejected);
     assert_eq!(broker.send("a", &record(producer, 1, 3)), Ok(2), "a real retry is still recognised");
 }
 

@@ -189,7 +189,7 @@ fn fetch(partition: i32, offset: i64, bytes_max: usize) -> Fetch {
 }
 
 #[test]
-fn a_batch_outside_its_transaction_is_refused() {
+fn a_batch_outside_its_transaction_is_rejected() {
     let mut broker = Broker::new(false);
     let (a, _) = (broker.init("a"), broker.init("b"));
     assert_eq!(broker.act("a", a, add("t", [0, 2])), Err(ErrorCode::OPERATION_NOT_ATTEMPTED));

@@ -16,7 +16,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use triune_listener::http::{self, Visitor};
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::{Call, Reply, RequestError};
 use triune_member::calls::TypedCall;
 use triune_member::users::Principal;
 use triune_member::{MemberClient, Topology};
@@ -44,7 +44,7 @@ impl FromRequestParts<AdminApi> for Root {
             ));
         }
         if request.method == Method::POST {
-            refuse_web_pages(&request.headers)?;
+            reject_web_pages(&request.headers)?;
         }
 
         let visitor = Visitor::identify(&api.logins, request).await?;
@@ -102,7 +102,7 @@ impl Root {
     }
 
     /// Makes any call, and leaves the meaning of a refusal to the caller.
-    pub(super) async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, Refusal> {
+    pub(super) async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
         self.member_client().ask(call.into().by(self.principal.clone())).await
     }
 
@@ -134,7 +134,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
     }
 }
 
-fn refuse_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
+fn reject_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
     // Browsers send this header with every POST. Even the port's own origin is refused: the console changes nothing, and
     // a page that has pointed its name at this port (DNS rebinding) would pass a comparison with the host.
     if headers.contains_key(header::ORIGIN) {

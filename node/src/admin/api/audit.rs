@@ -81,7 +81,7 @@ impl Drop for OpenRequest {
     fn drop(&mut self) {
         let Notes { user, body } = &*self.notes.lock();
         let (kind, target) = match body {
-            _ if self.record.outcome == Outcome::Denied => (AuditKind::Refusal, self.path.clone()),
+            _ if self.record.outcome == Outcome::Denied => (AuditKind::Denial, self.path.clone()),
             // Only the body of a change is read, and only after its client was admitted.
             Some(body) => (AuditKind::Administration, format!("{} {}", self.path, compact(body))),
             None => return,

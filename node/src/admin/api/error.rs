@@ -3,7 +3,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use triune_member::api::{AuthError, Refusal, TokenError};
+use triune_member::api::{AuthError, RequestError, TokenError};
 
 use super::types::ErrorBody;
 
@@ -63,25 +63,29 @@ impl ApiError {
     }
 
     /// Reports the refusal of a call that changes nothing.
-    pub(super) fn of_read(refusal: Refusal) -> Self {
-        if refusal.is_outcome_unknown() {
+    pub(super) fn of_read(error: RequestError) -> Self {
+        if error.is_outcome_unknown() {
             return Self::unavailable("the member did not answer in time; the cluster may have no leader");
         }
-        Self::of_change(refusal)
+        Self::of_change(error)
     }
 
     /// Reports the refusal of a call that changes the cluster.
-    pub(super) fn of_change(refusal: Refusal) -> Self {
-        let message = refusal.to_string();
-        match refusal {
-            _ if refusal.is_outcome_unknown() => Self::outcome_unknown(message),
-            Refusal::Auth(error) => error.into(),
-            Refusal::Denied(_) => AuthError::PermissionDenied.into(),
-            Refusal::MemberNotFound | Refusal::NoSuchGroup { .. } => Self::new(StatusCode::NOT_FOUND, message),
-            Refusal::NoLeader | Refusal::NotLeader | Refusal::NeverProposed | Refusal::Busy | Refusal::Stopped => {
-                Self::unavailable(message)
+    pub(super) fn of_change(rejection: RequestError) -> Self {
+        let message = rejection.to_string();
+        match rejection {
+            _ if rejection.is_outcome_unknown() => Self::outcome_unknown(message),
+            RequestError::Auth(error) => error.into(),
+            RequestError::Denied(_) => AuthError::PermissionDenied.into(),
+            RequestError::MemberNotFound | RequestError::NoSuchGroup { .. } => {
+                Self::new(StatusCode::NOT_FOUND, message)
             }
-            Refusal::Unhealthy => Self::conflict(format!("{message}; start or remove the stopped members first")),
+            RequestError::NoLeader
+            | RequestError::NotLeader
+            | RequestError::NeverProposed
+            | RequestError::Busy
+            | RequestError::Stopped => Self::unavailable(message),
+            RequestError::Unhealthy => Self::conflict(format!("{message}; start or remove the stopped members first")),
             _ => Self::conflict(message),
         }
     }
@@ -122,11 +126,11 @@ mod tests {
 
     #[test]
     fn only_what_may_have_changed_the_cluster_has_an_unknown_outcome() {
-        for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Ended] {
-            assert_eq!(ApiError::of_change(refusal.clone()).status, StatusCode::GATEWAY_TIMEOUT);
-            assert_eq!(ApiError::of_read(refusal).status, StatusCode::SERVICE_UNAVAILABLE);
+        for error in [RequestError::TimedOut, RequestError::Unknown, RequestError::Ended] {
+            assert_eq!(ApiError::of_change(error.clone()).status, StatusCode::GATEWAY_TIMEOUT);
+            assert_eq!(ApiError::of_read(error).status, StatusCode::SERVICE_UNAVAILABLE);
         }
-        assert_eq!(ApiError::of_change(Refusal::NeverProposed).status, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(ApiError::of_read(Refusal::NoLeader).after_change().status, StatusCode::GATEWAY_TIMEOUT);
+        assert_eq!(ApiError::of_change(RequestError::NeverProposed).status, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(ApiError::of_read(RequestError::NoLeader).after_change().status, StatusCode::GATEWAY_TIMEOUT);
     }
 }

@@ -6,7 +6,7 @@
 
 use axum::http::StatusCode;
 use triune_console::Groups;
-use triune_member::api::{Call, Consistency, Refusal};
+use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::system::MemberRecord;
 use triune_member::{Topology, calls};
 
@@ -35,8 +35,8 @@ pub(super) async fn remove(
             Ok(_) => true,
             // A member can learn of its removal from a peer, and stop before it has applied the entry. The
             // client's poll at another member confirms the removal.
-            Err(Refusal::Ended) if is_this_member => false,
-            Err(refusal) => return Err(ApiError::of_change(refusal)),
+            Err(RequestError::Ended) if is_this_member => false,
+            Err(error) => return Err(ApiError::of_change(error)),
         },
     };
     Ok((StatusCode::ACCEPTED, Json(Removal { id: format!("{id:016x}"), is_removed })))

@@ -30,7 +30,7 @@ use tonic::{Request, Status};
 use triune_kv::api::{CallOptions, Responder, Responses, spawn_stream, status_of};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::login::Logins;
-use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, WaitPolicy};
+use triune_member::api::{AlarmKind, Call, FIRST_GROUP, RequestError, WaitPolicy};
 use triune_member::host::{Host, Relay};
 use triune_member::users::Principal;
 use triune_member::{View, calls};
@@ -102,7 +102,8 @@ pub(crate) fn start(
 
 impl Backup {
     async fn run(&self, responder: &Responder<SnapshotResponse>) -> Result<(), Status> {
-        let permit = Arc::clone(&self.shared.permits).try_acquire_owned().map_err(|_| status_of(&Refusal::Busy))?;
+        let permit =
+            Arc::clone(&self.shared.permits).try_acquire_owned().map_err(|_| status_of(&RequestError::Busy))?;
         let (cluster, index) = self.catch_up().await?;
         let (View { groups, disk, .. }, parts) = self.view_from(index).await?;
         // The request may have been admitted before this member had the user table.
@@ -157,16 +158,17 @@ impl Backup {
         match member_client.call(Call::Health).wait_policy(wait).await {
             Ok(_) => {}
             Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
-            Err(error) => return Err(status_of(&error.refusal)),
+            Err(error) => return Err(status_of(&error.rejection)),
         }
 
-        let (header, status) = member_client.call(calls::status()).await.map_err(|error| status_of(&error.refusal))?;
+        let (header, status) =
+            member_client.call(calls::status()).await.map_err(|error| status_of(&error.rejection))?;
         if status.applied == 0 {
             return Err(failed("this member has no data yet"));
         }
         let is_corrupt = status.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
         if is_corrupt && !self.allow_stale {
-            return Err(status_of(&Refusal::Corrupt));
+            return Err(status_of(&RequestError::Corrupt));
         }
         Ok((ClusterId(header.cluster_id), status.applied))
     }
@@ -180,7 +182,7 @@ impl Backup {
         // key-value store.
         if is_etcd || global.len() == 1 {
             let view = timeout(FLUSH_TIMEOUT, views::flushed(member_client, &[(FIRST_GROUP, index)].into())).await;
-            let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
+            let view = view.map_err(|_| status_of(&RequestError::TimedOut))??;
             // A cluster with data groups needs the pause. Their number never falls, so 0 after the view proves that
             // there was none when the view was taken.
             if is_etcd || views::data_groups(member_client).await? == 0 {

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 use tonic::Status;
 use triune_kv::api::{mismatch, status_of};
-use triune_member::api::{Call, Refusal, Reply};
+use triune_member::api::{Call, Reply, RequestError};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::{MemberClient, View, calls};
 use triune_mq::store as mq;
@@ -36,7 +36,7 @@ pub(super) async fn global_groups(member_client: &MemberClient) -> Result<Vec<Gr
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(member_client: &MemberClient) -> Result<u32, Status> {
     // `false`: the read is local, not linearizable.
-    let layout = mq::requests::layout().local().send(member_client).await.map_err(|refusal| status_of(&refusal))?;
+    let layout = mq::requests::layout().local().send(member_client).await.map_err(|error| status_of(&error))?;
     Ok(layout.map_or(0, |layout| layout.data_count))
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<Gro
         let view = member_client
             .view(indexes.keys().copied().collect())
             .await
-            .map_err(|_| status_of(&Refusal::Stopped))?
+            .map_err(|_| status_of(&RequestError::Stopped))?
             .map_err(failed)?;
         let marks: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_mark(&**rows)).collect();
         // A group without a mark has never been flushed, and counts as index 0.
@@ -78,7 +78,7 @@ pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) ->
 }
 
 async fn applied_indexes(member_client: &MemberClient) -> Result<BTreeMap<GroupId, u64>, Status> {
-    let groups = member_client.ask(calls::groups()).await.map_err(|refusal| status_of(&refusal))?;
+    let groups = member_client.ask(calls::groups()).await.map_err(|error| status_of(&error))?;
     Ok(groups.iter().map(|group| (GroupId(group.group), group.applied)).collect())
 }
 
@@ -120,7 +120,7 @@ impl Freeze<'_> {
 }
 
 pub(super) async fn call(member_client: &MemberClient, group: GroupId, call: Call) -> Result<Reply, Status> {
-    member_client.ask(call.in_group(group)).await.map_err(|refusal| status_of(&refusal))
+    member_client.ask(call.in_group(group)).await.map_err(|error| status_of(&error))
 }
 
 /// How long a freeze lasts at most. The Kafka port repeats a refused call for longer, so its clients see no error.

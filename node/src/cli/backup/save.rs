@@ -27,7 +27,7 @@ use crate::backup::bucket::Upload;
 use crate::backup::native::{Header, MAGIC};
 use crate::backup::serve::BACKUP_HEADER;
 use crate::backup::{Error, Verified, Verifier};
-use crate::cli::client::{Target, refused};
+use crate::cli::client::{Target, rejected};
 use crate::cli::output::print_line;
 use crate::cli::part_file::PartFile;
 use crate::encryption::{self, Recipients};
@@ -207,7 +207,7 @@ impl<'a> Download<'a> {
         let mut request = Request::new(SnapshotRequest {});
         request.metadata_mut().insert(BACKUP_HEADER, consistency.parse()?);
         let mut client = MaintenanceClient::new(options.target.connect(endpoint).await?);
-        let responses = client.snapshot(request).await.map_err(|status| refused(endpoint, &status))?.into_inner();
+        let responses = client.snapshot(request).await.map_err(|status| rejected(endpoint, &status))?.into_inner();
         let silence_max = PREPARATION_MAX.max(options.target.timeout());
         let mut download = Self { endpoint, responses, silence_max };
         let first = download.next().await?.unwrap_or_default();
@@ -218,7 +218,7 @@ impl<'a> Download<'a> {
         let Ok(response) = timeout(self.silence_max, self.responses.message()).await else {
             bail!("{} sent nothing for {:?}; a larger --timeout waits longer", self.endpoint, self.silence_max);
         };
-        Ok(response.map_err(|status| refused(self.endpoint, &status))?.map(|response| response.blob))
+        Ok(response.map_err(|status| rejected(self.endpoint, &status))?.map(|response| response.blob))
     }
 }
 

@@ -23,10 +23,10 @@ use triune_kv::pb::etcdserverpb::{
     MemberUpdateRequest, ResponseHeader, StatusRequest,
 };
 use triune_listener::HostPort;
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use self::drain::PlacementClient;
-use super::client::{Channel, Target, refused};
+use super::client::{Channel, Target, rejected};
 use super::output::print_line;
 use super::start_command::{NewMember, StartCommand, connectable, host_port};
 use super::table::Table;
@@ -152,7 +152,7 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
 
     let member = MemberAddRequest { peer_ur_ls: vec![peer_url(peer_addr, before.first())], is_learner: learner };
     let request = add_request(name, member)?;
-    let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
+    let response = server.client().member_add(request).await.map_err(|status| server.rejected(&status))?;
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
     let start = StartCommand::new(&new, &before, &settings);
@@ -210,7 +210,7 @@ async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let request = MemberPromoteRequest { id: member.id };
-    let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    let answer = server.client().member_promote(request).await.map_err(|status| server.rejected(&status))?.into_inner();
     common.report(&MemberList::new(answer.header, answer.members), &format!("{} is now a voter", title(&member)))
 }
 
@@ -218,7 +218,7 @@ async fn update(Update { change: Change { member, common }, peer_addr }: Update)
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![peer_url(&peer_addr, Some(&member))] };
-    let answer = server.client().member_update(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    let answer = server.client().member_update(request).await.map_err(|status| server.rejected(&status))?.into_inner();
     let message = format!("{} now has the peer address {peer_addr}", title(&member));
     common.report(&MemberList::new(answer.header, answer.members), &message)
 }
@@ -279,9 +279,9 @@ impl Server {
     }
 
     /// Adds advice to the failure of a change.
-    fn refused(&self, status: &tonic::Status) -> anyhow::Error {
+    fn rejected(&self, status: &tonic::Status) -> anyhow::Error {
         let advice = match status.code() {
-            _ if is_status_of(status, Refusal::Unhealthy) => {
+            _ if is_status_of(status, RequestError::Unhealthy) => {
                 "; too few voters would be running after this change. Start or remove the stopped members first"
             }
             Code::Unavailable | Code::DeadlineExceeded => {
@@ -289,7 +289,7 @@ impl Server {
             }
             _ => "",
         };
-        anyhow::anyhow!("{:#}{advice}", refused(&self.endpoint, status))
+        anyhow::anyhow!("{:#}{advice}", rejected(&self.endpoint, status))
     }
 
     async fn members(&self) -> anyhow::Result<MemberList> {
@@ -313,8 +313,8 @@ impl Server {
         let request = MemberListRequest { linearizable: true };
         self.client().member_list(request).await.map_err(|status| match status.code() {
             // A read has changed nothing, so the advice for an unknown outcome would mislead.
-            Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
-            _ => self.refused(&status),
+            Code::Unavailable | Code::DeadlineExceeded => rejected(&self.endpoint, &status),
+            _ => self.rejected(&status),
         })
     }
 
@@ -331,16 +331,16 @@ impl Server {
 
         // A member can learn of its own removal from a peer, and stop before it has answered. The others then know.
         let is_own_removal = before.header.member_id == member.id;
-        let is_refusal = is_status_of(&status, Refusal::Unhealthy)
+        let is_rejection = is_status_of(&status, RequestError::Unhealthy)
             || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::PermissionDenied);
-        if is_own_removal && !is_refusal {
+        if is_own_removal && !is_rejection {
             let others = before.members.iter().filter(|other| other.id != member.id);
             let others = target.with_endpoints(others.flat_map(|other| other.client_ur_ls.clone()).collect());
             if let Some(after) = wait_until_removed(&others, &before, &[member]).await {
                 return Ok(after);
             }
         }
-        Err(self.refused(&status))
+        Err(self.rejected(&status))
     }
 
     /// Finds a member by name or ID.

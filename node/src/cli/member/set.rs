@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use triune_kv::api::is_status_of;
 use triune_kv::pb::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
-use triune_member::api::Refusal;
+use triune_member::api::RequestError;
 
 use super::{
     CommonOptions, MemberList, PlacementClient, Server, add_request, addresses, all_progress, label, peer_url,
@@ -77,7 +77,7 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     for InitialMember { name, peer } in missing {
         let voter = MemberAddRequest { peer_ur_ls: vec![peer_url(peer, members.first())], is_learner: false };
         let request = add_request(name, voter)?;
-        server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
+        server.client().member_add(request).await.map_err(|status| server.rejected(&status))?;
         changes.push(format!("member {name} added; it {next}"));
     }
 
@@ -172,16 +172,16 @@ async fn remove_all(server: &Server, target: &Target, leaving: Vec<&Member>) -> 
 /// Removes the members in any order that works. The cluster refuses to remove a running voter that it needs for a quorum
 /// until the stopped ones are gone, so a refused member goes to the end of the line.
 async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
-    let mut refusals = 0;
+    let mut rejections = 0;
     while let Some(member) = members.pop() {
         match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {
-            Ok(_) => refusals = 0,
+            Ok(_) => rejections = 0,
             // Once every remaining member has been refused in a row, no order works.
-            Err(status) if is_status_of(&status, Refusal::Unhealthy) && refusals < members.len() => {
-                refusals += 1;
+            Err(status) if is_status_of(&status, RequestError::Unhealthy) && rejections < members.len() => {
+                rejections += 1;
                 members.insert(0, member);
             }
-            Err(status) => return Err(server.refused(&status).context(format!("cannot remove {}", label(member)))),
+            Err(status) => return Err(server.rejected(&status).context(format!("cannot remove {}", label(member)))),
         }
     }
     Ok(())

@@ -53,7 +53,7 @@ pub(super) struct Client {
 pub(super) type Partition = (String, i32);
 
 /// The partitions that another replica may serve, each with the reason why this member did not.
-pub(super) type Refused = Vec<(Partition, anyhow::Error)>;
+pub(super) type Rejected = Vec<(Partition, anyhow::Error)>;
 
 /// What a metadata request does about a topic that does not exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Client {
     pub(super) fn at_replicas(
         &mut self,
         mut partitions: Vec<Partition>,
-        mut call: impl FnMut(&mut Self, &[Partition]) -> anyhow::Result<Refused>,
+        mut call: impl FnMut(&mut Self, &[Partition]) -> anyhow::Result<Rejected>,
     ) -> anyhow::Result<()> {
         let began = Instant::now();
         let mut round = 0;
@@ -101,10 +101,10 @@ impl Client {
                 by_addr.entry(self.routes.get(&partition).or(self.addrs.front()).cloned()).or_default().push(partition);
             }
 
-            let mut refused = Refused::new();
+            let mut rejected = Rejected::new();
             for (addr, partitions) in by_addr {
                 self.switch_to(addr);
-                refused.extend(call(self, &partitions)?);
+                rejected.extend(call(self, &partitions)?);
                 // The call may have failed over to another member.
                 if let Some(used) = self.addrs.front() {
                     self.routes.extend(partitions.into_iter().map(|partition| (partition, used.clone())));
@@ -112,10 +112,10 @@ impl Client {
             }
 
             // One member that hangs uses up a whole `TIMEOUT`. Twice that leaves time to try another.
-            if began.elapsed() > 2 * TIMEOUT && !refused.is_empty() {
-                return Err(refused.remove(0).1);
+            if began.elapsed() > 2 * TIMEOUT && !rejected.is_empty() {
+                return Err(rejected.remove(0).1);
             }
-            partitions = self.reroute(refused, round)?;
+            partitions = self.reroute(rejected, round)?;
             round += 1;
         }
         Ok(())
@@ -124,8 +124,8 @@ impl Client {
     /// Routes each partition to the replica at index `place` of its running replicas, where the leader is first. Each
     /// round of `at_replicas` thus tries the next one. If the list is shorter, all replicas have refused, and the last
     /// reason is the error.
-    fn reroute(&mut self, refused: Refused, place: usize) -> anyhow::Result<Vec<Partition>> {
-        let names: BTreeSet<_> = refused.iter().map(|((name, _), _)| name.clone()).collect();
+    fn reroute(&mut self, rejected: Rejected, place: usize) -> anyhow::Result<Vec<Partition>> {
+        let names: BTreeSet<_> = rejected.iter().map(|((name, _), _)| name.clone()).collect();
         let mut topics = BTreeMap::new();
         for name in names {
             let metadata = self.metadata(&name, IfMissing::Fail)?;
@@ -133,7 +133,7 @@ impl Client {
         }
 
         let mut partitions = Vec::new();
-        for (partition, reason) in refused {
+        for (partition, reason) in rejected {
             let addr = topics.get(&partition.0).and_then(|(topic, addrs)| {
                 let listed = topic.partitions.get(partition.1 as usize)?;
                 let others = listed.replica_nodes.iter().filter(|id| **id != listed.leader_id);
@@ -233,7 +233,7 @@ impl Client {
             first = fetched.records.0.into_iter().flat_map(Batch::split).next();
             match fetched.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
                 Err(error) if may_succeed_elsewhere(fetched.error_code) => Ok(vec![(partition.clone(), error)]),
-                result => result.map(|()| Refused::new()),
+                result => result.map(|()| Rejected::new()),
             }
         })?;
         Ok(first)
@@ -253,12 +253,12 @@ impl Client {
             let topics =
                 vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(wanted).collect() }];
             let request = ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics };
-            let mut refused = Refused::new();
+            let mut rejected = Rejected::new();
             for found in client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions) {
                 let index = found.partition_index;
                 match found.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
                     Err(error) if may_succeed_elsewhere(found.error_code) => {
-                        refused.push(((topic.into(), index), error));
+                        rejected.push(((topic.into(), index), error));
                     }
                     Err(error) => return Err(error),
                     Ok(()) => {
@@ -266,7 +266,7 @@ impl Client {
                     }
                 }
             }
-            Ok(refused)
+            Ok(rejected)
         })?;
         Ok(offsets.into_values().collect())
     }
@@ -337,13 +337,13 @@ fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream>
     let Some((user, password)) = login else { return Ok(stream) };
     // What follows a colon is probably a password, so it is kept out of the error text.
     let name = user.split(':').next().unwrap_or_default();
-    let refused =
+    let rejected =
         |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {name}: {reason}"));
     let response = call_once(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() })?;
-    response.error_code.into_result().map_err(|code| refused(code.to_string()))?;
+    response.error_code.into_result().map_err(|code| rejected(code.to_string()))?;
     let response =
         call_once(&mut stream, &SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{password}").into() })?;
-    response.error_code.into_result().map_err(|code| refused(response.error_message.unwrap_or(code.to_string())))?;
+    response.error_code.into_result().map_err(|code| rejected(response.error_message.unwrap_or(code.to_string())))?;
     Ok(stream)
 }
 

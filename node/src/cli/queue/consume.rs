@@ -14,7 +14,7 @@ use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, Fe
 use triune_mq::{Batch, CommittedFilter, Record};
 
 use super::client::{
-    Brokers, Client, Partition, READ_COMMITTED, Refused, check, may_succeed_elsewhere, select_partitions,
+    Brokers, Client, Partition, READ_COMMITTED, Rejected, check, may_succeed_elsewhere, select_partitions,
 };
 use super::json;
 use crate::progress::{self, Unit};
@@ -149,7 +149,7 @@ impl Consumer {
                 Err(error) if may_succeed_elsewhere(response.error_code) => {
                     Ok(first.iter().cloned().zip([error]).collect())
                 }
-                result => result.map(|()| Refused::new()),
+                result => result.map(|()| Rejected::new()),
             }
         })?;
         if runs.is_empty() {
@@ -199,7 +199,7 @@ fn fetch(
     cursors: &mut Cursors,
     wanted: &[Partition],
     max_wait_ms: i32,
-) -> anyhow::Result<Refused> {
+) -> anyhow::Result<Rejected> {
     let partition_max_bytes = (BUFFERED_BYTES_MAX / cursors.len()).min(1 << 20) as i32;
     let mut topics = Vec::<FetchTopic>::new();
     for ((topic, partition), cursor) in wanted.iter().filter_map(|name| cursors.get_key_value(name)) {
@@ -219,14 +219,14 @@ fn fetch(
         ..Default::default()
     })?;
     response.error_code.into_result()?;
-    let mut refused = Refused::new();
+    let mut rejected = Rejected::new();
     for response in response.responses {
         for fetched in response.partitions {
             let name = (response.topic.clone(), fetched.partition_index);
             let cursor = cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
             let place = || format!("cannot read offset {} of partition {} of {}", cursor.fetched_end, name.1, name.0);
             match fetched.error_code.into_result().with_context(place) {
-                Err(error) if may_succeed_elsewhere(fetched.error_code) => refused.push((name, error)),
+                Err(error) if may_succeed_elsewhere(fetched.error_code) => rejected.push((name, error)),
                 result => result?,
             }
             let aborted = fetched.aborted_transactions.into_iter().flatten();
@@ -239,7 +239,7 @@ fn fetch(
             }
         }
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 impl Cursor {

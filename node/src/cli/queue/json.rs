@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn other_json_is_refused() {
+    fn other_json_is_rejected() {
         for line in ["", "7", r#"{"vaule": "x"}"#, r#"{"value": 7}"#, r#"{"key": {"base64": "!"}}"#] {
             assert!(decode(line.as_bytes(), 0).is_err(), "{line}");
         }

@@ -13,7 +13,7 @@ use indicatif::ProgressBar;
 use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
 use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
 
-use super::client::{Brokers, Client, Partition, Refused, check, select_partitions};
+use super::client::{Brokers, Client, Partition, Rejected, check, select_partitions};
 use super::json;
 use crate::progress::{self, Unit};
 
@@ -151,21 +151,21 @@ fn send(
     topic: &str,
     batches: &BTreeMap<i32, PartitionProduceData>,
     partitions: &[Partition],
-) -> anyhow::Result<Refused> {
+) -> anyhow::Result<Rejected> {
     let partition_data = partitions.iter().filter_map(|(_, index)| batches.get(index).cloned()).collect();
     let topic_data = vec![TopicProduceData { topic_id: 0, name: topic.into(), partition_data }];
     let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
-    let mut refused = Refused::new();
+    let mut rejected = Rejected::new();
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
         // The outcome is unknown if the partition has moved to other members meanwhile. The sequence numbers make a
         // repeat safe.
         let may_repeat = matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
         match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
-            Err(error) if may_repeat => refused.push(((topic.into(), result.index), error)),
+            Err(error) if may_repeat => rejected.push(((topic.into(), result.index), error)),
             result => result?,
         }
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 /// Splits a line into key and value. A line without the separator has no key.

@@ -27,7 +27,7 @@ use triune_member::api::AuthError;
 use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
 use self::rights::Rights;
-use super::client::{Channel, Target, refused};
+use super::client::{Channel, Target, rejected};
 use super::listing::{Format, Listing};
 use super::output::print_line;
 
@@ -324,7 +324,7 @@ impl<'a> Auth<'a> {
     }
 
     fn check<T>(&self, result: Result<Response<T>, Status>) -> anyhow::Result<T> {
-        result.map(Response::into_inner).map_err(|status| refused(self.endpoint, &status))
+        result.map(Response::into_inner).map_err(|status| rejected(self.endpoint, &status))
     }
 
     /// Like [`Self::check`], but the error `harmless` counts as success.

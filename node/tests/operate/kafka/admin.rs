@@ -20,8 +20,8 @@ fn current_clients_and_tools_are_served() {
     partitions_are_described_in_pages(client);
     a_quota_delays_a_client_that_ignores_it(&cluster, leader);
 
-    let refused = command(&cluster, "topic alter t --set min.insync.replicas=3", "").unwrap_err();
-    assert!(refused.contains("at most 2"), "{refused}");
+    let rejected = command(&cluster, "topic alter t --set min.insync.replicas=3", "").unwrap_err();
+    assert!(rejected.contains("at most 2"), "{rejected}");
     let resources = vec![
         DescribeConfigsResource {
             resource_type: RESOURCE_TOPIC,
@@ -102,9 +102,9 @@ fn a_compacted_topic_names_the_keyless_records(cluster: &Cluster, client: &mut C
     let records = [Record { key: Some("k".into()), ..record("keyed") }, record("keyless")];
     let [valid, invalid] =
         [1, 2].map(|count| Batch::build(&records[..count], None).compress(Compression::Lz4).unwrap().bytes().clone());
-    let refused = client.call(&produce("table", invalid)).responses[0].partition_responses.remove(0);
-    assert_eq!(refused.error_code, ErrorCode::INVALID_RECORD);
-    assert!(refused.record_errors.iter().map(|error| error.batch_index).eq([1]));
+    let rejected = client.call(&produce("table", invalid)).responses[0].partition_responses.remove(0);
+    assert_eq!(rejected.error_code, ErrorCode::INVALID_RECORD);
+    assert!(rejected.record_errors.iter().map(|error| error.batch_index).eq([1]));
     assert_eq!(client.produce(&produce("table", valid.clone())), Ok(0));
     assert_eq!(command(cluster, "consume table", "").unwrap(), "keyed");
     let topics = Some(vec![TopicPartitions { name: "table".into(), partitions: vec![0, 1] }]);

@@ -27,10 +27,10 @@ fn a_member_serves_its_data_groups_and_points_to_the_others() {
     assert!(create("none --set triune.group=2005").unwrap_err().contains("existing data group"));
     assert!(create("safe --set min.insync.replicas=3").unwrap_err().contains("at most 2"));
     let topic = CreatableTopic { name: "four".into(), num_partitions: 1, replication_factor: 4, ..Default::default() };
-    let refused = connect(cluster, 0).call(&CreateTopicsRequest { topics: vec![topic], ..Default::default() });
-    assert_eq!(refused.topics[0].error_code, ErrorCode::INVALID_REPLICATION_FACTOR, "a data group has three copies");
+    let rejected = connect(cluster, 0).call(&CreateTopicsRequest { topics: vec![topic], ..Default::default() });
+    assert_eq!(rejected.topics[0].error_code, ErrorCode::INVALID_REPLICATION_FACTOR, "a data group has three copies");
 
-    requests_for_another_members_partition_are_refused(cluster);
+    requests_for_another_members_partition_are_rejected(cluster);
     the_command_line_finds_each_partition(cluster, away);
     a_fetch_treats_each_group_alone(cluster, here, away, &placed);
     offsets_and_records_are_shown_everywhere(cluster, placed[away][0]);
@@ -73,7 +73,7 @@ fn member_of(response: &MetadataResponse, broker_id: i32) -> usize {
     broker.rack.as_ref().unwrap()[1..].parse().unwrap()
 }
 
-fn requests_for_another_members_partition_are_refused(cluster: &Cluster) {
+fn requests_for_another_members_partition_are_rejected(cluster: &Cluster) {
     let mut client = connect(cluster, 0);
     assert_eq!(client.produce(&produce("t", batch("lost"))), Err(ELSEWHERE));
     assert_eq!(Producer::new(&cluster.kafka_addrs()[0], "p", 600_000).send("lost"), Err(ELSEWHERE));
@@ -197,8 +197,8 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     // A transaction for the stopped group is refused before its decision. Other transactions do not queue behind it.
     crate::runtime().block_on(async {
         let channel = crate::channel(&cluster.endpoints()[survivor]);
-        let refused = crate::put(&channel, ".triune/mq/t//k", b"refused").await.unwrap_err();
-        assert_eq!(refused.message(), "etcdserver: no leader");
+        let rejected = crate::put(&channel, ".triune/mq/t//k", b"refused").await.unwrap_err();
+        assert_eq!(rejected.message(), "etcdserver: no leader");
         crate::put(&channel, ".triune/mq/new//k", b"published").await.unwrap();
     });
 }

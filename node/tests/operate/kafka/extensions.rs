@@ -22,8 +22,8 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
     create("later --set triune.delay.target=now --set triune.group=1").unwrap();
     create("a --partitions 3 --set triune.group=1").unwrap();
     create("b --partitions 2 --set triune.group=1").unwrap();
-    let refusal = command(cluster, "consume now b --total-order --follow", "").unwrap_err();
-    assert!(refusal.contains("different groups"), "{refusal}");
+    let error = command(cluster, "consume now b --total-order --follow", "").unwrap_err();
+    assert!(error.contains("different groups"), "{error}");
 
     let (mut lines, start_ms) = (Vec::new(), UNIX_EPOCH.elapsed().unwrap().as_millis() as i64);
     let due_ms = |number: i64| start_ms + 300 * (number * 7 % 10);

@@ -140,7 +140,7 @@ fn an_abort_that_waited_at_a_paused_coordinator_does_not_end_the_next_transactio
 }
 
 #[test]
-fn offsets_batches_and_deletions_that_waited_at_a_paused_leader_are_refused() {
+fn offsets_batches_and_deletions_that_waited_at_a_paused_leader_are_rejected() {
     let (cluster, paused) = super::start();
     connect(&cluster, paused).create("old");
     let [mut batches, mut offsets, mut admin, mut init] = [(); 4].map(|()| greeted(&cluster, paused));
@@ -273,7 +273,7 @@ fn an_old_failure_to_add_does_not_let_an_abort_succeed_after_a_commit() {
 }
 
 #[test]
-fn a_commit_for_very_many_partitions_does_not_refuse_the_requests_of_others() {
+fn a_commit_for_very_many_partitions_does_not_reject_the_requests_of_others() {
     let (cluster, leader) = super::start();
     let client = &mut greeted(&cluster, leader);
     let producer = Producer::new(client);

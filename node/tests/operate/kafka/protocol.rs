@@ -80,12 +80,12 @@ fn topics_with_rules_for_timestamps(client: &mut Client) {
     let producer_id = client.call(&InitProducerIdRequest::default()).producer_id;
     let records = [record("a"), Record { timestamp_ms: 1 << 50, ..record("b") }, record("c")];
     let batch = Batch::build(&records, Some(Sequence { producer_id, epoch: 0, first: 0 }));
-    let [first, repeated, refused] = ["LogAppendTime", "LogAppendTime", "1000"].map(|topic| {
+    let [first, repeated, rejected] = ["LogAppendTime", "LogAppendTime", "1000"].map(|topic| {
         client.call(&produce(topic, batch.bytes().clone())).responses.remove(0).partition_responses.remove(0)
     });
     assert!(first.log_append_time_ms > 0 && repeated == first, "{first:?} {repeated:?}");
-    assert_eq!(refused.error_code, ErrorCode::INVALID_TIMESTAMP);
-    assert!(refused.record_errors.iter().map(|error| error.batch_index).eq([1]));
+    assert_eq!(rejected.error_code, ErrorCode::INVALID_TIMESTAMP);
+    assert!(rejected.record_errors.iter().map(|error| error.batch_index).eq([1]));
 }
 
 fn undecodable_requests_close_their_connection(addr: &str) {

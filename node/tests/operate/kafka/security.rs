@@ -402,14 +402,14 @@ fn an_acl_allows_its_operation_and_no_other(alice: &mut Client, root: &mut Clien
     };
     let cluster = AclBinding { resource_type: 4, resource_name: "kafka-cluster".into(), pattern_type: 3, ..acl(alter) };
     let any_group = AclBinding { resource_type: 3, resource_name: "*".into(), pattern_type: 3, ..acl(read) };
-    let refused = [
+    let rejected = [
         AclBinding { permission_type: 2, ..acl(read) },
         AclBinding { host: "10.0.0.1".into(), ..acl(read) },
         AclBinding { principal: "User:*".into(), ..acl(read) },
         AclBinding { principal: "carol".into(), ..acl(read) },
         cluster,
     ];
-    let creations = [&[acl(read), acl(write), acl(create), acl(read), any_group][..], &refused].concat();
+    let creations = [&[acl(read), acl(write), acl(create), acl(read), any_group][..], &rejected].concat();
     let request = CreateAclsRequest { creations };
     assert!(alice.call(&request).results.iter().all(|result| result.error_code == CLUSTER_DENIED));
     let codes: Vec<_> = root.call(&request).results.iter().map(|result| result.error_code).collect();

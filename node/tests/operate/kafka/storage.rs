@@ -129,9 +129,9 @@ fn put(cluster: &Cluster, member: usize) -> Result<i64, tonic::Code> {
 fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
     let (cluster, _disks) = start_on_small_disks("--groups=1");
     let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
-    let refusal = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
+    let error = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
     until("the queue stops, and the key-value store continues", || {
-        ((0..16).any(|_| client.produce(&request) == refusal) && put(&cluster, 0).is_ok()).then_some(())
+        ((0..16).any(|_| client.produce(&request) == error) && put(&cluster, 0).is_ok()).then_some(())
     });
     assert!((0..3).all(|member| !cluster.log_text(member).contains("disk is full")));
     delete(&mut client, "t");

@@ -81,8 +81,8 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     fs::create_dir(&bucket).unwrap();
     old.launch(0);
     connect(&old, 0).create("t");
-    for refused in [CREATE, "topic alter t --set remote.storage.enable=true"] {
-        assert!(command(&old, refused, "").unwrap_err().contains("start every member with --mq-bucket"));
+    for rejected in [CREATE, "topic alter t --set remote.storage.enable=true"] {
+        assert!(command(&old, rejected, "").unwrap_err().contains("start every member with --mq-bucket"));
     }
     old.kill(0);
     flags(&bucket).into_iter().for_each(|flag| old.flag(flag));

@@ -50,8 +50,8 @@ async fn every_port_rejects_bad_clients_and_serves_others_during_a_stalled_hands
         }
         let mut socket = plain(&addr);
         socket.write_all(request).unwrap();
-        let refusal = io::read_to_string(socket).unwrap();
-        assert!(refusal.contains(response_without_tls) && !refusal.contains(response), "{refusal}");
+        let error = io::read_to_string(socket).unwrap();
+        assert!(error.contains(response_without_tls) && !error.contains(response), "{error}");
     }
 
     let status = format!("status --timeout 60s --endpoints {}", member.cluster.endpoints()[0]);

@@ -272,7 +272,7 @@ impl ScriptClients {
             [Reply::Error(error)] if error.contains("killed") || !error.contains("user_script") => {
                 counters.add("script killed", error.contains("killed").into());
                 counters.add("script refused", call.is_script.into());
-                self.history.refuse(token);
+                self.history.reject(token);
                 return Ok(());
             }
             [Reply::Array(view)] if call.is_script => &view[..],

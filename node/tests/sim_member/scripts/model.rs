@@ -57,7 +57,7 @@ pub struct Call {
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Unknown,
-    Refused,
+    Rejected,
     Saw(Vec<String>),
 }
 
@@ -87,8 +87,8 @@ impl History {
         &self.calls[&token]
     }
 
-    pub fn refuse(&mut self, token: u64) {
-        self.calls.get_mut(&token).unwrap().outcome = Outcome::Refused;
+    pub fn reject(&mut self, token: u64) {
+        self.calls.get_mut(&token).unwrap().outcome = Outcome::Rejected;
     }
 
     pub fn acknowledge(&mut self, token: u64, seen: Vec<String>) {
@@ -124,7 +124,7 @@ impl History {
         let mut places = BTreeMap::new();
         for &token in log {
             let call = self.call(token);
-            if places.insert(token, states.len()).is_some() || call.outcome == Outcome::Refused {
+            if places.insert(token, states.len()).is_some() || call.outcome == Outcome::Rejected {
                 return Err(format!("call {token} ran twice, or although it was refused: {call:?}"));
             }
             let next = states[states.len() - 1].after(call.action, token);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use triune_consensus::{EntryKind, MachineInput, Role};
-use triune_member::api::{Call, Refusal, Request, RequestId};
+use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_member::cut::{Cut, CutOutcome};
 use triune_member::format::applied_state::applied_mark;
 use triune_member::placement::is_data_group;
@@ -273,7 +273,7 @@ impl World {
         self.input(term.member, MachineInput::Request(Request::call(id, call)))
     }
 
-    pub(super) fn cut_answered(&mut self, result: Result<Reply, Refusal>) {
+    pub(super) fn cut_answered(&mut self, result: Result<Reply, RequestError>) {
         let archiver = self.archiver.as_mut().expect("it has asked");
         archiver.call = None;
         let (term, mut chain) = archiver.chain.take().expect("a call ends with its chain");

@@ -1,7 +1,7 @@
 //! Decides when each kind of client calls, and passes the call to a member. The clients choose what they ask.
 
 use triune_consensus::MachineInput;
-use triune_member::api::{Call, Refusal, Request, RequestId};
+use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
@@ -133,7 +133,11 @@ impl World {
         self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
-    pub(super) fn pipeline_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) -> Result<(), String> {
+    pub(super) fn pipeline_answered(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, RequestError>,
+    ) -> Result<(), String> {
         if self.delays.waits_for(id) {
             return self.delays.answered(id, result, &mut self.counters);
         }

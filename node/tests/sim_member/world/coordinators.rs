@@ -1,6 +1,6 @@
 //! Runs the coordinators of transactions across groups, as their shell does, and the clients that read beside them.
 
-use triune_member::api::{Header, Refusal, Reply, Request, RequestId, WaitPolicy};
+use triune_member::api::{Header, Reply, Request, RequestError, RequestId, WaitPolicy};
 use triune_transport::Nanos;
 use triune_txn::global::Next;
 
@@ -51,7 +51,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn coordinator_answered(&mut self, id: RequestId, answer: Result<(Header, Reply), Refusal>) {
+    pub(super) fn coordinator_answered(&mut self, id: RequestId, answer: Result<(Header, Reply), RequestError>) {
         let Some(clients) = &mut self.spanning else { return };
         if let Some(token) = clients.answered(id, answer, &mut self.counters) {
             // Now and then it is so slow that recovery overtakes it, or its deadline passes.

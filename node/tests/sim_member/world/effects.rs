@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_consensus::{MachineEffect, MachineInput, Role};
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
-use triune_member::api::{Consistency, Fatal, Header, Output, Refusal, Request, RequestId};
+use triune_member::api::{Consistency, Fatal, Header, Output, Request, RequestError, RequestId};
 use triune_sim::checker::order::Revision;
 use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
@@ -84,8 +84,14 @@ impl World {
         Ok(())
     }
 
-    fn reply(&mut self, n: usize, id: RequestId, header: Header, result: Result<Reply, Refusal>) -> Result<(), String> {
-        self.counters.add(OF_MOVES[5], matches!(result, Err(Refusal::NotHosted(_))).into());
+    fn reply(
+        &mut self,
+        n: usize,
+        id: RequestId,
+        header: Header,
+        result: Result<Reply, RequestError>,
+    ) -> Result<(), String> {
+        self.counters.add(OF_MOVES[5], matches!(result, Err(RequestError::NotHosted(_))).into());
         match result {
             result if self.moves.waits_for(id) => self.move_answered(n, id, &result),
             result if self.archiver.as_ref().is_some_and(|archiver| archiver.waits_for(id)) => {
@@ -93,7 +99,10 @@ impl World {
             }
             result if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
-                let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
+                let unknown = matches!(
+                    result,
+                    Err(RequestError::NotAdded | RequestError::DiskIsGone | RequestError::MemberNotFound)
+                );
                 if unknown && self.allowed_tasks.removes && self.nodes[node].id == disk {
                     self.counters.hit("removed before it was let in");
                     self.retire(node);
@@ -159,9 +168,9 @@ impl World {
                 match &result {
                     Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
                     Ok(_) => {}
-                    Err(Refusal::TimedOut | Refusal::NeverProposed) => self.counters.hit("timed out"),
-                    Err(Refusal::Unknown) => self.counters.hit("outcome unknown"),
-                    Err(Refusal::NoSpace) => self.counters.hit("no space"),
+                    Err(RequestError::TimedOut | RequestError::NeverProposed) => self.counters.hit("timed out"),
+                    Err(RequestError::Unknown) => self.counters.hit("outcome unknown"),
+                    Err(RequestError::NoSpace) => self.counters.hit("no space"),
                     Err(_) => {}
                 }
                 let now = self.now;
@@ -189,7 +198,7 @@ impl World {
                 }
                 Some(kv::Event::End { stream: LEADER_STREAM, .. }) => self.listeners.has_watch_ended = true,
                 // It drains, or its member was removed.
-                Some(kv::Event::End { refusal: Refusal::Stopped, .. }) if self.allowed_tasks.changes => {}
+                Some(kv::Event::End { rejection: RequestError::Stopped, .. }) if self.allowed_tasks.changes => {}
                 other => return Err(format!("a watch ended: {other:?}")),
             },
             Output::Offload { group, job } => {

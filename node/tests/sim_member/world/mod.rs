@@ -508,17 +508,17 @@ impl World {
                                 self.counters.hit("snapshot of another group")
                             }
                             Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
-                            Request::FlushRefused(flush) if flush.file == StoreFile::First => {
+                            Request::FlushRejected(flush) if flush.file == StoreFile::First => {
                                 self.counters.hit("flush refused")
                             }
-                            Request::FlushRefused(_) => self.counters.hit("flush of the other groups refused"),
+                            Request::FlushRejected(_) => self.counters.hit("flush of the other groups refused"),
                             _ => {}
                         }
                         let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, group, .. }
                             if !is_data_group(group));
                         self.input(n, MachineInput::Request(request))?;
                         if failed && self.nodes[n].stores_full {
-                            self.input(n, MachineInput::Request(Request::SnapshotRefused(true)))?;
+                            self.input(n, MachineInput::Request(Request::SnapshotRejected(true)))?;
                         }
                     }
                     self.plan_job(n);

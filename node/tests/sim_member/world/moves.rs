@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::MachineInput;
-use triune_member::api::{self, Call, Refusal, Request, RequestId};
+use triune_member::api::{self, Call, Request, RequestError, RequestId};
 use triune_member::placement::{Pace, is_data_group};
 use triune_member::testing::Member;
 use triune_storage::{Position, StreamBatch};
@@ -96,7 +96,7 @@ impl World {
         self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
-    pub(super) fn move_answered(&mut self, n: usize, id: RequestId, result: &Result<Reply, Refusal>) {
+    pub(super) fn move_answered(&mut self, n: usize, id: RequestId, result: &Result<Reply, RequestError>) {
         let event = self.moves.calls.remove(&id).expect("the caller checked");
         self.counters.add(event, result.is_ok().into());
         // Another member's table may be behind.

@@ -1,7 +1,7 @@
 //! Runs the operators' tasks against the members. `crate::operator` draws the tasks and judges their answers.
 
 use triune_consensus::{MachineInput, Role};
-use triune_member::api::{Refusal, Request, RequestId};
+use triune_member::api::{Request, RequestError, RequestId};
 use triune_member::system::MemberRecord;
 use triune_member::testing::Member;
 use triune_transport::{Nanos, NodeId};
@@ -85,7 +85,7 @@ impl World {
         self.nodes[n].member.as_ref().and_then(Member::view).is_some_and(|view| view.role == Role::Leader)
     }
 
-    pub(super) fn task_answered(&mut self, o: usize, result: &Result<Reply, Refusal>) -> Result<(), String> {
+    pub(super) fn task_answered(&mut self, o: usize, result: &Result<Reply, RequestError>) -> Result<(), String> {
         self.operators[o].asked = false;
         let Some(task) = self.operators[o].task.clone() else { return Ok(()) };
         self.trace.event(self.now, NodeId(0), "errand", &(&task, result.is_ok()));

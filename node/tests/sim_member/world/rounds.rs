@@ -13,7 +13,7 @@ use triune_cache::testing::hosting::DurableCall;
 use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Input, Reading, Round, ScriptHost, ServerCommand,
 };
-use triune_member::api::{Output, Refusal, Reply, RequestId};
+use triune_member::api::{Output, Reply, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
@@ -134,7 +134,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn round_answered(&mut self, n: usize, id: RequestId, result: Result<Reply, Refusal>) {
+    pub(super) fn round_answered(&mut self, n: usize, id: RequestId, result: Result<Reply, RequestError>) {
         let (number, durable) = self.rounds.calls.remove(&id).expect("the caller checked");
         match durable.answered(result) {
             Break(result) => {

@@ -9,7 +9,7 @@ use triune_cache::testing::server::{
     Client, Clock, ConnectionId, DurableRequest, Effect, Flow, Input, Lease, Reading, Server, Settings,
 };
 use triune_consensus::{MachineEffect, MachineInput};
-use triune_member::api::{Call, Output, Refusal, Reply, Request, RequestId};
+use triune_member::api::{Call, Output, Reply, Request, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
@@ -246,7 +246,7 @@ impl World {
         DurableCall::new(group, request, self.reading(n).0.unix_ms, self.nodes[n].cluster_clock.is_some())
     }
 
-    fn durable_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) {
+    fn durable_answered(&mut self, id: RequestId, result: Result<Reply, RequestError>) {
         let (n, number, durable) = self.server_calls.remove(&id).expect("the caller checked");
         match durable.answered(result) {
             Break(result) => self.tell_server(n, Input::Durable(number, result)),

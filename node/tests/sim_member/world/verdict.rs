@@ -176,7 +176,7 @@ impl World {
         self.counters.hit("full member dropped behind");
         self.nodes[full].stores_full = false;
         self.carry_out(Fault::FreeSpace(id))?;
-        self.input(full, MachineInput::Request(Request::SnapshotRefused(false)))?;
+        self.input(full, MachineInput::Request(Request::SnapshotRejected(false)))?;
         self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))?;
         self.slowdown = slowdown;
         Ok(())

@@ -16,7 +16,7 @@
 //! ```
 //!
 //! 1. A yes vote is sent only after *prepared* is durable. The same record contains the resource's redo data.
-//! 2. A refusal is durable before it is sent, if other sites treat it as final ([`BranchState::refusal`]).
+//! 2. A refusal is durable before it is sent, if other sites treat it as final ([`BranchState::rejection`]).
 //! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
 //!    below the mark is prepared.
 //! 4. The log drops redo data only after the resource has made the outcome durable.
@@ -48,7 +48,7 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     type Msg;
 
     /// Returns the vote that refuses this branch.
-    fn refusal(&self, txn: TxnId) -> NoVote<Self::Msg>;
+    fn rejection(&self, txn: TxnId) -> NoVote<Self::Msg>;
     /// Whether a yes vote here commits the whole transaction, because the coordinator has delegated the decision.
     fn decides(&self) -> bool {
         false
@@ -283,7 +283,7 @@ impl<S: BranchState> Cohort<S> {
             }
             BranchStatus::Prepared(_) => PrepareResult::Again,
             BranchStatus::Finished(Outcome::Abort, after) => {
-                out.send(txn, from, branch_state.refusal(txn).msg, after);
+                out.send(txn, from, branch_state.rejection(txn).msg, after);
                 PrepareResult::Nothing
             }
             BranchStatus::Unheard => {
@@ -297,7 +297,7 @@ impl<S: BranchState> Cohort<S> {
                 // A rejected `Prepare` gets an explicit refusal. If it were only dropped, a coordinator that has
                 // delegated the decision to this participant would wait forever.
                 if is_invalid || is_full || !self.has_room(body.len()) {
-                    self.refuse_with(now, txn, branch_state.refusal(txn), AtResource::MayHaveLocks, out);
+                    self.reject_with(now, txn, branch_state.rejection(txn), AtResource::MayHaveLocks, out);
                 } else {
                     self.begin(now, txn, body, branch_state, out);
                 }
@@ -320,18 +320,18 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Permanently refuses an unprepared branch, because another site asks about it.
-    pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
-        self.refuse_with(
+    pub(crate) fn reject<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
+        self.reject_with(
             now,
             txn,
-            NoVote { msg: Base::Refused { txn }.into(), urgency: Urgency::Forced },
+            NoVote { msg: Base::Rejected { txn }.into(), urgency: Urgency::Forced },
             AtResource::MayHaveLocks,
             out,
         );
     }
 
     /// Ends an unprepared branch and tells the coordinator.
-    fn refuse_with<M>(
+    fn reject_with<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
@@ -556,7 +556,8 @@ impl<S: BranchState> Cohort<S> {
 
         records.push(Record::<S>::Finished { txn, outcome }.to_bytes());
         #[cfg(feature = "mutants")]
-        let skips_sync = self.config.has(crate::commit::Mutant::RefusalNotForced) && self.prepared_state(txn).is_none();
+        let skips_sync =
+            self.config.has(crate::commit::Mutant::RejectionNotForced) && self.prepared_state(txn).is_none();
         #[cfg(feature = "mutants")]
         let urgency = if skips_sync { Urgency::Lazy } else { urgency };
         let after = self.journal.append(records, urgency, out);

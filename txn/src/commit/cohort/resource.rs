@@ -69,7 +69,7 @@ impl<S: BranchState> Cohort<S> {
         }
         if vote == Vote::No || is_too_large {
             let at_resource = if has_locks { AtResource::MayHaveLocks } else { AtResource::Nothing };
-            self.refuse_with(now, txn, branch_state.refusal(txn), at_resource, out);
+            self.reject_with(now, txn, branch_state.rejection(txn), at_resource, out);
             return None;
         }
 
@@ -108,7 +108,7 @@ impl<S: BranchState> Cohort<S> {
                 }
                 Some(Stage::Working(branch_state)) => {
                     out.event(Event::Resource { txn, what: "did not prepare in time" });
-                    self.refuse_with(now, txn, branch_state.refusal(txn), AtResource::MayHaveLocks, out);
+                    self.reject_with(now, txn, branch_state.rejection(txn), AtResource::MayHaveLocks, out);
                 }
                 Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
                     let outcome = finished.completion.outcome;

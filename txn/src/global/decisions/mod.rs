@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::api::{AuthError, Refusal};
+use triune_member::api::{AuthError, RequestError};
 use triune_member::store::{
     Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Notice, Operation, Origin, Outcome,
     Payload, Rng, Setup, StateError, Step, Ticket, Weight,
@@ -186,7 +186,7 @@ impl<V: Voter> Engine for Decisions<V> {
 
     /// `Decide` shares an entry with the user's own operations, so it must pass. The member builds it, from votes for
     /// which the user had the rights. Only `root` and the member itself may send the other operations.
-    fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), Refusal> {
+    fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), RequestError> {
         if matches!(op, DecisionOp::Decide(_)) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
 
@@ -254,7 +254,7 @@ impl<V: Voter> LeaderState for Decisions<V> {
 }
 
 impl DecisionLog {
-    fn check(&self, decide: &Decide, branch: Branch, now_ms: u64) -> Result<(), Refusal> {
+    fn check(&self, decide: &Decide, branch: Branch, now_ms: u64) -> Result<(), RequestError> {
         let is_vetoed = if branch == Branch::Success { decide.vetoes_success } else { decide.vetoes_failure };
         // After the deadline, a group may already have aborted, so the commit must fail. An id that has a record
         // belongs to another transaction. In both cases the coordinator tries again under a new id.
@@ -263,9 +263,9 @@ impl DecisionLog {
         } else if now_ms < self.header.paused_until_ms {
             Err(RetryReason::Paused.into())
         } else if is_vetoed {
-            Err(Refusal::own(Veto(branch)))
+            Err(RequestError::own(Veto(branch)))
         } else if self.records.len() >= RECORDS_MAX {
-            Err(Refusal::Busy)
+            Err(RequestError::Busy)
         } else {
             Ok(())
         }

@@ -492,7 +492,7 @@ impl World {
                 Response::Outcome(Outcome::Failed("no space".into()))
             }
             Request::Reject(..) if has_faults && self.rng.below(4) == 0 => {
-                Response::Outcome(Outcome::Refused("no right to invalidate".into()))
+                Response::Outcome(Outcome::Rejected("no right to invalidate".into()))
             }
             Request::Write(op) | Request::Reject(op) => Response::Outcome(self.log(op, &[], has_faults)),
             Request::Commit(op, calls) => Response::Outcome(self.log(op, &calls, has_faults)),
@@ -525,7 +525,7 @@ impl World {
     fn log(&mut self, mut op: Op, calls: &[Call], has_faults: bool) -> Outcome {
         let id_of = |call: &Call| TxnId(u128::from_be_bytes(call.args[0][..].try_into().unwrap()));
         if calls.iter().any(|call| self.transactions[&id_of(call)].is_bad) {
-            return Outcome::Refused("no such partition".into());
+            return Outcome::Rejected("no such partition".into());
         }
         if self.mistake == Some(Mistake::NoGuard) {
             op.batch = self.cursor().map_or(0, |cursor| cursor.batch);

@@ -11,7 +11,7 @@ mod batches;
 mod changes;
 mod latency;
 mod monitor;
-mod refusals;
+mod rejections;
 mod slowlog;
 mod statistics;
 
@@ -23,7 +23,7 @@ use triune_transport::Nanos;
 use self::batches::Batches;
 pub use self::batches::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::latency::Spikes;
-use self::refusals::RefusalLog;
+use self::rejections::RejectionLog;
 use self::slowlog::Slowlog;
 use self::statistics::Statistics;
 use super::Clients;
@@ -38,7 +38,7 @@ pub(crate) struct Activity {
     pub(super) statistics: Statistics,
     pub(super) monitors: BTreeSet<ConnectionId>,
     pub(super) batches: Batches,
-    refusals: RefusalLog,
+    rejections: RejectionLog,
     slowlog: Slowlog,
     spikes: Spikes,
 }
@@ -84,7 +84,7 @@ impl Clients {
         self.activity.batches.add(conn.db, command, args, duration);
         if error.is_some() {
             self.activity.batches.add_error();
-            self.activity.refusals.note(self.router.time.now, conn, answered);
+            self.activity.rejections.note(self.router.time.now, conn, answered);
         }
         self.audit(conn, command, args, error);
         let has_run = self.activity.statistics.count(command, error, duration);
@@ -131,8 +131,8 @@ impl Clients {
                 _ if command.is_quick() => 0,
                 slow => total / slow as u64,
             });
-            let refusal = (reply.status() == Status::Refused).then_some(&*reply.bytes);
-            let error = refusal.or_else(|| error_at(reply.part(index)?, 0));
+            let rejection = (reply.status() == Status::Rejected).then_some(&*reply.bytes);
+            let error = rejection.or_else(|| error_at(reply.part(index)?, 0));
             self.record(conn, Answered { command, args: &args, error, duration });
             rest = rest.split_at(args.consumed).1;
         }

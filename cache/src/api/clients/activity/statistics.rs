@@ -62,7 +62,7 @@ impl Statistics {
         if let Some(error) = error {
             // A script passes on the errors of its commands, so its `OOM` does not mean that it did not run.
             let is_from_script = command.is_scripting() && code(error) == "OOM";
-            if REFUSALS.contains(&code(error)) && !is_from_script {
+            if REJECTIONS.contains(&code(error)) && !is_from_script {
                 self.reject(Some(command), error);
                 return false;
             }
@@ -179,7 +179,7 @@ fn code(error: &[u8]) -> &str {
 }
 
 /// The codes that mean that a command did not run.
-const REFUSALS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
+const REJECTIONS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
 /// The most error codes that are counted. A script can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;
 

@@ -17,7 +17,7 @@ pub(crate) struct AclLog {
 /// Equal refusals that follow each other closely share one entry.
 #[derive(Debug)]
 struct Entry {
-    refusal: Refusal,
+    violation: Violation,
     count: i64,
     last_at: Nanos,
     client: String,
@@ -25,7 +25,7 @@ struct Entry {
 
 /// What was refused, in the fields that `ACL LOG` shows.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Refusal {
+pub(crate) struct Violation {
     pub(crate) reason: String,
     pub(crate) context: &'static str,
     pub(crate) object: String,
@@ -42,13 +42,13 @@ impl AclLog {
         }
         let entries = self.entries.iter().take(operand.map_or(Ok(10), integer)?.try_into().unwrap_or(0));
         out.array(entries.len());
-        for Entry { refusal, count, last_at, client } in entries {
+        for Entry { violation, count, last_at, client } in entries {
             out.map(7);
             integer_field(out, "count", *count);
-            text_field(out, "reason", &refusal.reason);
-            text_field(out, "context", refusal.context);
-            text_field(out, "object", &refusal.object);
-            text_field(out, "username", &refusal.user);
+            text_field(out, "reason", &violation.reason);
+            text_field(out, "context", violation.context);
+            text_field(out, "object", &violation.object);
+            text_field(out, "username", &violation.user);
             out.bulk(b"age-seconds");
             out.double(now.since(*last_at).as_millis() as f64 / 1000.0);
             text_field(out, "client-info", client.trim_end());
@@ -57,15 +57,15 @@ impl AclLog {
     }
 
     /// Records a refusal. `client` is the connection's line in `CLIENT LIST`.
-    pub(crate) fn add(&mut self, refusal: Refusal, client: String, now: Nanos, entries_max: usize) {
+    pub(crate) fn add(&mut self, violation: Violation, client: String, now: Nanos, entries_max: usize) {
         let mut recent = self.entries.iter().take_while(|entry| now.since(entry.last_at) <= GROUP_WITHIN);
         let mut count = 1;
-        if let Some(at) = recent.position(|entry| entry.refusal == refusal)
+        if let Some(at) = recent.position(|entry| entry.violation == violation)
             && let Some(earlier) = self.entries.remove(at)
         {
             count += earlier.count;
         }
-        self.entries.push_front(Entry { refusal, count, last_at: now, client });
+        self.entries.push_front(Entry { violation, count, last_at: now, client });
         self.entries.truncate(entries_max);
     }
 }

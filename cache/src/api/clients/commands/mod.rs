@@ -19,7 +19,7 @@ mod sentinel;
 mod session;
 mod spanning;
 
-pub(crate) use self::acl_log::{AclLog, Refusal};
+pub(crate) use self::acl_log::{AclLog, Violation};
 pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::Figures;

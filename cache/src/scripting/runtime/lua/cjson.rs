@@ -147,10 +147,10 @@ impl Encoder<'_> {
     }
 
     fn number(&mut self, value: &Value, otherwise: &str) -> Result<()> {
-        let refuse = |reason| self.args.error(&format!("Cannot serialise {}: {reason}", type_name(value)));
-        let number = as_number(value).ok_or_else(|| refuse(otherwise))?;
+        let reject = |reason| self.args.error(&format!("Cannot serialise {}: {reason}", type_name(value)));
+        let number = as_number(value).ok_or_else(|| reject(otherwise))?;
         match self.settings.encodes_invalid {
-            Switch::Off if !number.is_finite() => return Err(refuse("must not be NaN or Inf")),
+            Switch::Off if !number.is_finite() => return Err(reject("must not be NaN or Inf")),
             Switch::Null if !number.is_finite() => self.out.extend(b"null"),
             _ => self.out.extend(float_text(number, self.settings.digits).bytes()),
         }

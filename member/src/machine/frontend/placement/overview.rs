@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use triune_consensus::Configuration;
 use triune_transport::{GroupId, NodeId};
 
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::ids::FIRST_GROUP;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::planner::{Group, Host, HostState, Plan, count_zones};
@@ -84,15 +84,15 @@ impl Overview<'_> {
     }
 
     /// Returns the change after which the cluster has `total` data groups.
-    pub(crate) fn add_groups(&self, total: u32) -> Result<Change, Refusal> {
+    pub(crate) fn add_groups(&self, total: u32) -> Result<Change, RequestError> {
         if total > DATA_GROUPS_MAX {
-            return Err(Refusal::Invalid(format!("a cluster has at most {DATA_GROUPS_MAX} data groups").into()));
+            return Err(RequestError::Invalid(format!("a cluster has at most {DATA_GROUPS_MAX} data groups").into()));
         }
         let existing = self.table.data_groups();
         let running = self.hosts.iter().filter(|host| host.state == HostState::Up).count();
         // A new group needs a running member for each of its voters. A small cluster gives it all its members.
         if existing < total && running < self.hosts.len().clamp(1, DATA_VOTERS) {
-            return Err(Refusal::Invalid("too few members run to hold a new group; start them first".into()));
+            return Err(RequestError::Invalid("too few members run to hold a new group; start them first".into()));
         }
         // The groups that exist count as load, but stay where they are.
         let old = self.data.iter().map(|group| Group { is_moving: true, ..group.clone() });
@@ -106,7 +106,7 @@ impl Overview<'_> {
     }
 
     /// Checks an operator's request to move `group` to these disks, and returns the change that begins it.
-    pub(crate) fn move_group(&self, group: GroupId, disks: &[NodeId]) -> Result<Change, Refusal> {
+    pub(crate) fn move_group(&self, group: GroupId, disks: &[NodeId]) -> Result<Change, RequestError> {
         let is_up = |disk: &&NodeId| self.hosts.iter().any(|host| host.disk == **disk && host.state == HostState::Up);
         let distinct_running = BTreeSet::from_iter(disks.iter().filter(is_up)).len();
         let text = match self.table.rows.get(&group).map(|row| row.target().count()) {
@@ -120,11 +120,11 @@ impl Overview<'_> {
             None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),
             None => format!("there is no group {group}; see `triune group list`"),
         };
-        Err(Refusal::Invalid(text.into()))
+        Err(RequestError::Invalid(text.into()))
     }
 
     /// Refuses the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
-    pub(crate) fn check_removal(&self, record: &MemberRecord) -> Result<(), Refusal> {
+    pub(crate) fn check_removal(&self, record: &MemberRecord) -> Result<(), RequestError> {
         // Plan as if the member were leaving already, and see where each of its groups would go.
         let state_of = |host: &Host| match host.state {
             _ if host.disk == record.node() => HostState::Leaving,
@@ -148,7 +148,7 @@ impl Overview<'_> {
             } else {
                 continue;
             };
-            return Err(Refusal::Invalid(format!("cannot remove {name}: {obstacle}").into()));
+            return Err(RequestError::Invalid(format!("cannot remove {name}: {obstacle}").into()));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::super::lane::Lane;
 use super::Frontend;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::placement::is_data_group;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
@@ -25,33 +25,33 @@ impl Frontend {
         group: GroupId,
         from: Option<NodeId>,
         allow_empty: bool,
-    ) -> Result<Change, Refusal> {
-        let refusal = |text: &str| Refusal::Invalid(format!("cannot recover group {group}: {text}").into());
+    ) -> Result<Change, RequestError> {
+        let rejection = |text: &str| RequestError::Invalid(format!("cannot recover group {group}: {text}").into());
         let row = self.state.placement.rows.get(&group).filter(|_| is_data_group(group));
-        let row = row.ok_or_else(|| refusal("it is not a data group; see `triune group list`"))?;
+        let row = row.ok_or_else(|| rejection("it is not a data group; see `triune group list`"))?;
 
         let runs = |disk: &NodeId| self.is_reachable(*disk);
         let has_majority = |disks: Vec<NodeId>| 2 * disks.iter().filter(|disk| runs(disk)).count() > disks.len();
         // During a move, a group may need a majority of both its old and its new voters.
         if has_majority(row.voters().collect()) && has_majority(row.target().collect()) {
-            return Err(refusal("most of its voters are running, so it needs no recovery"));
+            return Err(rejection("most of its voters are running, so it needs no recovery"));
         }
         let has_just_stopped = |disk| {
             let since = self.down_since.get(&disk).or(self.started_at.as_ref());
             !runs(&disk) && since.is_none_or(|since| now < since.after(SILENCE_MIN))
         };
         if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(has_just_stopped) {
-            return Err(refusal("it has a leader, or its voters have only just stopped; try again in a few seconds"));
+            return Err(rejection("it has a leader, or its voters have only just stopped; try again in a few seconds"));
         }
 
         // In a move, the old replica may have left the group already, or the new one may still be empty.
         let replicas = Vec::from_iter(row.voters().chain(row.incoming()).filter(runs));
         let survivor = match from.or_else(|| row.voters().find(runs)) {
             Some(survivor) if !replicas.contains(&survivor) => {
-                return Err(refusal("that member has no running replica of it"));
+                return Err(rejection("that member has no running replica of it"));
             }
             Some(_) if from.is_none() && replicas.len() > 1 => {
-                return Err(refusal("it was moving, and several replicas are left. Choose one with --from"));
+                return Err(rejection("it was moving, and several replicas are left. Choose one with --from"));
             }
             Some(survivor) => survivor,
             None if allow_empty => {
@@ -60,10 +60,10 @@ impl Frontend {
                 let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
                 let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();
                 let survivor = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));
-                survivor.ok_or_else(|| refusal("no member can take it"))?
+                survivor.ok_or_else(|| rejection("no member can take it"))?
             }
             None => {
-                return Err(refusal(
+                return Err(rejection(
                     "none of its voters is running. Start one, or pass --allow-empty to continue without its records",
                 ));
             }

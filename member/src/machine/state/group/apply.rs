@@ -27,7 +27,7 @@ use triune_consensus::session::{Seq, SessionId, SessionTag, Verdict};
 use triune_consensus::{ConfigEntry, Entry, EntryKind, Index, Position};
 
 use super::{Group, Urgency};
-use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
+use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Reply, RequestError};
 use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::ids::Ticket;
 use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
@@ -211,9 +211,9 @@ impl Group {
         if let Some(principal) = &principal {
             self.stores.authorize_ops(principal, ops.as_slice())?;
         }
-        if let Err(refusal) = self.check_alarms(&ops) {
+        if let Err(error) = self.check_alarms(&ops) {
             self.applied.extend_chain(CHAIN_ALARMED);
-            return Err(refusal.into());
+            return Err(error.into());
         }
         match ops {
             Ops::One(op) => {
@@ -250,7 +250,7 @@ impl Group {
                 }
                 (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
                 (Ok(Step::Deferred | Step::Reading), None) => break None,
-                (Err(Failure::Refused(refusal)), None) => break Some(Err(refusal)),
+                (Err(Failure::Rejected(rejection)), None) => break Some(Err(rejection)),
                 (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies })) => {
                     replies.push(reply);
                     let Some(op) = rest.next() else {
@@ -333,16 +333,16 @@ impl Group {
 
     /// Refuses what an active alarm forbids. Alarms are state of group 0, so a write to another group is only
     /// checked when its member takes the call.
-    fn check_alarms(&self, ops: &Ops) -> Result<(), Refusal> {
+    fn check_alarms(&self, ops: &Ops) -> Result<(), RequestError> {
         let is_active = |kind| self.stores.get::<SystemStore>().is_some_and(|system| system.tables.is_alarmed(kind));
         if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {
-            return Err(Refusal::Corrupt);
+            return Err(RequestError::Corrupt);
         }
         if is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing {
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
         if is_active(AlarmKind::Quota) && ops.needs(Space::Quota) {
-            return Err(Refusal::NoSpace);
+            return Err(RequestError::NoSpace);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::Group;
-use crate::api::Refusal;
+use crate::api::RequestError;
 use crate::format::command::ControlOp;
 use crate::machine::queues::{StateAtCut, ToReplica, Turn};
 use crate::store::Ops;
@@ -36,8 +36,8 @@ impl Group {
     }
 
     /// Refuses an entry after the fence. The members can still change, because the final cut needs a quorum.
-    pub(super) fn check_fence(&self, ops: &Ops) -> Result<(), Refusal> {
+    pub(super) fn check_fence(&self, ops: &Ops) -> Result<(), RequestError> {
         let is_for_clients = || ops.as_slice().iter().any(|op| op.get::<system::Op>().is_none());
-        if self.applied.is_fenced && is_for_clients() { Err(Refusal::Stopped) } else { Ok(()) }
+        if self.applied.is_fenced && is_for_clients() { Err(RequestError::Stopped) } else { Ok(()) }
     }
 }

@@ -39,7 +39,7 @@ use triune_consensus::Index;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::api::{Fatal, Header, Output, Refusal, Timeline};
+use crate::api::{Fatal, Header, Output, RequestError, Timeline};
 use crate::format::applied_state::AppliedState;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
@@ -229,10 +229,10 @@ impl Group {
     }
 
     /// Ends all streams and refuses all reads. The frontend answers the commands.
-    pub(super) fn stop(&mut self, turn: &mut Turn<'_>, refusal: &Refusal) {
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>, error: &RequestError) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
         for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
-            self.answer(turn, ticket, Err(refusal.clone()));
+            self.answer(turn, ticket, Err(error.clone()));
         }
         self.notice(Notice::Stopping);
     }

@@ -14,7 +14,7 @@ use triune_consensus::Index;
 use triune_transport::Nanos;
 
 use super::Group;
-use crate::api::{Fatal, Refusal, Reply, Timeline};
+use crate::api::{Fatal, Reply, RequestError, Timeline};
 use crate::ids::{CommandId, Ticket};
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
@@ -38,7 +38,7 @@ impl Group {
         }
         let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
         for read in reads.split_off(room.min(reads.len())) {
-            self.answer(turn, read.ticket, Err(Refusal::Busy));
+            self.answer(turn, read.ticket, Err(RequestError::Busy));
         }
         self.reads.entry(index).or_default().extend(reads);
         self.sweep_at.get_or_insert(turn.now.after(SWEEP_EVERY));
@@ -58,7 +58,7 @@ impl Group {
     }
 
     /// Sends the result of a call that no store has served.
-    pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, Refusal>) {
+    pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, RequestError>) {
         self.answer_timed(turn, ticket, result, Timeline::default());
     }
 
@@ -67,7 +67,7 @@ impl Group {
         &self,
         turn: &mut Turn<'_>,
         ticket: Ticket,
-        result: Result<Reply, Refusal>,
+        result: Result<Reply, RequestError>,
         timeline: Timeline,
     ) {
         match (ticket, self.own_session) {
@@ -133,7 +133,7 @@ impl Group {
             expired.extend(reads.extract_if(.., |read| read.deadline <= turn.now));
         }
         for read in expired {
-            self.answer_timed(turn, read.ticket, Err(Refusal::TimedOut), read.timeline);
+            self.answer_timed(turn, read.ticket, Err(RequestError::TimedOut), read.timeline);
         }
         self.reads.retain(|_, reads| !reads.is_empty());
         self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
@@ -143,17 +143,17 @@ impl Group {
     fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
         let Read { ticket, timeline, .. } = read;
         if let ReadKind::Query(query, Some(principal)) = &read.kind
-            && let Err(refusal) = self.stores.authorize_query(principal, query)
+            && let Err(rejection) = self.stores.authorize_query(principal, query)
         {
-            self.answer_timed(turn, ticket, Err(refusal), timeline);
+            self.answer_timed(turn, ticket, Err(rejection), timeline);
             return Ok(());
         }
         match read.kind {
             // The successor may have changed what this would return. Operators can still list the members.
             ReadKind::Query(query, _) if self.applied.is_fenced && query.get::<SystemStore>().is_none() => {
-                self.answer(turn, ticket, Err(Refusal::Stopped));
+                self.answer(turn, ticket, Err(RequestError::Stopped));
             }
-            ReadKind::Health if self.applied.is_fenced => self.answer(turn, ticket, Err(Refusal::Stopped)),
+            ReadKind::Health if self.applied.is_fenced => self.answer(turn, ticket, Err(RequestError::Stopped)),
             // A lease must not be renewed here while it runs out in the successor.
             ReadKind::LeaderRequest(_) if self.applied.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
@@ -161,7 +161,7 @@ impl Group {
                 Ok(None) => {
                     self.deferred.insert(ticket, timeline);
                 }
-                Err(Failure::Refused(refusal)) => self.answer_timed(turn, ticket, Err(refusal), timeline),
+                Err(Failure::Rejected(rejection)) => self.answer_timed(turn, ticket, Err(rejection), timeline),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },
             ReadKind::LeaderRequest(_) if !self.established => self.respond(turn, read, None),

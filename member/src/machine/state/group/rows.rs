@@ -2,7 +2,7 @@
 //!
 //! The *rows* are the group's state as keys and values in a state file. A *flush* writes the changed ones, with the
 //! *mark*, the row that says how far the log is applied. The file's `Flusher` calls `take_rows`, the host commits them
-//! on another thread, and `on_flushed` or `on_flush_refused` follows.
+//! on another thread, and `on_flushed` or `on_flush_rejected` follows.
 //!
 //! 1. A flush carries the state after exactly one index: the stores' rows, the sessions and the mark.
 //! 2. The log is released only up to the last durable flush. Everything that a store needs is in its rows by then.
@@ -35,7 +35,7 @@ pub(crate) struct FlushState {
     /// The index of the flush in flight.
     in_flight: Option<Index>,
     /// The rows of a flush that found the disk full.
-    refused: Option<StoreBatch>,
+    rejected: Option<StoreBatch>,
     /// The replica waits for a snapshot at or above this index.
     snapshot_wanted: Option<Index>,
     /// Whether the host is replacing the rows with a snapshot.
@@ -96,8 +96,8 @@ impl Group {
         batch.ops.extend(self.sessions.take_changes().into_iter().map(|(key, row)| (SESSION_TABLE, key, row)));
         assert!(self.flush.in_flight.is_none(), "one flush is in flight at a time");
         self.flush.in_flight = Some(index);
-        Some(match self.flush.refused.take() {
-            Some(refused) => refused.followed_by(batch),
+        Some(match self.flush.rejected.take() {
+            Some(rejected) => rejected.followed_by(batch),
             None => batch,
         })
     }
@@ -111,9 +111,9 @@ impl Group {
         self.take_snapshot_if_durable(turn);
     }
 
-    pub(in super::super) fn on_flush_refused(&mut self, batch: StoreBatch) {
+    pub(in super::super) fn on_flush_rejected(&mut self, batch: StoreBatch) {
         if self.flush.in_flight.take().is_some() {
-            self.flush.refused = Some(batch);
+            self.flush.rejected = Some(batch);
             self.flush.request(Urgency::Now);
             self.stores.rows_done(&mut self.outbox, FlushOutcome::DiskFull);
         }

@@ -21,7 +21,7 @@ pub(super) use self::hosting::Hosting;
 use self::hosting::{Action, Opening};
 use super::State;
 use super::group::Group;
-use crate::api::{Output, Refusal};
+use crate::api::{Output, RequestError};
 use crate::list::StoredState;
 use crate::machine::queues::{GossipUpdate, ToFrontend, ToLane, ToReplica, ToReplicator, Turn};
 use crate::store::Setup;
@@ -83,7 +83,7 @@ impl State {
     /// Drops the group's state if it is open, and sends `next` to the replicator, which has its log.
     fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToReplicator) {
         if let Some(mut group) = self.groups.remove(&id) {
-            group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
+            group.run(turn, |group, turn| group.stop(turn, &RequestError::NotHosted(id)));
             self.touched.remove(&id);
             self.deadlines.remove(&id);
             turn.push_lane(id, ToLane::Hosted(false));

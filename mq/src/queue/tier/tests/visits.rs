@@ -132,7 +132,7 @@ fn visitor(ordinal: u32) -> Visitor {
 const NOW_MS: u64 = 30;
 
 #[test]
-fn a_full_bucket_that_refuses_even_the_token_can_be_emptied() {
+fn a_full_bucket_that_rejects_even_the_token_can_be_emptied() {
     let mut group = Group::with_objects(2);
     group.fill_bucket();
     group.queue.delete_topic("t").unwrap();

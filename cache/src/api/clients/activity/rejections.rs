@@ -9,11 +9,11 @@ use crate::scripting::runtime::sha1;
 
 /// Writes at most one warning in each [`INTERVAL`].
 #[derive(Debug, Default)]
-pub(super) struct RefusalLog {
+pub(super) struct RejectionLog {
     silent_until: Nanos,
 }
 
-impl RefusalLog {
+impl RejectionLog {
     /// Logs the command if its error has the code `LIMIT`.
     pub(super) fn note(&mut self, now: Nanos, conn: &Connection, Answered { command, args, error, .. }: Answered<'_>) {
         let Some(error) = error else { return };

@@ -32,7 +32,7 @@ tests:
       - {series: 'triune_disk_level{job="triune", instance="a"}', values: 0x180}
       - {series: 'triune_disk_quorum_level{job="triune", instance="a"}', values: 0x180}
       - {series: 'triune_alarms{job="triune", instance="a", kind="nospace"}', values: 0x180}
-      - {series: 'triune_mq_damaged_chunks{job="triune", instance="a"}', values: 0x50 1 0x130}
+      - {series: 'triune_mq_corrupt_chunks{job="triune", instance="a"}', values: 0x50 1 0x130}
       - {series: 'triune_limit_used{job="triune", instance="a", limit="etcd.calls_max"}', values: 79x50 100 79x130}
       - {series: 'triune_limit_max{job="triune", instance="a", limit="etcd.calls_max"}', values: 100x180}
       - {series: 'triune_limit_used{job="triune", instance="a", limit="cache.tracking_bytes_max"}', values: 100x180}
@@ -260,14 +260,14 @@ tests:
   - name: members have damaged records, a slow clock and an unusable certificate
     interval: 1m
     input_series:
-      - {series: 'triune_mq_damaged_chunks{job="triune", instance="a"}', values: 1x10}
+      - {series: 'triune_mq_corrupt_chunks{job="triune", instance="a"}', values: 1x10}
       - {series: 'triune_clock_skew_seconds{job="triune", instance="b"}', values: -3x10}
       - {series: 'triune_tls_reload_failed{job="triune", instance="c"}', values: 1x10}
     promql_expr_test:
       - eval_time: 10m
         expr: *firing
         exp_samples:
-          - {value: 1, labels: '{alertname="TriuneRecordsDamaged", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneRecordsCorrupt", job="triune", instance="a"}'}
           - {value: 1, labels: '{alertname="TriuneClockSkew", job="triune", instance="b"}'}
           - {value: 1, labels: '{alertname="TriuneCertificateUnusable", job="triune", instance="c"}'}
 

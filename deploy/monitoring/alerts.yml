@@ -159,8 +159,8 @@ groups:
           summary: "{{ $labels.job }} refuses writes, because the alarm {{ $labels.kind | toUpper }} is active."
           runbook: docs/operating/monitoring.md#triunealarm
 
-      - alert: TriuneRecordsDamaged
-        expr: triune_mq_damaged_chunks > 0
+      - alert: TriuneRecordsCorrupt
+        expr: triune_mq_corrupt_chunks > 0
         for: 10m
         labels: {severity: critical}
         annotations:

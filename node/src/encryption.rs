@@ -61,12 +61,12 @@ impl Identities {
     /// Decrypts and authenticates bytes in memory.
     pub(crate) fn decrypt(&self, bytes: &[u8]) -> Result<Vec<u8>, String> {
         let mut plain = Vec::new();
-        self.open(Cursor::new(bytes))?.read_to_end(&mut plain).or(Err(DAMAGED))?;
+        self.open(Cursor::new(bytes))?.read_to_end(&mut plain).or(Err(CORRUPT))?;
         Ok(plain)
     }
 
     /// Reads the header of an encrypted file, and returns a reader of its contents. A read or a seek fails if it meets
-    /// damage: see [`is_damage`].
+    /// damage: see [`is_corruption`].
     pub(crate) fn open<R: Read + Seek>(&self, file: R) -> Result<impl Read + Seek + use<R>, String> {
         keys::decrypt(&self.0, file)
     }
@@ -77,14 +77,14 @@ pub(crate) fn is_encrypted(start: &[u8]) -> bool {
     start.starts_with(MAGIC)
 }
 
-/// Whether this error of the reader from [`Identities::open`] means that the file is [`DAMAGED`].
-pub(crate) fn is_damage(error: &io::Error) -> bool {
+/// Whether this error of the reader from [`Identities::open`] means that the file is [`CORRUPT`].
+pub(crate) fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// The first bytes of an encrypted file. The format's version follows.
 pub(crate) const MAGIC: &[u8] = b"age-encryption.org/";
-pub(crate) const DAMAGED: &str = "the encrypted data is incomplete or damaged";
+pub(crate) const CORRUPT: &str = "the encrypted data is incomplete or damaged";
 
 #[cfg(feature = "age")]
 mod keys {
@@ -95,7 +95,7 @@ mod keys {
     use age::stream::StreamReader;
     use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, IdentityFile, Recipient};
 
-    use super::{DAMAGED, is_damage};
+    use super::{CORRUPT, is_corruption};
 
     pub(super) type Secrets = Vec<Box<dyn Identity + Send + Sync>>;
 
@@ -127,8 +127,8 @@ mod keys {
         reader.map_err(|error| match error {
             DecryptError::NoMatchingKeys => "it was encrypted for other keys than those in the identity file".into(),
             DecryptError::UnknownFormat => "it has an unknown version of the age format; use a newer release".into(),
-            DecryptError::Io(error) if !is_damage(&error) => error.to_string(),
-            _ => DAMAGED.into(),
+            DecryptError::Io(error) if !is_corruption(&error) => error.to_string(),
+            _ => CORRUPT.into(),
         })
     }
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_changed_file_is_damaged() {
+    fn a_cut_or_changed_file_is_corrupt() {
         const CHUNK_BYTES: usize = 64 << 10;
         const TAG_BYTES: usize = 16;
         let (recipient, identities) = pair();
@@ -212,10 +212,10 @@ mod tests {
         let len = encrypted.len();
         // The third cut is between two chunks.
         for cut in [30, len - 1, len - 1 - TAG_BYTES] {
-            assert_eq!(identities.decrypt(&encrypted[..cut]).unwrap_err(), DAMAGED, "at {cut}");
+            assert_eq!(identities.decrypt(&encrypted[..cut]).unwrap_err(), CORRUPT, "at {cut}");
         }
         encrypted[len - 100] ^= 1;
-        assert_eq!(identities.decrypt(&encrypted).unwrap_err(), DAMAGED);
+        assert_eq!(identities.decrypt(&encrypted).unwrap_err(), CORRUPT);
     }
 
     #[test]

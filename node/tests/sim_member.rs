@@ -17,6 +17,8 @@
 
 #[path = "process/atomic.rs"]
 mod atomic;
+#[path = "sim_member/bit_rot.rs"]
+mod bit_rot;
 #[path = "sim_member/cache.rs"]
 mod cache;
 #[path = "sim_member/chains.rs"]
@@ -29,8 +31,6 @@ mod clients;
 mod clocks;
 #[path = "sim_member/coordinator.rs"]
 mod coordinator;
-#[path = "sim_member/damage.rs"]
-mod damage;
 #[path = "sim_member/delays.rs"]
 mod delays;
 #[path = "sim_member/files.rs"]
@@ -103,7 +103,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&world::OF_MOVES).unwrap();
         summary.counters.require(&world::OF_ARCHIVE).unwrap();
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
-        summary.counters.require(&damage::SOMETIMES).unwrap();
+        summary.counters.require(&bit_rot::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&chains::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();

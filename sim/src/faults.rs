@@ -99,7 +99,7 @@ impl FaultClass {
     ];
 
     /// Whether a fault of this class may destroy durable data, so that its node counts as damaged.
-    pub(crate) const fn damages(self) -> bool {
+    pub(crate) const fn corrupts(self) -> bool {
         matches!(self, Self::BitFlip | Self::Misdirected | Self::SyncError | Self::LostDisk)
     }
 
@@ -242,7 +242,7 @@ pub struct Chaos {
     rng: Rng,
     events: EventQueue<Scheduled>,
     /// The nodes that may have lost durable data, and are not repaired yet.
-    damaged: BTreeSet<NodeId>,
+    corrupt: BTreeSet<NodeId>,
     drawn: u64,
 }
 
@@ -263,7 +263,7 @@ impl Chaos {
             members: members.to_vec(),
             rng: seed.fork("chaos"),
             events: EventQueue::new(),
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
             drawn: 0,
         };
         chaos.schedule_draw(now);
@@ -304,13 +304,13 @@ impl Chaos {
 
     /// Reports that a node's disk was repaired or replaced, so that another can be damaged.
     pub fn repaired(&mut self, node: NodeId) {
-        self.damaged.remove(&node);
+        self.corrupt.remove(&node);
     }
 
     /// Updates the member list that limits disk damage.
     pub fn set_members(&mut self, members: &[NodeId]) {
         self.members = members.to_vec();
-        self.damaged.retain(|node| members.contains(node));
+        self.corrupt.retain(|node| members.contains(node));
     }
 
     /// Ends fault injection and returns the actions that start the liveness phase. With `core`, only those nodes
@@ -338,7 +338,7 @@ impl Chaos {
     pub fn draw_core(&mut self, quorum: usize) -> BTreeSet<NodeId> {
         let mut order = self.members.clone();
         self.rng.shuffle(&mut order);
-        order.sort_by_key(|node| self.damaged.contains(node));
+        order.sort_by_key(|node| self.corrupt.contains(node));
         order.into_iter().take(quorum).collect()
     }
 
@@ -358,13 +358,13 @@ impl Chaos {
             return None;
         }
         let node = *self.rng.pick(&self.members)?;
-        if class.damages() && !self.may_damage(node) {
+        if class.corrupts() && !self.may_corrupt(node) {
             return None;
         }
         // A temporary fault lasts 10 ms, and on average a second longer.
         let ends_at = now.after(Nanos::from_millis(10)).after(self.rng.exponential(Nanos::from_secs(1)));
-        if class.damages() {
-            self.damaged.insert(node);
+        if class.corrupts() {
+            self.corrupt.insert(node);
         }
         self.make(class, node, now, ends_at)
     }
@@ -434,8 +434,8 @@ impl Chaos {
     }
 
     /// Whether the damaged nodes would still be a minority with `node` among them.
-    fn may_damage(&self, node: NodeId) -> bool {
-        let others = self.damaged.iter().filter(|damaged| **damaged != node).count();
+    fn may_corrupt(&self, node: NodeId) -> bool {
+        let others = self.corrupt.iter().filter(|corrupt| **corrupt != node).count();
         others < self.members.len().saturating_sub(1) / 2
     }
 }
@@ -452,9 +452,9 @@ mod tests {
         while all.len() < 500 {
             let Some(at) = chaos.next_at() else { break };
             while let Some(fault) = chaos.next(at) {
-                assert!(chaos.damaged.len() <= 1, "a minority of three");
+                assert!(chaos.corrupt.len() <= 1, "a minority of three");
                 if all.len() % 50 == 49 {
-                    chaos.damaged.clone().into_iter().for_each(|node| chaos.repaired(node));
+                    chaos.corrupt.clone().into_iter().for_each(|node| chaos.repaired(node));
                 }
                 all.push((at, fault));
             }
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn every_event_class_is_drawn_and_at_most_a_minority_is_damaged() {
+    fn every_event_class_is_drawn_and_at_most_a_minority_is_corrupted() {
         let swarm = Swarm::of(&FaultClass::ALL, Nanos::from_millis(100));
         let kinds: BTreeSet<_> = (0..5)
             .flat_map(|seed| faults(swarm.clone(), seed))
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_member_is_never_damaged() {
+    fn a_lone_member_is_never_corrupted() {
         let swarm = Swarm::of(&[FaultClass::BitFlip, FaultClass::LostDisk], Nanos::from_millis(1));
         let mut chaos = Chaos::new(swarm, &MEMBERS[..1], Nanos::ZERO, &Rng::new(1));
         assert_eq!(chaos.next(Nanos::from_secs(10)), None);

@@ -126,7 +126,7 @@ pub enum IdentityError {
     Outdated { found: u16, supported: u16 },
     /// The file is damaged. Set the directory aside and rejoin with a new disk id.
     #[error("identity: the file is damaged; set the data directory aside and start with an empty one")]
-    Damaged,
+    Corrupt,
 }
 
 impl Identity {
@@ -174,7 +174,7 @@ impl Identity {
             Err(DiskError::NotFound { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let len = usize::try_from(file.len()?.min(BYTES_MAX)).map_err(|_| IdentityError::Damaged)?;
+        let len = usize::try_from(file.len()?.min(BYTES_MAX)).map_err(|_| IdentityError::Corrupt)?;
         let mut bytes = vec![0; len];
         let got = file.read_at(0, &mut bytes)?;
         bytes.truncate(got);
@@ -210,33 +210,33 @@ impl Identity {
     }
 
     fn decode_file(bytes: &[u8]) -> Result<Self, IdentityError> {
-        let (head, rest) = bytes.split_at_checked(16).ok_or(IdentityError::Damaged)?;
-        let (crc, body) = rest.split_at_checked(4).ok_or(IdentityError::Damaged)?;
+        let (head, rest) = bytes.split_at_checked(16).ok_or(IdentityError::Corrupt)?;
+        let (crc, body) = rest.split_at_checked(4).ok_or(IdentityError::Corrupt)?;
         let (magic, numbers) = head.split_at(8);
         if magic != MAGIC {
-            return Err(IdentityError::Damaged);
+            return Err(IdentityError::Corrupt);
         }
         let version = u16::from_le_bytes(array(numbers, 0)?);
         if version > VERSION {
             return Err(IdentityError::Version { found: version, supported: VERSION });
         }
         let len = u32::from_le_bytes(array(numbers, 4)?);
-        let body = body.get(..len as usize).ok_or(IdentityError::Damaged)?;
+        let body = body.get(..len as usize).ok_or(IdentityError::Corrupt)?;
         let crc = u32::from_le_bytes(array(crc, 0)?);
         if crc32c::crc32c_append(crc32c::crc32c(head), body) != crc {
-            return Err(IdentityError::Damaged);
+            return Err(IdentityError::Corrupt);
         }
         // Checked after the checksum, so that a flipped bit is reported as damage.
         if version < VERSION {
             return Err(IdentityError::Outdated { found: version, supported: VERSION });
         }
-        Self::decode(body).map_err(|_| IdentityError::Damaged)
+        Self::decode(body).map_err(|_| IdentityError::Corrupt)
     }
 }
 
 /// The `N` bytes at offset `at`.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], IdentityError> {
-    bytes.get(at..at + N).and_then(|b| b.try_into().ok()).ok_or(IdentityError::Damaged)
+    bytes.get(at..at + N).and_then(|b| b.try_into().ok()).ok_or(IdentityError::Corrupt)
 }
 
 const MAGIC: &[u8; 8] = b"TRIUNEID";

@@ -331,7 +331,7 @@ impl DecisionLog for Failing {
     fn commit(&mut self, writes: &[(Role, LogWrite)]) -> Result<(), LogError> {
         self.1 -= 1;
         if self.1 == 0 {
-            return Err(LogError::Damaged { what: "a test".into() });
+            return Err(LogError::Corrupt { what: "a test".into() });
         }
         self.0.commit(writes)
     }
@@ -505,7 +505,7 @@ async fn closures_form_a_resource_whose_orphaned_branches_are_rolled_back() {
 }
 
 #[tokio::test]
-async fn a_damaged_log_and_a_missing_resource_are_start_errors() {
+async fn a_corrupt_log_and_a_missing_resource_are_start_errors() {
     let cluster = Cluster::new();
     let transport = Arc::new(cluster.network.join(NodeId(1)).unwrap());
     let cfg = config(NodeId(1), Role::Participant, &cluster.events);
@@ -520,8 +520,8 @@ async fn a_damaged_log_and_a_missing_resource_are_start_errors() {
         records: vec!["?".into()],
     };
     log.commit(&[(Role::Participant, write)]).unwrap();
-    let damaged = driver::spawn::<TwoPhase>(cfg, Box::new(log), Some(kv()), transport).await;
-    assert!(matches!(damaged, Err(StartError::Recover { role: Role::Participant, .. })));
+    let corrupt = driver::spawn::<TwoPhase>(cfg, Box::new(log), Some(kv()), transport).await;
+    assert!(matches!(corrupt, Err(StartError::Recover { role: Role::Participant, .. })));
 }
 
 #[tokio::test]
@@ -711,7 +711,7 @@ async fn outcomes_are_replayed_in_their_original_order() {
 }
 
 #[tokio::test]
-async fn a_log_with_a_changed_byte_is_damaged_and_nothing_starts_on_it() {
+async fn a_log_with_a_changed_byte_is_corrupt_and_nothing_starts_on_it() {
     let cluster = Cluster::new();
     let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
     let open = || WalLog::open(Arc::clone(&disk), "txn", WalConfig { segment_bytes: 64 << 10, ..WalConfig::default() });
@@ -739,7 +739,7 @@ async fn a_log_with_a_changed_byte_is_damaged_and_nothing_starts_on_it() {
     file.write_at(at, b"K").unwrap();
     file.sync().unwrap();
     let error = cluster.try_start::<TwoPhase>(NodeId(1), open().unwrap(), Some(kv())).await.unwrap_err();
-    assert!(matches!(error, StartError::Log { source: LogError::Damaged { .. }, .. }), "{error}");
+    assert!(matches!(error, StartError::Log { source: LogError::Corrupt { .. }, .. }), "{error}");
     assert_eq!(error.advice(), Advice::GiveUp);
     // Other transactions are unaffected.
     assert_eq!(coordinator.commit(coordinator.begin(), vec![put(2, "k")]).await, Ok(Outcome::Commit));

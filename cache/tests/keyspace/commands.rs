@@ -164,10 +164,10 @@ fn a_tilde_spares_only_entries_that_fit_into_a_node_with_the_next_one() {
 #[test]
 fn a_corrupt_hyperloglog_is_rejected() {
     let mut client = Client::new(1);
-    for damage in ["APPEND k x", "SETRANGE k 16 ~~~~", "SETBIT k 39 0"] {
-        client.run(&format!("DEL k; PFADD k a; {damage}"));
+    for corruption in ["APPEND k x", "SETRANGE k 16 ~~~~", "SETBIT k 39 0"] {
+        client.run(&format!("DEL k; PFADD k a; {corruption}"));
         for command in ["PFCOUNT k", "PFADD k b", "PFMERGE other k"] {
-            assert!(client.run(command).starts_with('-'), "{damage}; {command}");
+            assert!(client.run(command).starts_with('-'), "{corruption}; {command}");
         }
     }
 }

@@ -27,8 +27,8 @@ impl StateHash<'_> {
 
     /// Adds the durable contents of a disk, without the number of its newest write.
     pub fn image(&mut self, image: &Image) {
-        let Image { base, entries, damaged, state, seq: _, applied } = image;
-        self.each(damaged.iter(), |hash, index| hash.index(*index));
+        let Image { base, entries, corrupt, state, seq: _, applied } = image;
+        self.each(corrupt.iter(), |hash, index| hash.index(*index));
         self.position(*base);
         self.each(entries.iter(), Self::entry);
         self.option(state.as_ref(), Self::hard_state);

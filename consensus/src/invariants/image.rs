@@ -18,7 +18,7 @@ pub struct Image {
     /// The log, as it was written.
     pub entries: VecDeque<Entry>,
     /// Entries that are known to exist but are unreadable.
-    pub damaged: BTreeSet<Index>,
+    pub corrupt: BTreeSet<Index>,
     /// The hard state.
     pub state: Option<Bytes>,
     /// The newest durable write.
@@ -38,12 +38,12 @@ impl Image {
         if let Some(base) = batch.reset {
             self.base = base;
             self.entries.clear();
-            self.damaged.clear();
+            self.corrupt.clear();
         }
         if let Some(index) = batch.truncate_from {
             assert!(index > self.base.index, "a truncation below the base");
             self.entries.truncate(usize::try_from(index.0 - self.base.index.0 - 1).unwrap_or(usize::MAX));
-            self.damaged.split_off(&index);
+            self.corrupt.split_off(&index);
         }
 
         for entry in batch.entries {
@@ -60,13 +60,13 @@ impl Image {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.position.index <= upto) {
             self.base = entry.position;
         }
-        self.damaged = self.damaged.split_off(&self.base.index.next());
+        self.corrupt = self.corrupt.split_off(&self.base.index.next());
     }
 
     /// Damages the existing entries in this range.
-    pub fn damage(&mut self, first: Index, last: Index) {
+    pub fn corrupt_entries(&mut self, first: Index, last: Index) {
         let existing = first.0.max(self.base.index.0 + 1)..=last.0.min(self.last().index.0);
-        self.damaged.extend(existing.map(Index));
+        self.corrupt.extend(existing.map(Index));
     }
 
     /// The position of the last entry, damaged or not.
@@ -99,7 +99,7 @@ impl Image {
         if !contains_applied {
             return (applied, applied);
         }
-        let Some(hole) = self.damaged.range(applied.index..).next() else {
+        let Some(hole) = self.corrupt.range(applied.index..).next() else {
             return (last, last);
         };
         let kept = hole.prev();
@@ -112,7 +112,7 @@ impl Image {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         for index in first.0..=last.0 {
-            let Some(entry) = self.entry(Index(index)).filter(|_| !self.damaged.contains(&Index(index))) else {
+            let Some(entry) = self.entry(Index(index)).filter(|_| !self.corrupt.contains(&Index(index))) else {
                 break;
             };
             bytes += entry.payload_bytes();
@@ -130,7 +130,7 @@ impl Image {
         let mut holes: Vec<(Index, Index)> = Vec::new();
         for entry in &self.entries {
             let Position { epoch, index } = entry.position;
-            if self.damaged.contains(&index) {
+            if self.corrupt.contains(&index) {
                 match holes.last_mut() {
                     Some((_, last)) if last.next() == index => *last = index,
                     _ => holes.push((index, index)),

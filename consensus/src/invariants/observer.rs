@@ -82,7 +82,7 @@ impl<S: Subject> Observer<S> {
     pub fn durable(&mut self, node: NodeId, image: &Image) {
         let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
         // The write that stores a repair target must also truncate the damage above the applied index.
-        let left = image.damaged.range(image.applied.index.next()..).next();
+        let left = image.corrupt.range(image.applied.index.next()..).next();
         assert!(
             !repairing || left.is_none(),
             "G12: {node} writes on and leaves a hole at {left:?}, and what is behind it"

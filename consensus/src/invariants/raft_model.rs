@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_only_damaged_entries_may_be_truncated_after_a_snapshot() {
+    fn without_a_leader_only_corrupt_entries_may_be_truncated_after_a_snapshot() {
         assert_eq!(truncate_after_a_snapshot(4, 5), Ok(Position::new(1, 4)));
         assert!(truncate_after_a_snapshot(4, 4).is_err(), "entry 4 is intact");
         assert!(truncate_after_a_snapshot(8, 5).is_err(), "nothing is damaged");

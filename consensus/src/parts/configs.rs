@@ -78,7 +78,7 @@ impl ConfigStack {
     }
 
     /// [`Self::truncate_from`] for recovery: the stack comes from the disk, so a contradiction is an error.
-    pub(crate) fn truncate_damaged(&mut self, first: Index) -> Result<(), RecoverError> {
+    pub(crate) fn truncate_corrupt(&mut self, first: Index) -> Result<(), RecoverError> {
         if self.oldest().0 >= first {
             return Err(RecoverError::Inconsistent("no configuration precedes the damaged entries"));
         }

@@ -71,16 +71,16 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
 
     // The usable entries lie between the base and the first hole above it.
     let hole = from.holes.iter().find(|(_, last)| *last > base.index);
-    let first_damaged = hole.map(|(first, _)| (*first).max(base.index.next()));
+    let first_corrupt = hole.map(|(first, _)| (*first).max(base.index.next()));
     let clip = |run: &EpochRange| {
-        let last = first_damaged.map_or(run.last, |first| run.last.min(first.prev()));
+        let last = first_corrupt.map_or(run.last, |first| run.last.min(first.prev()));
         let run = EpochRange { first: run.first.max(base.index.next()), last, ..*run };
         (run.first <= run.last).then_some(run)
     };
     let runs = from.runs.iter().filter_map(clip).collect();
 
     // If the log lacks the applied position, that reset discards the entries after the hole anyway.
-    let lost = first_damaged.filter(|_| log_has_applied).map(|first| (first, former_last));
+    let lost = first_corrupt.filter(|_| log_has_applied).map(|first| (first, former_last));
     Intact { base, runs, lost }
 }
 
@@ -118,7 +118,7 @@ impl Repair {
     }
 
     /// Truncates the damaged part in this step's write, which also stores the repair target.
-    pub(crate) fn truncate_damage(&mut self, batch: &mut Batch) {
+    pub(crate) fn truncate_corrupt_suffix(&mut self, batch: &mut Batch) {
         let Some(stale) = self.stale_from.take() else {
             return;
         };
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_below_the_applied_index_is_ignored() {
+    fn corruption_below_the_applied_index_is_ignored() {
         check(
             &[run(1, 1, 2), run(1, 5, 6), run(2, 7, 9)],
             &[(3, 4)],

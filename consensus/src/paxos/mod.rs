@@ -217,7 +217,7 @@ impl Protocol for Paxos {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Configurations from the damage on are restored by the repair.
-            configs.truncate_damaged(first)?;
+            configs.truncate_corrupt(first)?;
         }
         check_state(applied, &log, &configs.latest().1, cfg.node)?;
         if configs.latest().0 > log.last().index {
@@ -441,7 +441,7 @@ impl Paxos {
     /// Writes the step's batch as one record.
     fn flush(&mut self, out: &mut Effects<PaxosMsg>) {
         if !self.batch.is_empty() {
-            self.truncate_damage();
+            self.truncate_corrupt_suffix();
         }
         let state = || {
             let state = HardState {

@@ -95,7 +95,7 @@ impl Paxos {
 
     /// Ends the repair, if there is one, and clears its target in this step's write.
     pub(super) fn finish_repair(&mut self) {
-        self.truncate_damage();
+        self.truncate_corrupt_suffix();
         if self.repair.take().is_some() {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
             self.batch.hard_state_changed = true;
@@ -103,9 +103,9 @@ impl Paxos {
     }
 
     /// Truncates the damaged part in this step's write.
-    pub(super) fn truncate_damage(&mut self) {
+    pub(super) fn truncate_corrupt_suffix(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
-            repair.truncate_damage(&mut self.batch);
+            repair.truncate_corrupt_suffix(&mut self.batch);
         }
     }
 }

@@ -137,7 +137,7 @@ mod tests {
 
     /// A normal start would not need those entries either.
     #[test]
-    fn damage_below_the_applied_index_is_ignored() {
+    fn corruption_below_the_applied_index_is_ignored() {
         let config = Configuration::of([1, 2, 3].map(NodeId));
         let mark = SnapshotMark { position: Position::new(2, 4), config, config_index: Index(0) };
         let runs = vec![run(2, 1, 2), run(2, 4, 5), run(4, 6, 9)];

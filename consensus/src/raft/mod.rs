@@ -197,7 +197,7 @@ impl Protocol for Raft {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Configurations from the damage on are restored by the repair.
-            configs.truncate_damaged(first)?;
+            configs.truncate_corrupt(first)?;
         }
         check_state(applied, &log, &configs.latest().1, cfg.node)?;
         if configs.latest().0 > log.last().index {
@@ -487,7 +487,7 @@ impl Raft {
     /// Writes the step's batch as one record.
     fn flush(&mut self, out: &mut Effects<RaftMsg>) {
         if !self.batch.is_empty() {
-            self.truncate_damage();
+            self.truncate_corrupt_suffix();
         }
         let state = || {
             let state = HardState {

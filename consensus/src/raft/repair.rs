@@ -82,9 +82,9 @@ impl Raft {
     }
 
     /// Truncates the damaged part in this step's write.
-    pub(super) fn truncate_damage(&mut self) {
+    pub(super) fn truncate_corrupt_suffix(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
-            repair.truncate_damage(&mut self.batch);
+            repair.truncate_corrupt_suffix(&mut self.batch);
         }
     }
 
@@ -92,7 +92,7 @@ impl Raft {
     /// `verified`.
     fn finish_repair(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
         tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
-        self.truncate_damage();
+        self.truncate_corrupt_suffix();
         self.repair = None;
         self.batch.hard_state_changed = true;
         self.acknowledge_to(leader, verified, out);
@@ -100,7 +100,7 @@ impl Raft {
 
     /// Advances the repair after a snapshot has replaced the log up to `index`.
     pub(super) fn repair_by_snapshot(&mut self, index: Index) {
-        self.truncate_damage();
+        self.truncate_corrupt_suffix();
         let Some(repair) = &mut self.repair else {
             return;
         };

@@ -66,7 +66,7 @@ impl<S: Subject> World<S> {
                 member.timer_at = None;
                 self.schedule_member(id);
             }
-            Fault::FlipBit(id) => self.damage(id),
+            Fault::FlipBit(id) => self.corrupt_entries(id),
             _ => {}
         }
         self.schedule(deliveries);
@@ -95,7 +95,7 @@ impl<S: Subject> World<S> {
 
     /// Damages log entries and restarts the member. The intact members always keep an election quorum, in current and
     /// pending configurations.
-    fn damage(&mut self, id: NodeId) {
+    fn corrupt_entries(&mut self, id: NodeId) {
         let Some((_, config)) = self.newest_configuration() else {
             return;
         };
@@ -111,13 +111,13 @@ impl<S: Subject> World<S> {
         if last > base {
             let first = self.rng.range(base + 1, last);
             let upto = self.rng.range(first, last.min(first + 5));
-            member.node.image.damage(Index(first), Index(upto));
+            member.node.image.corrupt_entries(Index(first), Index(upto));
             if member.node.recover_replica(member.clock.now_at(self.now)).is_ok() {
                 self.counters.hit("logs damaged");
             } else {
                 // The replica refuses to start, because no quorum of the configuration that it knows could repair it.
                 // Undo the damage.
-                member.node.image.damaged.clear();
+                member.node.image.corrupt.clear();
             }
         }
         self.start(id);
@@ -126,8 +126,8 @@ impl<S: Subject> World<S> {
     /// Whether a member's log is neither damaged nor being repaired.
     pub(super) fn is_log_intact(&self, id: NodeId) -> bool {
         self.members.0.get(&id).is_some_and(|member| {
-            let Image { damaged, state, .. } = &member.node.image;
-            damaged.is_empty() && state.as_ref().is_none_or(|state| S::repairing(state) == Index::ZERO)
+            let Image { corrupt, state, .. } = &member.node.image;
+            corrupt.is_empty() && state.as_ref().is_none_or(|state| S::repairing(state) == Index::ZERO)
         })
     }
 

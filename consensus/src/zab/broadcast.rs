@@ -496,7 +496,7 @@ impl Zab {
         }
 
         // A history shorter than what was acknowledged means that the disk lost data.
-        if self.last_before_damage() < matched && !self.amnesia && !self.receiver.is_installing() {
+        if self.last_before_corruption() < matched && !self.amnesia && !self.receiver.is_installing() {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);

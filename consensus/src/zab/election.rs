@@ -116,10 +116,10 @@ impl Zab {
             );
         } else if let Some(lead) = &self.lead {
             let promised = |node| node == self.cfg.node || lead.epoch_acks.get(&node).is_some_and(|ack| ack.promised);
-            let damaged = |node| lead.epoch_acks.get(&node).is_some_and(|ack| ack.repairing > Index::ZERO);
+            let corrupt = |node| lead.epoch_acks.get(&node).is_some_and(|ack| ack.repairing > Index::ZERO);
             tracing::debug!(
                 silent = ?explain::voters(self.config(), |node| !promised(node)),
-                damaged = ?explain::voters(self.config(), damaged),
+                corrupt = ?explain::voters(self.config(), corrupt),
                 "no quorum: discovery timed out"
             );
         } else {

@@ -179,7 +179,7 @@ impl Protocol for Zab {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Configurations from the damage on are restored by the repair.
-            configs.truncate_damaged(first)?;
+            configs.truncate_corrupt(first)?;
         }
 
         let repair = Repair::from_recovery(lost, state.repair, log.last().index);

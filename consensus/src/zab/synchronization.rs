@@ -398,7 +398,7 @@ impl Zab {
 // Repair.
 impl Zab {
     /// The end of the history, including entries under repair.
-    pub(super) fn last_before_damage(&self) -> Index {
+    pub(super) fn last_before_corruption(&self) -> Index {
         self.repair.as_ref().map_or(self.log.last().index, Repair::upto)
     }
 
@@ -413,7 +413,7 @@ impl Zab {
         if !is_complete && self.batch.is_empty() {
             return;
         }
-        repair.truncate_damage(&mut self.batch);
+        repair.truncate_corrupt_suffix(&mut self.batch);
         self.batch.hard_state_changed = true;
         if is_complete {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, ?last, "log repair complete");

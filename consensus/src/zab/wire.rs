@@ -359,11 +359,11 @@ impl Wire for ZabMsg {
             Self::AckEpoch { epoch, sync, promised, repairing, summary } => {
                 put_head(buf, ACK_EPOCH, *epoch);
                 put_round(buf, sync.0);
-                let damaged = *repairing > Index::ZERO;
+                let corrupt = *repairing > Index::ZERO;
                 let promised_flag = if *promised { FLAG_PROMISED } else { 0 };
-                let repairing_flag = if damaged { FLAG_REPAIRING } else { 0 };
+                let repairing_flag = if corrupt { FLAG_REPAIRING } else { 0 };
                 buf.put_u8(promised_flag | repairing_flag);
-                if damaged {
+                if corrupt {
                     buf.put_u64_le(repairing.0);
                 }
                 put_summary(buf, summary);

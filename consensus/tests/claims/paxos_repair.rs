@@ -47,9 +47,9 @@ fn written(tune: impl Fn(&mut triune_consensus::Config)) -> Pump {
 }
 
 /// Crashes the member and damages these entries.
-fn damage(pump: &mut Pump, id: NodeId, first: u64, last: u64) {
+fn corrupt_entries(pump: &mut Pump, id: NodeId, first: u64, last: u64) {
     pump.crash(id, 0);
-    pump.nodes.get_mut(&id).unwrap().image.damage(Index(first), Index(last));
+    pump.nodes.get_mut(&id).unwrap().image.corrupt_entries(Index(first), Index(last));
 }
 
 fn repairing(pump: &Pump, id: NodeId) -> Option<Index> {
@@ -75,7 +75,7 @@ pub(crate) fn assert_repaired(pump: &mut Pump, id: NodeId) {
 fn a_hole_is_filled_by_the_leader() {
     for (first, last) in [(4, 4), (1, 1), (2, 9), (10, 10), (5, 10)] {
         let mut pump = written(|_| {});
-        damage(&mut pump, B, first, last);
+        corrupt_entries(&mut pump, B, first, last);
         pump.restart(B);
         assert_eq!(repairing(&pump, B), Some(Index(10)), "whatever is left behind it");
         assert_repaired(&mut pump, B);
@@ -85,7 +85,7 @@ fn a_hole_is_filled_by_the_leader() {
 #[test]
 fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let mut pump = written(|cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0));
-    damage(&mut pump, B, 3, 3);
+    corrupt_entries(&mut pump, B, 3, 3);
     pump.restart(B);
     pump.slow.insert(B);
     pump.pass(Nanos::from_millis(200));
@@ -109,7 +109,7 @@ fn a_replica_under_repair_neither_promises_nor_campaigns() {
     pump.isolate(C);
     pump.put(A, 0, 77);
     pump.settle();
-    damage(&mut pump, B, 11, 11);
+    corrupt_entries(&mut pump, B, 11, 11);
     pump.crash(A, 0);
     pump.cut.clear();
     pump.restart(B);
@@ -125,7 +125,7 @@ fn a_replica_under_repair_neither_promises_nor_campaigns() {
 #[test]
 fn accepts_are_not_confirmed_meanwhile() {
     let mut pump = written(|_| {});
-    damage(&mut pump, B, 3, 3);
+    corrupt_entries(&mut pump, B, 3, 3);
     pump.restart(B);
     pump.isolate(C);
     pump.cut.insert((B, A));
@@ -148,7 +148,7 @@ fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
     }
     pump.settle();
     assert_eq!((pump.view(A).commit, pump.view(B).last.index), (Index(10), Index(14)), "A's own accept is not durable");
-    damage(&mut pump, B, 9, 14);
+    corrupt_entries(&mut pump, B, 9, 14);
     pump.restart(B);
     pump.pass(Nanos::from_millis(500));
     assert_eq!((pump.view(A).commit, pump.view(B).last.index), (Index(10), Index(14)));
@@ -160,10 +160,10 @@ fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
 
 /// Damage below the applied index needs no repair.
 #[test]
-fn damage_below_the_applied_index_needs_no_repair() {
+fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(|_| {});
     pump.checkpoint(B);
-    damage(&mut pump, B, 3, 8);
+    corrupt_entries(&mut pump, B, 3, 8);
     pump.isolate(B);
     pump.restart(B);
     assert_eq!(repairing(&pump, B), None);
@@ -179,7 +179,7 @@ fn damage_below_the_applied_index_needs_no_repair() {
 fn a_hole_at_what_is_applied_costs_nothing_later() {
     let mut pump = written(|_| {});
     pump.checkpoint(B);
-    damage(&mut pump, B, 10, 10);
+    corrupt_entries(&mut pump, B, 10, 10);
     pump.restart(B);
     pump.put(A, 0, 11);
     pump.pass(Nanos::from_millis(300));
@@ -192,7 +192,7 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
 #[test]
 fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     let mut pump = written(|cfg| cfg.keep_entries = 0);
-    damage(&mut pump, B, 3, 3);
+    corrupt_entries(&mut pump, B, 3, 3);
     pump.checkpoint(A);
     pump.restart(B);
     pump.put(A, 0, 12);
@@ -212,7 +212,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.put(A, 0, 77);
     pump.settle_until(|flying| flying.to == A);
     pump.net.retain(|flying| flying.from == C);
-    damage(&mut pump, B, 3, 3);
+    corrupt_entries(&mut pump, B, 3, 3);
     pump.restart(B);
     pump.now = pump.now.after(Nanos::from_millis(100));
     pump.step(A, Input::Timeout);
@@ -255,7 +255,7 @@ fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
         pump.put(A, 0, value);
     }
     pump.settle();
-    damage(&mut pump, A, 3, 3);
+    corrupt_entries(&mut pump, A, 3, 3);
     pump.restart(A);
     assert_eq!(repairing(&pump, A), Some(Index(21)));
     pump.elect();
@@ -266,7 +266,7 @@ fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
 
 /// Phase 1 with a promise from before the damage: the log it named is gone, and the candidate takes another quorum's best.
 #[test]
-fn a_candidate_does_without_a_log_that_was_damaged_since_it_was_promised() {
+fn a_candidate_does_without_a_log_that_was_corrupted_since_it_was_promised() {
     let mut pump = written(|_| {});
     pump.isolate(C);
     pump.put(A, 0, 77);
@@ -278,7 +278,7 @@ fn a_candidate_does_without_a_log_that_was_damaged_since_it_was_promised() {
     pump.cut.extend([(C, A), (A, C)]);
     pump.settle_until(|flying| takes_over(&flying.msg));
     assert_eq!(pump.role(C), Role::Candidate, "B's log is the best of the two");
-    damage(&mut pump, B, 5, 5);
+    corrupt_entries(&mut pump, B, 5, 5);
     pump.restart(B);
     pump.cut.clear();
     pump.settle();
@@ -308,7 +308,7 @@ fn a_candidate_that_lost_its_configuration_does_not_block_elections() {
     }
     assert_eq!((pump.role(A), pump.view(A).commit, pump.view(B).commit), (Role::Candidate, Index(11), Index(10)));
     pump.net.clear();
-    damage(&mut pump, A, 11, 11);
+    corrupt_entries(&mut pump, A, 11, 11);
     pump.restart(A);
     assert_eq!((pump.view(A).commit, repairing(&pump, A)), (Index(10), Some(Index(11))));
     pump.elect();
@@ -354,7 +354,7 @@ fn a_replica_that_lost_entries_it_decided_alone_does_not_start() {
     pump.change(A, ConfigChange::Quorums(Box::default()));
     pump.settle();
     assert_eq!((pump.view(A).commit, pump.view(B).commit), (Index(last.0 + 2), last), "A decided it alone");
-    damage(&mut pump, A, last.0 + 1, last.0 + 1);
+    corrupt_entries(&mut pump, A, last.0 + 1, last.0 + 1);
     let (now, node) = (pump.now, pump.nodes.get_mut(&A).unwrap());
     let faulty = RecoverError::Faulty { first: Index(last.0 + 1), last: Index(last.0 + 2) };
     assert_eq!(node.restart(now, 9_999), Err(faulty));
@@ -364,7 +364,7 @@ fn a_replica_that_lost_entries_it_decided_alone_does_not_start() {
 #[test]
 fn a_late_accept_repairs_nothing() {
     let mut pump = written(|_| {});
-    damage(&mut pump, B, 3, 3);
+    corrupt_entries(&mut pump, B, 3, 3);
     pump.restart(B);
     pump.cut.extend([(B, A), (A, B)]);
     let ballot = pump.view(A).epoch;
@@ -414,7 +414,7 @@ fn acknowledge(pump: &mut Pump, msg: PaxosMsg) {
 fn a_late_sync_does_not_end_the_repair_of_an_acknowledged_entry() {
     let (mut pump, sync) = handed_over();
     acknowledge(&mut pump, sync.clone());
-    damage(&mut pump, C, 11, 11);
+    corrupt_entries(&mut pump, C, 11, 11);
     pump.restart(C);
     hear(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
@@ -439,7 +439,7 @@ fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
     let mark = SnapshotMark { position, config, config_index: Index::ZERO };
     let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
     acknowledge(&mut pump, PaxosMsg::Offer { ballot, meta });
-    damage(&mut pump, C, 11, 11);
+    corrupt_entries(&mut pump, C, 11, 11);
     pump.restart(C);
     hear(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
@@ -454,7 +454,7 @@ fn a_replica_without_a_repair_source_does_not_start() {
         pump.put(leader, 0, value);
         pump.settle();
     }
-    damage(&mut pump, A, 2, 2);
+    corrupt_entries(&mut pump, A, 2, 2);
     let (now, node) = (pump.now, pump.nodes.get_mut(&leader).unwrap());
     assert_eq!(node.restart(now, 9_999), Err(RecoverError::Faulty { first: Index(2), last: Index(3) }));
 }
@@ -475,7 +475,7 @@ fn any_minority_is_repaired() {
         for victim in [seed % 5 + 1, (seed / 5 + seed % 5 + 1) % 5 + 1] {
             let first = seed * 7 % last + 1;
             let image = &mut pump.nodes.get_mut(&NodeId(victim)).unwrap().image;
-            image.damage(Index(first), Index((first + seed % 3).min(last)));
+            image.corrupt_entries(Index(first), Index((first + seed % 3).min(last)));
         }
         ids.iter().for_each(|id| pump.restart(*id));
         pump.elect();

@@ -26,9 +26,9 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
 }
 
 /// Crashes the member and damages these entries.
-fn damage(pump: &mut Pump, id: u64, first: u64, last: u64) {
+fn corrupt_entries(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
-    pump.nodes.get_mut(&NodeId(id)).unwrap().image.damage(Index(first), Index(last));
+    pump.nodes.get_mut(&NodeId(id)).unwrap().image.corrupt_entries(Index(first), Index(last));
 }
 
 fn repairing(pump: &Pump, id: u64) -> Option<Index> {
@@ -54,7 +54,7 @@ fn assert_repaired(pump: &mut Pump, id: u64) {
 fn a_hole_is_filled_by_the_leader() {
     for (first, last) in [(4, 4), (1, 1), (2, 9), (11, 11), (5, 11)] {
         let mut pump = written(10, |_| {});
-        damage(&mut pump, 2, first, last);
+        corrupt_entries(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
         assert_eq!(repairing(&pump, 2), Some(Index(11)), "whatever is left behind it");
         assert_repaired(&mut pump, 2);
@@ -65,7 +65,7 @@ fn a_hole_is_filled_by_the_leader() {
 fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (200, 0);
     let mut pump = written(20, small);
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.pass(Nanos::from_millis(10));
     pump.slow.insert(NodeId(2));
@@ -99,7 +99,7 @@ fn a_repair_continues_under_any_intermediate_configuration() {
         pump.pass(Nanos::from_millis(300));
     }
     assert_eq!(pump.view(NodeId(1)).config.voters.len(), 3);
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.pass(Nanos::from_millis(10));
     pump.slow.insert(NodeId(2));
@@ -124,7 +124,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
     pump.isolate(NodeId(3));
     pump.put(NodeId(1), 0, 7);
     pump.settle();
-    damage(&mut pump, 2, 7, 7);
+    corrupt_entries(&mut pump, 2, 7, 7);
     pump.crash(NodeId(1), 0);
     pump.cut.clear();
     pump.restart(NodeId(2));
@@ -140,7 +140,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
 #[test]
 fn appends_are_not_confirmed_meanwhile() {
     let mut pump = written(5, |_| {});
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.cut.extend([(NodeId(2), NodeId(1))]);
     pump.isolate(NodeId(3));
@@ -154,9 +154,9 @@ fn appends_are_not_confirmed_meanwhile() {
 /// The first write truncates the entries after a hole. Otherwise a later start would treat them as intact and miss
 /// their configurations.
 #[test]
-fn the_first_write_truncates_the_damaged_suffix() {
+fn the_first_write_truncates_the_corrupt_suffix() {
     let mut pump = written(10, |_| {});
-    damage(&mut pump, 2, 5, 5);
+    corrupt_entries(&mut pump, 2, 5, 5);
     pump.restart(NodeId(2));
     let ask = RaftMsg::Vote { term: Epoch(9), last: Position::new(8, 90), transfer: true };
     pump.step(NodeId(2), Input::Message { from: NodeId(3), link: LinkSession(1), msg: ask });
@@ -169,11 +169,11 @@ fn the_first_write_truncates_the_damaged_suffix() {
 
 /// Damage below the applied index needs no repair.
 #[test]
-fn damage_below_the_applied_index_needs_no_repair() {
+fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
     pump.nodes.get_mut(&NodeId(2)).unwrap().checkpoint();
     pump.settle();
-    damage(&mut pump, 2, 3, 8);
+    corrupt_entries(&mut pump, 2, 3, 8);
     pump.isolate(NodeId(2));
     pump.restart(NodeId(2));
     assert_eq!(repairing(&pump, 2), None);
@@ -190,7 +190,7 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
     let mut pump = written(10, |_| {});
     pump.nodes.get_mut(&NodeId(2)).unwrap().checkpoint();
     pump.settle();
-    damage(&mut pump, 2, 11, 11);
+    corrupt_entries(&mut pump, 2, 11, 11);
     pump.restart(NodeId(2));
     pump.put(NodeId(1), 0, 11);
     pump.pass(Nanos::from_millis(300));
@@ -203,7 +203,7 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
 #[test]
 fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     let mut pump = written(10, |cfg| cfg.keep_entries = 0);
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.nodes.get_mut(&NodeId(1)).unwrap().checkpoint();
     pump.settle();
     pump.restart(NodeId(2));
@@ -218,19 +218,19 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 
 #[test]
 fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
-    let [leader, damaged, other] = [1, 2, 3].map(NodeId);
+    let [leader, corrupt, other] = [1, 2, 3].map(NodeId);
     let mut pump = written(10, |cfg| cfg.keep_entries = 0);
     pump.checkpoint(leader);
     let base = pump.view(leader).base.index;
     pump.put(leader, 0, 77);
     pump.settle_until(|flying| flying.to == leader);
     pump.net.retain(|flying| flying.from == other);
-    damage(&mut pump, 2, 3, 3);
-    pump.restart(damaged);
+    corrupt_entries(&mut pump, 2, 3, 3);
+    pump.restart(corrupt);
     pump.now = pump.now.after(Nanos::from_millis(100));
     pump.step(leader, Input::Timeout);
     pump.settle_until(|flying| flying.from == other);
-    assert_eq!((pump.view(damaged).last.index, repairing(&pump, 2)), (base, Some(base.next())));
+    assert_eq!((pump.view(corrupt).last.index, repairing(&pump, 2)), (base, Some(base.next())));
     pump.settle();
     pump.nodes.get_mut(&leader).unwrap().squeeze();
     pump.finish_all_io(leader);
@@ -248,7 +248,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
     }
     pump.settle();
     pump.net.clear();
-    damage(&mut pump, 1, 3, 3);
+    corrupt_entries(&mut pump, 1, 3, 3);
     pump.restart(NodeId(1));
     assert_eq!(repairing(&pump, 1), Some(Index(15)));
     pump.elect();
@@ -260,7 +260,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
 #[test]
 fn an_unsolicited_answer_repairs_nothing() {
     let mut pump = written(5, |_| {});
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.cut.extend([(NodeId(2), NodeId(1))]);
     pump.pass(Nanos::from_millis(200));
@@ -276,7 +276,7 @@ fn a_replica_without_a_repair_source_does_not_start() {
     let leader = pump.elect_this(1);
     pump.put(leader, 0, 1);
     pump.settle();
-    damage(&mut pump, 1, 2, 2);
+    corrupt_entries(&mut pump, 1, 2, 2);
     let (now, node) = (pump.now, pump.nodes.get_mut(&leader).unwrap());
     let rejected = node.restart(now, 9_999);
     assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
@@ -300,7 +300,7 @@ fn any_minority_is_repaired() {
         for victim in [seed % 5 + 1, (seed / 5 + seed % 5 + 1) % 5 + 1] {
             let first = seed * 7 % last + 1;
             let image = &mut pump.nodes.get_mut(&NodeId(victim)).unwrap().image;
-            image.damage(Index(first), Index((first + seed % 3).min(last)));
+            image.corrupt_entries(Index(first), Index((first + seed % 3).min(last)));
         }
         for id in &ids {
             pump.restart(*id);

@@ -27,9 +27,9 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
 }
 
 /// Crashes the member and damages these entries.
-fn damage(pump: &mut Pump, id: u64, first: u64, last: u64) {
+fn corrupt_entries(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
-    pump.nodes.get_mut(&NodeId(id)).unwrap().image.damage(Index(first), Index(last));
+    pump.nodes.get_mut(&NodeId(id)).unwrap().image.corrupt_entries(Index(first), Index(last));
 }
 
 fn repairing(pump: &Pump, id: u64) -> Option<Index> {
@@ -55,7 +55,7 @@ fn assert_repaired(pump: &mut Pump, id: u64) {
 fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
     for (first, last) in [(4, 4), (1, 1), (2, 9), (10, 10), (5, 10)] {
         let mut pump = written(10, |_| {});
-        damage(&mut pump, 2, first, last);
+        corrupt_entries(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
         assert_eq!(repairing(&pump, 2), Some(Index(10)), "whatever is left behind it");
         assert_repaired(&mut pump, 2);
@@ -66,7 +66,7 @@ fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
 #[test]
 fn a_hole_is_filled_by_the_leader_of_a_later_epoch() {
     let mut pump = written(10, |_| {});
-    damage(&mut pump, 1, 3, 5);
+    corrupt_entries(&mut pump, 1, 3, 5);
     pump.elect();
     pump.restart(NodeId(1));
     assert_repaired(&mut pump, 1);
@@ -76,7 +76,7 @@ fn a_hole_is_filled_by_the_leader_of_a_later_epoch() {
 fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0);
     let mut pump = written(20, small);
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.slow.insert(NodeId(2));
     pump.pass(Nanos::from_millis(200));
@@ -97,7 +97,7 @@ fn a_history_under_repair_does_not_count_and_cannot_lead() {
     pump.isolate(NodeId(3));
     pump.put(NodeId(1), 0, 7);
     pump.settle();
-    damage(&mut pump, 2, 6, 6);
+    corrupt_entries(&mut pump, 2, 6, 6);
     pump.crash(NodeId(1), 0);
     pump.cut.clear();
     pump.restart(NodeId(2));
@@ -120,7 +120,7 @@ fn its_promise_counts_where_others_met_every_quorum_that_commits() {
         pump.settle();
     });
     pump.crash(NodeId(1), 0);
-    damage(&mut pump, 2, 2, 3);
+    corrupt_entries(&mut pump, 2, 2, 3);
     pump.restart(NodeId(1));
     pump.restart(NodeId(2));
     assert_eq!(pump.elect(), NodeId(1));
@@ -132,7 +132,7 @@ fn its_promise_counts_where_others_met_every_quorum_that_commits() {
 #[test]
 fn it_counts_for_no_commit_meanwhile() {
     let mut pump = written(5, |_| {});
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.isolate(NodeId(3));
     let is_held = |flying: &pump::InFlight<ZabMsg>| matches!(flying.msg, ZabMsg::NewLeader { .. });
@@ -149,11 +149,11 @@ fn it_counts_for_no_commit_meanwhile() {
 
 /// Damage below the applied index needs no repair.
 #[test]
-fn damage_below_the_applied_index_needs_no_repair() {
+fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
     pump.nodes.get_mut(&NodeId(2)).unwrap().checkpoint();
     pump.settle();
-    damage(&mut pump, 2, 3, 8);
+    corrupt_entries(&mut pump, 2, 3, 8);
     pump.isolate(NodeId(2));
     pump.restart(NodeId(2));
     assert_eq!(repairing(&pump, 2), None);
@@ -167,7 +167,7 @@ fn damage_below_the_applied_index_needs_no_repair() {
 #[test]
 fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     let mut pump = written(10, |cfg| cfg.keep_entries = 0);
-    damage(&mut pump, 2, 3, 3);
+    corrupt_entries(&mut pump, 2, 3, 3);
     pump.nodes.get_mut(&NodeId(1)).unwrap().checkpoint();
     pump.settle();
     pump.restart(NodeId(2));
@@ -190,7 +190,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
     }
     pump.settle();
     pump.net.clear();
-    damage(&mut pump, 1, 3, 3);
+    corrupt_entries(&mut pump, 1, 3, 3);
     pump.restart(NodeId(1));
     assert_eq!(repairing(&pump, 1), Some(Index(14)));
     pump.elect();
@@ -200,7 +200,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
 
 /// The follower with the best history turns out to have lost part of it.
 #[test]
-fn a_history_damaged_while_it_is_taken_is_done_without() {
+fn a_history_corrupted_while_it_is_taken_is_done_without() {
     let mut pump = written(5, |_| {});
     pump.isolate(NodeId(1));
     let leader = pump.elect_this(2);
@@ -216,7 +216,7 @@ fn a_history_damaged_while_it_is_taken_is_done_without() {
     pump.settle_until(|flying| matches!(flying.msg, ZabMsg::History { .. }));
     assert!(!pump.net.is_empty(), "1 takes the history of 2");
     pump.net.clear();
-    damage(&mut pump, 2, last, last);
+    corrupt_entries(&mut pump, 2, last, last);
     [2, 3].into_iter().for_each(|id| pump.restart(NodeId(id)));
     pump.elect();
     assert_repaired(&mut pump, 2);
@@ -231,7 +231,7 @@ fn a_replica_without_a_repair_source_does_not_start() {
         pump.put(leader, 0, value);
         pump.settle();
     });
-    damage(&mut pump, 1, 2, 2);
+    corrupt_entries(&mut pump, 1, 2, 2);
     let (now, node) = (pump.now, pump.nodes.get_mut(&leader).unwrap());
     let rejected = node.restart(now, 9_999);
     assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
@@ -247,7 +247,7 @@ fn a_voter_that_was_a_quorum_in_the_lost_part_does_not_start() {
         pump.settle();
     }
     assert_eq!(pump.view(heavy).commit, Index(6));
-    damage(&mut pump, 1, 4, 4);
+    corrupt_entries(&mut pump, 1, 4, 4);
     let (now, node) = (pump.now, pump.nodes.get_mut(&heavy).unwrap());
     assert!(matches!(node.restart(now, 9_999), Err(RecoverError::Faulty { first: Index(4), .. })));
 }
@@ -270,7 +270,7 @@ fn any_minority_is_repaired() {
         for victim in [seed % 5 + 1, (seed / 5 + seed % 5 + 1) % 5 + 1] {
             let first = seed * 7 % last + 1;
             let image = &mut pump.nodes.get_mut(&NodeId(victim)).unwrap().image;
-            image.damage(Index(first), Index((first + seed % 3).min(last)));
+            image.corrupt_entries(Index(first), Index((first + seed % 3).min(last)));
         }
         for id in &ids {
             pump.restart(*id);

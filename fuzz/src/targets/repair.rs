@@ -16,7 +16,7 @@ use super::cap::Cap;
 
 pub(super) fn message(input: &[u8]) -> bool {
     let Ok(message) = Cap::BINARY.check(input.len(), || RepairMessage::decode(input)) else { return false };
-    let (store, rows, mut repairer, _) = damaged();
+    let (store, rows, mut repairer, _) = corrupt();
     Cap::BINARY.check(input.len(), || repairer.receive(&[(0, &store as _)].into(), message));
     for (_, key, chunk) in rows.ops.into_iter().filter(|(table, ..)| *table == RECORDS) {
         assert!(store.get(RECORDS, &key).ok().is_none_or(|read| read == chunk));
@@ -25,7 +25,7 @@ pub(super) fn message(input: &[u8]) -> bool {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let (.., request) = damaged();
+    let (.., request) = corrupt();
     let (peer, ..) = store();
     let answer = Repairer::new(None).receive(&[(0, &peer as _)].into(), request.clone()).unwrap();
     vec![request.encode_to_vec(), answer.encode_to_vec()]
@@ -45,7 +45,7 @@ fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
 }
 
 /// Returns a store with one flipped bit, its intact rows, its repairer, and the request that this sends.
-fn damaged() -> (SegmentStore<MemStore>, StoreBatch, Repairer, RepairMessage) {
+fn corrupt() -> (SegmentStore<MemStore>, StoreBatch, Repairer, RepairMessage) {
     let (store, rows, disk) = store();
     let mut repairer = Repairer::new(Some(Nanos::MAX));
     // Flips the lowest bit of byte 30.

@@ -134,11 +134,11 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             identity
         }
         Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::rejected)?,
-        // After `Damaged`, the data is moved aside and fetched from the others. A lone member has no other copy.
-        Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
-            return Err(End::Damaged(error.to_string()));
+        // After `Corrupt`, the data is moved aside and fetched from the others. A lone member has no other copy.
+        Err(error @ IdentityError::Corrupt) if !settings.is_alone() => {
+            return Err(End::Corrupt(error.to_string()));
         }
-        Err(IdentityError::Damaged) => {
+        Err(IdentityError::Corrupt) => {
             return Err(End::rejected(format!(
                 "the identity file in {} is damaged, and the data was left in place. Restore the directory from a \
                  backup, or list the other members with --initial-cluster or --join",
@@ -250,7 +250,7 @@ fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> a
 }
 
 /// Moves the data aside. The next start generates a new disk ID and rejoins the cluster. Call it after
-/// [`End::Damaged`] or [`End::AddedAgain`]. It is safe to retry.
+/// [`End::Corrupt`] or [`End::AddedAgain`]. It is safe to retry.
 ///
 /// # Errors
 /// If the directory is in use, or the disk fails.
@@ -373,7 +373,7 @@ pub(super) fn open(
     let is_log_lost = has_lost_its_log(&**disk, identity).map_err(|error| End::Poisoned(error.to_string()))?;
     // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
     if is_log_lost && !is_restored && !settings.storage.disk.nosync {
-        return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
+        return Err(End::Corrupt(format!("the log is missing from {}/", layout::WAL)));
     }
 
     let wal_config = wal_config(&**disk, identity, settings);
@@ -399,7 +399,7 @@ pub(super) fn open(
     let batches = verdicts.batches_faulty;
     // The log may have lost a vote or a promise, so this disk must not vote again. Lost entries alone can be repaired.
     if found.is_doubtful() {
-        return Err(End::Damaged(format!(
+        return Err(End::Corrupt(format!(
             "the log cannot be repaired: {batches} batches and {entries} entries are damaged"
         )));
     }
@@ -413,7 +413,7 @@ pub(super) fn open(
             StateFiles::open(disk, stores, settings.groups).and_then(|files| restore::finish(&**disk, files, identity));
         finished.map_err(|error| match state_failed(FIRST_GROUP, &error) {
             // The log does not start after the restored rows yet, so nothing would show that they are missing.
-            End::CorruptState(_, reason) => End::Damaged(reason),
+            End::CorruptState(_, reason) => End::Corrupt(reason),
             end => end,
         })?;
     }
@@ -539,7 +539,7 @@ mod tests {
         assert!(open(&disk, &identity, &config).is_ok());
         std::fs::remove_dir_all(dir.0.join(layout::WAL)).unwrap();
         for _ in 0..2 {
-            let Err(End::Damaged(why)) = open(&disk, &identity, &config) else { panic!("it votes again") };
+            let Err(End::Corrupt(why)) = open(&disk, &identity, &config) else { panic!("it votes again") };
             assert!(why.contains("the log is missing"), "{why}");
         }
     }

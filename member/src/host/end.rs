@@ -23,7 +23,7 @@ pub enum End {
     /// vote, and repairs the state.
     CorruptState(GroupId, String),
     /// The log or the identity is corrupt. [Move the data aside](super::retire) and start again, and the member rejoins.
-    Damaged(String),
+    Corrupt(String),
     /// The member was removed from its cluster, and its directory records that.
     Removed,
     /// The member did not start, because its cluster has removed it or does not know it. The text has the details.
@@ -50,10 +50,10 @@ impl End {
         Self::Rejected(error.into())
     }
 
-    /// Turns [`Self::Damaged`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
+    /// Turns [`Self::Corrupt`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
-            Self::Damaged(reason) if alone => Self::rejected(format!(
+            Self::Corrupt(reason) if alone => Self::rejected(format!(
                 "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
                  Restore the data directory from a backup, or start with an empty one. If members were added later, \
                  pass their peer addresses with --join to restore the data from them"
@@ -80,7 +80,7 @@ impl fmt::Display for End {
             Self::Stopped => f.write_str("stopped"),
             Self::Poisoned(reason) => write!(f, "storage failed, and the member stopped writing: {reason}"),
             Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
-            Self::Damaged(reason) => write!(f, "the data is damaged: {reason}"),
+            Self::Corrupt(reason) => write!(f, "the data is damaged: {reason}"),
             Self::CorruptState(_, reason) => write!(f, "a state file is corrupt: {reason}"),
             Self::Removed => f.write_str("removed from its cluster"),
             Self::NotAMember(advice) => f.write_str(advice),
@@ -99,7 +99,7 @@ pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source: RecoverError::OtherProtocol { .. }, .. } => End::rejected(reason),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => unrepairable(&reason),
-        MemberError::Replica { .. } => End::Damaged(reason).fatal_if_alone(alone),
+        MemberError::Replica { .. } => End::Corrupt(reason).fatal_if_alone(alone),
     }
 }
 

@@ -369,7 +369,7 @@ impl Lifecycle {
             (_, Some(DriverExit::Poisoned(error))) => End::Poisoned(with_causes(&error)),
             (Some(fatal @ Fatal::Storage), _) => End::Poisoned(fatal.to_string()),
             (Some(fatal @ Fatal::Corrupt(group)), _) => End::CorruptState(group, fatal.to_string()),
-            (Some(fatal @ Fatal::LogLost(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
+            (Some(fatal @ Fatal::LogLost(_)), _) => End::Corrupt(fatal.to_string()).fatal_if_alone(self.alone),
             (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
             (Some(fatal), _) => End::rejected(fatal),
             (None, _) => End::Stopped,

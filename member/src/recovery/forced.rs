@@ -538,14 +538,14 @@ mod tests {
         let disk = survivor();
         let before = Identity::load(&disk).unwrap();
         let path = disk.list(layout::WAL).unwrap().into_iter().map(|name| format!("{}/{name}", layout::WAL));
-        let damaged = path.filter(|path| {
+        let corrupt = path.filter(|path| {
             let file = disk.open(path, OpenMode::Read).unwrap();
             let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
             file.read_at(0, &mut bytes).unwrap();
             let at = bytes.windows(100).position(|window| window == [7; 100]);
             at.is_some_and(|at| disk.flip(path, at, 1))
         });
-        assert!(damaged.count() > 0);
+        assert!(corrupt.count() > 0);
         let message = force(&dyn_disk(&disk), None, IDS, false).unwrap_err().to_string();
         assert!(message.contains("damaged"), "{message}");
         assert!(message.contains("restore a copy"), "{message}");

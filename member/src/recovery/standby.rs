@@ -463,11 +463,11 @@ impl Standby<'_> {
 
     /// Pauses after an error that can pass, and returns any other.
     fn wait_after(&self, error: StandbyError) -> Result<(), StandbyError> {
-        use ArchiveError::{Bucket, Damaged, Diverged, Interrupted, Missing, Unavailable};
+        use ArchiveError::{Bucket, Corrupt, Diverged, Interrupted, Missing, Unavailable};
         match &error {
             StandbyError::Archive(Interrupted) => return Ok(()),
             StandbyError::Archive(
-                Bucket { .. } | Missing { .. } | Damaged { .. } | Diverged { .. } | Unavailable(_),
+                Bucket { .. } | Missing { .. } | Corrupt { .. } | Diverged { .. } | Unavailable(_),
             ) => {}
             _ => return Err(error),
         }

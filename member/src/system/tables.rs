@@ -91,14 +91,14 @@ impl System {
     /// Reads the tables. A blank store gives blank tables.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
         let mut system = Self { config: AppliedState::read(view)?.unwrap_or_default().config, ..Self::default() };
-        let mut damaged = None;
+        let mut corruption = None;
         view.scan(META_TABLE, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
             if key != APPLIED_STATE_KEY {
-                damaged = system.load_row(key, value).err();
+                corruption = system.load_row(key, value).err();
             }
-            damaged.is_none()
+            corruption.is_none()
         })?;
-        if let Some(error) = damaged {
+        if let Some(error) = corruption {
             return Err(error);
         }
         if let Some((ordinal, _)) = system.members.last_key_value() {

@@ -437,7 +437,7 @@ fn alarms_are_cleared_by_member_and_kind() {
 }
 
 #[test]
-fn a_damaged_row_is_found() {
+fn a_corrupt_row_is_found() {
     let store = MemStore::new();
     let ops = vec![(META_TABLE, member_key(1), Some(Bytes::from_static(b"\xff")))];
     store.commit(StoreBatch { ops }).unwrap();

@@ -48,14 +48,14 @@ impl Accounts {
             }
             Ok(true)
         };
-        let mut damaged = None;
+        let mut corrupt = None;
         view.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             if add(key, row) != Ok(true) {
-                damaged = Some(key.to_vec());
+                corrupt = Some(key.to_vec());
             }
-            damaged.is_none()
+            corrupt.is_none()
         })?;
-        match damaged {
+        match corrupt {
             Some(key) => Err(StateError::Corrupt { key }),
             None => Ok(Self::new(settings.enabled, settings.revision, users, roles).with_seed(settings.seed)),
         }

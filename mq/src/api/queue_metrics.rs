@@ -70,8 +70,8 @@ fn export_bucket(page: &mut Page, stats: BucketStats) {
 }
 
 fn export_repair(page: &mut Page, stats: RepairStats) {
-    page.gauge("triune_mq_damaged_chunks", "Chunks of records that wait for a repair", stats.damaged);
-    page.counter("triune_mq_chunks_found_damaged", "Chunks of records that failed their checksum", stats.found);
+    page.gauge("triune_mq_corrupt_chunks", "Chunks of records that wait for a repair", stats.corrupt);
+    page.counter("triune_mq_chunks_found_corrupt", "Chunks of records that failed their checksum", stats.found);
     page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
     page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
     page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);

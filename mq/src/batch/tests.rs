@@ -51,15 +51,15 @@ fn stamping_keeps_the_checksum_valid() {
 }
 
 #[test]
-fn truncated_damaged_and_repeated_batches_are_rejected() {
+fn truncated_corrupt_and_repeated_batches_are_rejected() {
     let bytes = sample().0;
     for at in 1..bytes.len() {
         assert_eq!(Batch::parse(bytes.slice(..at)), Err(BatchError::Corrupt), "cut at {at}");
     }
     for at in MAGIC..bytes.len() {
-        let mut damaged = bytes.to_vec();
-        damaged[at] ^= 4;
-        assert_eq!(Batch::parse(damaged.into()), Err(BatchError::Corrupt), "flipped at {at}");
+        let mut corrupt = bytes.to_vec();
+        corrupt[at] ^= 4;
+        assert_eq!(Batch::parse(corrupt.into()), Err(BatchError::Corrupt), "flipped at {at}");
     }
     assert!(matches!(Batch::parse(bytes.repeat(2).into()), Err(BatchError::Invalid(_))));
 }

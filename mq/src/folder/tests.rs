@@ -109,7 +109,7 @@ fn a_full_disk_rejects_an_append_and_is_left_by_deleting_a_topic() {
 }
 
 #[test]
-fn nothing_is_served_after_a_failed_sync_or_from_a_damaged_file() {
+fn nothing_is_served_after_a_failed_sync_or_from_a_corrupt_file() {
     let disk = MemDisk::new();
     let mut folder = open(&disk).unwrap();
     folder.create_topic(&topic("t", &[])).unwrap();

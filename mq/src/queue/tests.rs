@@ -382,7 +382,7 @@ fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
 }
 
 #[test]
-fn the_indexes_lead_past_a_damaged_chunk() {
+fn the_indexes_lead_past_a_corrupt_chunk() {
     let (mut queue, disk) = setup();
     for timestamp_ms in 0..30 {
         append(&mut queue, 0, &[Record { timestamp_ms, ..record(100_000) }]);

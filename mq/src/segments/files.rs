@@ -29,15 +29,15 @@ pub(super) struct Append<'a> {
 pub(super) struct Files {
     disk: Arc<dyn Disk>,
     dir: String,
-    /// The keys of the chunks that have failed a read since the last `take_damaged`.
-    damaged: Mutex<BTreeSet<Bytes>>,
+    /// The keys of the chunks that have failed a read since the last `take_corrupt`.
+    corrupt: Mutex<BTreeSet<Bytes>>,
     pub(super) read_ahead: Mutex<ReadAhead>,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default() })
+        Ok(Self { disk, dir: dir.to_owned(), corrupt: Mutex::default(), read_ahead: Mutex::default() })
     }
 
     pub(super) fn list(&self) -> Result<BTreeSet<SegmentId>, DiskError> {
@@ -119,15 +119,15 @@ impl Files {
     }
 
     /// Notes a damaged chunk for `repair`, by its key.
-    pub(super) fn report_damage(&self, key: &[u8]) {
-        let mut damaged = lock(&self.damaged);
-        if damaged.len() < DAMAGED_MAX {
-            damaged.insert(Bytes::copy_from_slice(key));
+    pub(super) fn report_corruption(&self, key: &[u8]) {
+        let mut corrupt = lock(&self.corrupt);
+        if corrupt.len() < CORRUPT_MAX {
+            corrupt.insert(Bytes::copy_from_slice(key));
         }
     }
 
-    pub(super) fn take_damaged(&self) -> BTreeSet<Bytes> {
-        std::mem::take(&mut lock(&self.damaged))
+    pub(super) fn take_corrupt(&self) -> BTreeSet<Bytes> {
+        std::mem::take(&mut lock(&self.corrupt))
     }
 
     pub(super) fn path(&self, id: SegmentId) -> String {
@@ -150,7 +150,7 @@ impl Reader<'_> {
         let (chunk, is_intact) = self.read_unchecked(id, location)?;
         if !is_intact {
             tracing::error!(path = files.path(id), position, len, "a segment file fails its checksum");
-            files.report_damage(key);
+            files.report_corruption(key);
             return Err(CORRUPT);
         }
         Ok(chunk)
@@ -183,4 +183,4 @@ const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
 
 /// The most damaged chunks that are remembered. Further damage is found again by a later read or scrub.
-pub(super) const DAMAGED_MAX: usize = 1 << 16;
+pub(super) const CORRUPT_MAX: usize = 1 << 16;

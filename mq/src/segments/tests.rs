@@ -115,7 +115,7 @@ fn a_failed_sync_poisons_the_store() {
 }
 
 #[test]
-fn damage_is_reported_and_never_served() {
+fn corruption_is_reported_and_never_served() {
     let (store, disk) = blank();
     store.commit(batch(&[(0, 0, 100)])).unwrap();
     let path = "mq/000000-0000000000.log";
@@ -167,13 +167,13 @@ fn a_consumer_keeps_only_its_own_chunks_in_the_buffer() {
 }
 
 #[test]
-fn damage_that_was_read_ahead_is_reported_and_never_served() {
+fn corruption_that_was_read_ahead_is_reported_and_never_served() {
     let (store, disk) = blank();
     store.commit(batch(&[(0, 0, 200), (0, 1, 200), (0, 2, 200)])).unwrap();
     assert!(disk.flip("mq/000000-0000000000.log", 300, 1));
     prefetch(&store, 0, usize::MAX);
     assert!(matches!(fetched(&store, 0), Err(StoreError::Corrupt { .. })));
-    assert_eq!(store.files.take_damaged(), [SegmentId { topic: 0, number: 1 }.key()].into());
+    assert_eq!(store.files.take_corrupt(), [SegmentId { topic: 0, number: 1 }.key()].into());
 }
 
 #[test]

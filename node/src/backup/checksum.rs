@@ -47,7 +47,7 @@ impl Verifier {
     /// Ends the file, and fails if its trailer does not match.
     pub(crate) fn finish(mut self) -> Result<Checksum, Error> {
         if self.hash.clone().finish().as_ref() != self.tail {
-            return Err(Error::Damaged("its checksum does not match"));
+            return Err(Error::Corrupt("its checksum does not match"));
         }
         self.hash.update(&self.tail);
         Ok(Checksum(self.hash.finish()))

@@ -62,7 +62,7 @@ pub(crate) enum Error {
     Incomplete { found: u64, expected: u64 },
     /// Use another backup.
     #[error("the file is damaged: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 /// A file that can be read more than once.
@@ -183,7 +183,7 @@ impl From<StoreError> for Error {
 
 impl From<prost::DecodeError> for Error {
     fn from(_: prost::DecodeError) -> Self {
-        Self::Damaged("a record cannot be decoded")
+        Self::Corrupt("a record cannot be decoded")
     }
 }
 

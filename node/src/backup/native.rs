@@ -92,7 +92,7 @@ impl Header {
             taken_ms: fields.get_u64_le(),
         };
         if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
-            return Err(Error::Damaged("its number of groups is impossible"));
+            return Err(Error::Corrupt("its number of groups is impossible"));
         }
         Ok(header)
     }
@@ -196,7 +196,7 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
         file.seek(SeekFrom::Start(end))?;
         file.read_exact(&mut length)?;
         let start = end.checked_sub(u64::from_le_bytes(length)).filter(|start| *start >= HEADER_BYTES as u64);
-        snapshot = start.ok_or(Error::Damaged("the length of a group is wrong"))?..end;
+        snapshot = start.ok_or(Error::Corrupt("the length of a group is wrong"))?..end;
     }
     Ok(snapshot)
 }

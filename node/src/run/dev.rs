@@ -220,7 +220,7 @@ fn supervise(
             }
             // The data is damaged, or the member was removed and added again. `retire` moves the data aside, so that it
             // restarts with an empty directory.
-            End::Damaged(_) | End::AddedAgain => {
+            End::Corrupt(_) | End::AddedAgain => {
                 tracing::error!("{end}");
                 if let Err(error) = retire(&settings::member(&member)).map_err(anyhow::Error::new) {
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");

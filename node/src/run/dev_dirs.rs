@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_mark_stays_when_damaged_data_is_set_aside() {
+    async fn the_mark_stays_when_corrupt_data_is_set_aside() {
         let root = Root::new("retired");
         root.fresh(1).await.unwrap();
         let dir = root.0.join("m1");

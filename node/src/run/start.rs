@@ -46,7 +46,7 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
         }
         End::NotAMember(_) => fail(&end.into()),
         End::Rejected(_) => fail(&anyhow::anyhow!("{end}")),
-        End::Poisoned(_) | End::CorruptState(..) | End::Damaged(_) | End::AddedAgain => {
+        End::Poisoned(_) | End::CorruptState(..) | End::Corrupt(_) | End::AddedAgain => {
             tracing::error!("{end}");
             ExitCode::from(EXIT_POISONED)
         }
@@ -75,7 +75,7 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
         let end = run_member(config, files, stop.clone(), progress, on_ready).await;
         match &end {
             End::CorruptState(..) => continue,
-            End::Damaged(reason) => {
+            End::Corrupt(reason) => {
                 tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             }
             // The member was removed, and has been added again. It must join without its old data.

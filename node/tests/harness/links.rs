@@ -56,7 +56,7 @@ impl Links {
     }
 
     /// Damages the links of member `at`, in place of any earlier fault.
-    pub fn damage(&self, at: usize, fault: LinkFault) {
+    pub fn inject(&self, at: usize, fault: LinkFault) {
         *self.fault.lock().unwrap() = Some((at, fault));
     }
 

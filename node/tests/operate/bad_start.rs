@@ -113,8 +113,8 @@ fn a_directory_of_another_member_or_of_another_format_is_rejected() {
             let other = start("elsewhere");
             assert!(!other.status.success() && words(&other).contains("m0"), "{}", words(&other));
             std::fs::write(cluster.data(0).join("identity"), b"not an identity at all").unwrap();
-            let damaged = start("m0");
-            assert!(!damaged.status.success() && words(&damaged).contains("identity"), "{}", words(&damaged));
+            let corrupt = start("m0");
+            assert!(!corrupt.status.success() && words(&corrupt).contains("identity"), "{}", words(&corrupt));
         });
     });
 }

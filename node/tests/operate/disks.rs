@@ -86,7 +86,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
 }
 
 /// Flips a bit in a stopped member's log, in a value counted back from the newest.
-fn damage_log(data: &Path, prefix: &str, before_newest: usize) {
+fn corrupt_log(data: &Path, prefix: &str, before_newest: usize) {
     let mut found = BTreeMap::new();
     for file in std::fs::read_dir(data.join("wal")).unwrap() {
         let path = file.unwrap().path();
@@ -109,7 +109,7 @@ const DIGITS: usize = 8;
 
 /// Entries after the last flush are still needed, so damaged ones are fetched from the leader.
 #[test]
-fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
+fn a_corrupt_log_is_repaired_from_the_leader_and_the_member_votes_again() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
@@ -134,7 +134,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
             })
             .await;
             cluster.kill(2);
-            damage_log(&cluster.data(2), "value ", 40);
+            corrupt_log(&cluster.data(2), "value ", 40);
             cluster.launch(2);
             serving(&channel(&endpoints[2])).await;
             if whole_again(&cluster) > 0 {
@@ -163,7 +163,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
 
 /// With two voters, the other cannot lead alone, so a new disk id could never be admitted.
 #[test]
-fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
+fn a_corrupt_log_that_cannot_be_repaired_is_left_in_place() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
@@ -185,7 +185,7 @@ fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
                     .await;
             }
             cluster.kill(1);
-            damage_log(&cluster.data(1), "value ", 5);
+            corrupt_log(&cluster.data(1), "value ", 5);
             cluster.launch(1);
             let again = channel(&endpoints[1]);
             while ended.is_none() && get(&again, "damaged", false).await.is_err() {

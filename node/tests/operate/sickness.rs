@@ -129,7 +129,7 @@ fn an_entry_that_takes_seconds_on_the_leaders_links_causes_no_election() {
     let leader_changes = || [0, 1, 2].map(|at| gauge(&cluster, at, "etcd_server_leader_changes_seen_total"));
     let before = leader_changes();
 
-    links.damage(leader, LinkFault::Slow { bytes_per_s: 4_000_000 });
+    links.inject(leader, LinkFault::Slow { bytes_per_s: 4_000_000 });
     let value = "v".repeat(10_000_000);
     let mut redis = Redis::connect(&cluster.redis_addrs()[leader]);
     redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", value.len()));
@@ -198,7 +198,7 @@ fn run(protocol: &'static str, sickness: Sickness) {
             Sickness::HangingDisk => delay_disk(cluster, sick, 600_000, "The disk hangs"),
             Sickness::SlowDisk => delay_disk(cluster, sick, 500, "much slower than the others"),
             Sickness::LossyLinks => {
-                links.damage(sick, LinkFault::Lossy { percent: 30 });
+                links.inject(sick, LinkFault::Lossy { percent: 30 });
                 thread::sleep(LINKS_SICK_FOR);
             }
             Sickness::FlappingLinks(fault) => flap(&links, sick, fault),
@@ -233,7 +233,7 @@ fn delay_disk(cluster: &Cluster, sick: usize, delay_ms: u64, problem: &str) {
 fn flap(links: &Links, sick: usize, fault: LinkFault) {
     let started = Instant::now();
     while started.elapsed() < LINKS_SICK_FOR {
-        links.damage(sick, fault);
+        links.inject(sick, fault);
         thread::sleep(Duration::from_millis(300));
         links.repair();
         thread::sleep(Duration::from_millis(500));

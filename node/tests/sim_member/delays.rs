@@ -40,7 +40,7 @@ pub struct DelayClients {
     /// No more records are produced, and the schedulers get the true time.
     pub is_finishing: bool,
     /// Whether the member that answers may fail to read its records.
-    pub expects_damage: bool,
+    pub expects_corruption: bool,
     rng: Rng,
     pipeline: Pipeline,
     /// By member and group.
@@ -71,7 +71,7 @@ impl DelayClients {
         let settings = Settings::default().with(&[Setting::DelayTarget.set(&target.name).unwrap()]);
         Self {
             is_finishing: false,
-            expects_damage: false,
+            expects_corruption: false,
             rng,
             pipeline: Pipeline::new(NewTopic { settings, ..NewTopic::new("later", SOURCE_PARTITIONS) }, target),
             schedulers: BTreeMap::new(),
@@ -204,7 +204,7 @@ impl DelayClients {
         // The member may lag.
         let fetched = match fetched {
             Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => return Ok(()),
-            Err(QueueError::Storage) if self.expects_damage => return Ok(()),
+            Err(QueueError::Storage) if self.expects_corruption => return Ok(()),
             fetched => fetched.map_err(|error| error.to_string())?,
         };
         for record in records_in(&fetched) {

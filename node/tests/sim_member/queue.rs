@@ -35,7 +35,7 @@ type Records = BTreeMap<(i32, i64), Bytes>;
 
 pub struct QueueClients {
     /// Whether a fetch may fail because of a flipped bit.
-    pub expects_damage: bool,
+    pub expects_corruption: bool,
     rng: Rng,
     idle: Vec<Client>,
     /// Each call's member and client.
@@ -79,7 +79,7 @@ impl QueueClients {
         });
         let (rng, idle) = (rng.fork("queue"), clients.collect());
         Self {
-            expects_damage: false,
+            expects_corruption: false,
             rng,
             idle,
             open: BTreeMap::new(),
@@ -249,7 +249,7 @@ impl QueueClients {
                     {
                         return Ok(());
                     }
-                    Err(QueueError::Storage) if self.expects_damage => {
+                    Err(QueueError::Storage) if self.expects_corruption => {
                         counters.hit("fetch of damaged records");
                         return Ok(());
                     }

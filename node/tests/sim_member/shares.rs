@@ -56,7 +56,7 @@ pub struct ShareClients {
     /// No more jobs are produced, and the workers get the true time and stay until their jobs are settled.
     pub is_finishing: bool,
     /// Whether the member that answers may fail to read its records.
-    pub expects_damage: bool,
+    pub expects_corruption: bool,
     rng: Rng,
     rules: Rules,
     pipeline: Pipeline,
@@ -120,7 +120,7 @@ impl ShareClients {
         };
         Self {
             is_finishing: false,
-            expects_damage: false,
+            expects_corruption: false,
             rng,
             rules,
             pipeline: Pipeline::new(NewTopic::new("jobs", SOURCE_PARTITIONS), dead),
@@ -299,7 +299,7 @@ impl ShareClients {
                 Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => {
                     Ok(worker.after_lost_answer())
                 }
-                Err(QueueError::Storage) if self.expects_damage => Ok(worker.after_lost_answer()),
+                Err(QueueError::Storage) if self.expects_corruption => Ok(worker.after_lost_answer()),
                 Err(error) => Err(error.to_string()),
             },
             QueueReply::Share(answer) => match *answer {
@@ -336,7 +336,7 @@ impl ShareClients {
         }
         match plan.finish().pop().transpose() {
             Ok(offer) => Ok(offer.map_or(Step::Done, Step::Acquire)),
-            Err(QueueError::Storage) if self.expects_damage => Ok(Step::Poll),
+            Err(QueueError::Storage) if self.expects_corruption => Ok(Step::Poll),
             Err(error) => Err(error.to_string()),
         }
     }

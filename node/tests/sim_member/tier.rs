@@ -73,7 +73,7 @@ pub struct TierClients {
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     None,
-    DamagedPuts,
+    CorruptPuts,
     Unmounted,
     MovedDirectory,
     Twin,
@@ -114,7 +114,7 @@ impl Bucket for MemBucket {
 impl TierClients {
     pub fn new(rng: &Rng, group: GroupId) -> Self {
         let mut rng = rng.fork("tier");
-        let faults = [Fault::None, Fault::DamagedPuts, Fault::Unmounted, Fault::MovedDirectory, Fault::Twin];
+        let faults = [Fault::None, Fault::CorruptPuts, Fault::Unmounted, Fault::MovedDirectory, Fault::Twin];
         Self {
             fault: *rng.pick(&faults).unwrap(),
             bucket: Arc::default(),
@@ -298,7 +298,7 @@ impl TierClients {
             }
             BucketRequest::Put(key, mut object) if key.contains(TOPIC) => {
                 assert!(self.put_keys.insert(key.clone()), "tier: {key} is put twice");
-                if self.fault == Fault::DamagedPuts && self.rng.below(3) == 0 {
+                if self.fault == Fault::CorruptPuts && self.rng.below(3) == 0 {
                     object = vec![0; object.len() - self.rng.below(2) as usize].into();
                 }
                 objects.insert(key, object);

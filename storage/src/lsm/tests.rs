@@ -400,7 +400,7 @@ fn deleting_most_rows_frees_their_space() {
 }
 
 #[test]
-fn a_damaged_block_that_a_merge_meets_fails_the_next_commit() {
+fn a_corrupt_block_that_a_merge_meets_fails_the_next_commit() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);
     (0..2).for_each(|_| store.commit(rows(0..4, true)).unwrap());

@@ -128,8 +128,8 @@ pub(super) fn recover(disk: &dyn Disk, dir: &str, log_salt: u64, watermark: u64)
         }
     }
     let replay = replay_from(&files, 0, watermark)?;
-    let stale_damage = replay.faulty_in.keys().any(|segment| *segment < replay.first_segment);
-    if stale_damage {
+    let stale_corruption = replay.faulty_in.keys().any(|segment| *segment < replay.first_segment);
+    if stale_corruption {
         // The damage is in a segment that is no longer needed, so replay without it.
         return replay_from(&files, replay.first_segment, watermark);
     }

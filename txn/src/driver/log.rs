@@ -25,7 +25,7 @@ pub enum LogError {
     /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and settle its
     /// transactions manually at the other sites.
     #[error("log damaged: {what}")]
-    Damaged { what: String },
+    Corrupt { what: String },
 }
 
 impl LogError {
@@ -34,7 +34,7 @@ impl LogError {
         match self {
             Self::NoSpace => Advice::Wait,
             Self::Failed(_) => Advice::Retry,
-            Self::Damaged { .. } => Advice::GiveUp,
+            Self::Corrupt { .. } => Advice::GiveUp,
         }
     }
 }
@@ -47,7 +47,7 @@ pub trait DecisionLog: Send + 'static {
     /// with each opening, and be durable before this returns.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] when records are lost.
+    /// [`LogError::Corrupt`] when records are lost.
     fn recover(&mut self, role: Role) -> Result<Recovered, LogError>;
 
     /// Makes all `writes` durable with one sync, in order within each role. A checkpoint is passed alone; it may use

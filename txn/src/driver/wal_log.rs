@@ -59,9 +59,9 @@ impl WalLog {
         let mut next = first;
         while next <= last {
             let entries = reader.read(stream, next..=last, READ_BYTES);
-            let entries = entries.map_err(|error| LogError::Damaged { what: error.to_string() })?;
+            let entries = entries.map_err(|error| LogError::Corrupt { what: error.to_string() })?;
             let Some(end) = entries.last().map(|entry| entry.position.index) else {
-                return Err(LogError::Damaged { what: format!("{stream:?}: entry {next:?} is missing") });
+                return Err(LogError::Corrupt { what: format!("{stream:?}: entry {next:?} is missing") });
             };
             records.extend(entries.into_iter().map(|entry| entry.head));
             next = end.next();
@@ -81,7 +81,7 @@ impl DecisionLog for WalLog {
         let id = stream_of(role);
         let Some(found) = self.found.get(&id) else {
             if self.may_have_lost_stream {
-                return Err(LogError::Damaged { what: "an entire stream may be lost".to_owned() });
+                return Err(LogError::Corrupt { what: "an entire stream may be lost".to_owned() });
             }
             return Ok(Recovered { boot: self.boot, ..Recovered::default() });
         };
@@ -90,7 +90,7 @@ impl DecisionLog for WalLog {
                 Some(hole) => format!("{id:?}: entries {:?} to {:?} are lost", hole.first, hole.last),
                 None => format!("{id:?}: a checkpoint or the last records may be lost"),
             };
-            return Err(LogError::Damaged { what });
+            return Err(LogError::Corrupt { what });
         }
 
         let mut records = Vec::new();
@@ -98,7 +98,7 @@ impl DecisionLog for WalLog {
         if let Some(state) = &found.state {
             let checkpoint = decode_checkpoint(state.clone(), &mut records).filter(|end| *end <= found.last.index);
             let replaces_upto =
-                checkpoint.ok_or_else(|| LogError::Damaged { what: format!("{id:?}: no checkpoint") })?;
+                checkpoint.ok_or_else(|| LogError::Corrupt { what: format!("{id:?}: no checkpoint") })?;
             upto = upto.max(replaces_upto);
         }
         self.read(id, upto.next(), found.last.index, &mut records)?;

@@ -121,15 +121,15 @@ impl Engine for Cursors {
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
-        let mut damaged = None;
+        let mut corruption = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
                 (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
-                _ => damaged = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
+                _ => corruption = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
             }
-            damaged.is_none()
+            corruption.is_none()
         })?;
-        damaged.map_or(Ok(cursors), Err)
+        corruption.map_or(Ok(cursors), Err)
     }
 
     fn new(stored: Self, (): &(), _: &Setup) -> Self {

@@ -145,14 +145,14 @@ fn work(leader: &mut Replica, log: &mut Vec<Entry>, rng: &mut Rng) {
 fn receive(
     old: &Store,
     outgoing: &mut Outgoing,
-    damage: impl Fn(u64, &mut [u8]),
+    corruption: impl Fn(u64, &mut [u8]),
 ) -> Result<(Store, Received), ReceiveError> {
     let (mut incoming, successor) =
         (Incoming::new(outgoing.meta().clone(), old, tables(), 500), old.successor(no_rows())?);
     let (stores, mut offset) = (StorePair { old, successor: &successor }, 0);
     while offset < outgoing.meta().bytes {
         let mut piece = outgoing.read(offset, 1 << 20)?.to_vec();
-        damage(offset, &mut piece);
+        corruption(offset, &mut piece);
         offset = incoming.push(stores, offset, &piece)?;
     }
     let received = incoming.finish(stores)?;

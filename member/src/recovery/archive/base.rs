@@ -113,7 +113,7 @@ fn read_base(
     }
     let reject = |error: ReadError| match error {
         ReadError::Older(older) => StateError::from(older).into(),
-        error => archive.damaged(&base.folder, error),
+        error => archive.corrupt(&base.folder, error),
     };
     let mut reader = Reader::new(tables);
     let get = |number| archive.get(&part_key(&base.folder, number));

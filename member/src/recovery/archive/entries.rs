@@ -73,7 +73,7 @@ pub(super) fn get_entries(archive: &Archive, object: &EntriesObject) -> Result<V
         (range.first..=range.last).map(|index| decode(&mut body, index)).collect()
     };
     let entries: Option<_> = object.ranges.iter().map(&mut decode_range).collect();
-    entries.filter(|_| body.is_empty()).ok_or_else(|| archive.damaged(&object.key, "it has other entries than listed"))
+    entries.filter(|_| body.is_empty()).ok_or_else(|| archive.corrupt(&object.key, "it has other entries than listed"))
 }
 
 fn encode(entry: &Entry, body: &mut Vec<u8>) {

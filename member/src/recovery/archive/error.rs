@@ -19,7 +19,7 @@ pub enum ArchiveError {
     Missing { key: String },
     /// Put a good copy back, or restore an earlier time.
     #[error("the object {key} is damaged: {cause}")]
-    Damaged { key: String, cause: String },
+    Corrupt { key: String, cause: String },
     /// Supply the right identity.
     #[error("the object {key} is encrypted, and cannot be read: {cause}")]
     Encrypted { key: String, cause: String },
@@ -46,7 +46,7 @@ pub enum ArchiveError {
 impl ArchiveError {
     /// Returns the log time of the object that is missing, damaged or wrong. Cuts before it do not need that object.
     pub fn bad_object_ms(&self) -> Option<u64> {
-        let (Self::Missing { key } | Self::Damaged { key, .. } | Self::Diverged { key, .. }) = self else {
+        let (Self::Missing { key } | Self::Corrupt { key, .. } | Self::Diverged { key, .. }) = self else {
             return None;
         };
         // After the cluster's folder, only the name that begins with the time has a dash.

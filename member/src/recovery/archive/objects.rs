@@ -90,10 +90,10 @@ impl Archive {
     /// Returns the checked and decrypted body.
     pub(super) fn get(&self, key: &str) -> Result<Bytes, ArchiveError> {
         let object = self.download(&self.full(key)).map_err(|error| self.failed(key, error))?;
-        let damaged = || self.damaged(key, "it is cut short, or its checksum does not match");
-        let (sealed, checksum) = object.split_last_chunk().ok_or_else(damaged)?;
+        let corrupt = || self.corrupt(key, "it is cut short, or its checksum does not match");
+        let (sealed, checksum) = object.split_last_chunk().ok_or_else(corrupt)?;
         if u32::from_le_bytes(*checksum) != checksum_of(key, sealed) {
-            return Err(damaged());
+            return Err(corrupt());
         }
 
         let key = self.full(key);
@@ -110,7 +110,7 @@ impl Archive {
     }
 
     pub(super) fn get_message<M: Message + Default>(&self, key: &str) -> Result<M, ArchiveError> {
-        M::decode(self.get(key)?).map_err(|error| self.damaged(key, error))
+        M::decode(self.get(key)?).map_err(|error| self.corrupt(key, error))
     }
 
     /// Returns `None` if the object does not exist.
@@ -152,8 +152,8 @@ impl Archive {
         format!("{}/{key}", self.folder())
     }
 
-    pub(super) fn damaged(&self, key: &str, cause: impl fmt::Display) -> ArchiveError {
-        ArchiveError::Damaged { key: self.full(key), cause: cause.to_string() }
+    pub(super) fn corrupt(&self, key: &str, cause: impl fmt::Display) -> ArchiveError {
+        ArchiveError::Corrupt { key: self.full(key), cause: cause.to_string() }
     }
 
     fn download(&self, full_key: &str) -> Result<Bytes, ObjectError> {

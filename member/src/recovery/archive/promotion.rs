@@ -146,7 +146,7 @@ impl Archive {
     /// A damaged record counts as absent. Its member replaces it soon, and a retired one must not prevent a promotion.
     fn standby(&self, key: &str) -> Result<Option<StandbyRecord>, ArchiveError> {
         match self.find_message(key) {
-            Err(ArchiveError::Damaged { .. }) => Ok(None),
+            Err(ArchiveError::Corrupt { .. }) => Ok(None),
             result => result,
         }
     }

@@ -172,7 +172,7 @@ impl Restorer {
         let mut goals = Goals::new();
         for group in self.own_groups(target) {
             let id = GroupId(group.group);
-            let base = group.base.as_ref().ok_or_else(|| self.archive.damaged(&target.key.to_string(), "no base"))?;
+            let base = group.base.as_ref().ok_or_else(|| self.archive.corrupt(&target.key.to_string(), "no base"))?;
             if self.replay.index(id).is_none() {
                 let rows = open(id)?;
                 // A group that was added after the last cut has its whole log in the later ones.

@@ -127,7 +127,7 @@ fn a_time_gives_the_last_cut_before_it_and_a_time_outside_is_rejected() {
 }
 
 #[test]
-fn no_missing_cut_or_damaged_object_goes_unnoticed() {
+fn no_missing_cut_or_corrupt_object_goes_unnoticed() {
     let mut primary = Primary::new();
     let cuts = [(); 4].map(|()| primary.write_and_cut());
     let catalog = Catalog::read(&primary.archive).unwrap();
@@ -136,9 +136,9 @@ fn no_missing_cut_or_damaged_object_goes_unnoticed() {
         let object = primary.bucket.get(key).unwrap();
         let mut flipped = object.to_vec();
         flipped[object.len() / 2] ^= 1;
-        for damaged in [Some(flipped.into()), Some(object.slice(..object.len() - 1)), None] {
-            match damaged {
-                Some(damaged) => primary.bucket.publish(key, damaged).unwrap(),
+        for corrupt in [Some(flipped.into()), Some(object.slice(..object.len() - 1)), None] {
+            match corrupt {
+                Some(corrupt) => primary.bucket.publish(key, corrupt).unwrap(),
                 None => primary.bucket.delete(key).unwrap(),
             }
             let error = restore(&primary.archive, None).unwrap_err();

@@ -329,7 +329,7 @@ fn newest_manifest(archive: &Archive) -> Result<(Option<Manifest>, bool), Archiv
     let mut before_ms = u64::MAX;
     while let Some(cut) = archive.newest_cut(|cut| cut.log_ms < before_ms)? {
         match archive.manifest(cut) {
-            Err(error @ ArchiveError::Damaged { .. }) => tracing::error!(%error, "continuing from an earlier cut"),
+            Err(error @ ArchiveError::Corrupt { .. }) => tracing::error!(%error, "continuing from an earlier cut"),
             result => return Ok((Some(result?), before_ms != u64::MAX)),
         }
         before_ms = cut.log_ms;

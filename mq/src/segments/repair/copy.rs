@@ -50,7 +50,7 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     view.scan_locations((Included(partition), Included(&last_key)), Direction::Reverse, &mut |found, id, location| {
         let (chunk, matches) = reader.read_unchecked(id, location)?;
         if !matches {
-            store.files.report_damage(found);
+            store.files.report_corruption(found);
             is_intact = false;
         }
         // Only the first chunk visited can reach beyond the end offset. It is cut there.

@@ -32,7 +32,7 @@ use triune_transport::{Nanos, NodeId};
 use self::copy::ChunkCopy;
 use self::scrub::Scrub;
 use super::SegmentStore;
-use super::files::DAMAGED_MAX;
+use super::files::CORRUPT_MAX;
 use super::location::Location;
 use crate::queue::cleanup::needed_offsets;
 use crate::queue::topics::describe_chunk;
@@ -46,7 +46,7 @@ use crate::tables::RECORDS;
 pub struct Repairer {
     scrub: Scrub,
     /// The chunks that wait for a copy, by group and key.
-    damaged: BTreeMap<(u32, Bytes), Damage>,
+    corrupt: BTreeMap<(u32, Bytes), Corruption>,
     stats: RepairStats,
 }
 
@@ -75,7 +75,7 @@ pub struct RepairMessage {
 #[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct RepairStats {
     /// Chunks that are damaged now.
-    pub damaged: u64,
+    pub corrupt: u64,
     /// Chunks that were found damaged, including those that were repaired or removed since.
     pub found: u64,
     /// Chunks that were written again.
@@ -88,7 +88,7 @@ pub struct RepairStats {
 
 /// The attempts to repair one chunk.
 #[derive(Debug)]
-struct Damage {
+struct Corruption {
     /// 0 until a read has confirmed the damage.
     attempts: u64,
     ask_at: Nanos,
@@ -100,7 +100,7 @@ impl Repairer {
 
     /// A scrub starts with the first tick, and then once in each `scrub_interval`. With `None`, only reads find damage.
     pub fn new(scrub_interval: Option<Nanos>) -> Self {
-        Self { scrub: Scrub::new(scrub_interval), damaged: BTreeMap::new(), stats: RepairStats::default() }
+        Self { scrub: Scrub::new(scrub_interval), corrupt: BTreeMap::new(), stats: RepairStats::default() }
     }
 
     /// Scrubs about 1 MiB, and returns the requests to send. `peers` lists a group's replicas that can be reached.
@@ -112,23 +112,23 @@ impl Repairer {
     ) -> Vec<(NodeId, RepairMessage)> {
         self.scrub.step(now, stores, &mut self.stats);
         // The damage of a group is forgotten when this member no longer has a replica of it.
-        self.damaged.retain(|(group, _), _| stores.contains_key(group));
+        self.corrupt.retain(|(group, _), _| stores.contains_key(group));
         for (&group, store) in stores {
-            for key in store.files.take_damaged() {
+            for key in store.files.take_corrupt() {
                 self.add(now, group, key);
             }
         }
-        let mut due: Vec<_> = self.damaged.iter().filter(|(_, damage)| damage.ask_at <= now).collect();
+        let mut due: Vec<_> = self.corrupt.iter().filter(|(_, corruption)| corruption.ask_at <= now).collect();
         // Chunks that no peer has must not hold up the others.
-        due.sort_by_key(|(_, damage)| damage.ask_at);
+        due.sort_by_key(|(_, corruption)| corruption.ask_at);
         let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
 
         let mut requests = Vec::new();
         let mut bytes = 0;
         for (group, key) in due {
-            let Some((location, _)) = self.still_damaged(stores, group, &key) else { continue };
-            if let Some(damage) = self.damaged.get_mut(&(group, key.clone()))
-                && let Some(peer) = damage.next_peer(now, &peers(group))
+            let Some((location, _)) = self.still_corrupt(stores, group, &key) else { continue };
+            if let Some(corruption) = self.corrupt.get_mut(&(group, key.clone()))
+                && let Some(peer) = corruption.next_peer(now, &peers(group))
             {
                 requests.push((peer, RepairMessage { group, key, len: location.len, copy: None }));
             }
@@ -155,11 +155,11 @@ impl Repairer {
             };
         };
 
-        let (location, own) = self.still_damaged(stores, *group, key)?;
+        let (location, own) = self.still_corrupt(stores, *group, key)?;
         match replace(store, key, location, &own, copy) {
             Ok(true) => {
                 tracing::info!(group, bytes = location.len, "repaired damaged records with another member's copy");
-                self.damaged.remove(&(*group, key.clone()));
+                self.corrupt.remove(&(*group, key.clone()));
                 self.stats.repaired += 1;
             }
             Ok(false) => tracing::debug!(group, "a peer's copy does not repair the damaged records"),
@@ -170,28 +170,28 @@ impl Repairer {
 
     /// Returns figures for monitoring, in constant time.
     pub fn stats(&self) -> RepairStats {
-        RepairStats { damaged: self.damaged.len() as u64, ..self.stats }
+        RepairStats { corrupt: self.corrupt.len() as u64, ..self.stats }
     }
 
     fn add(&mut self, now: Nanos, group: u32, key: Bytes) {
-        if self.damaged.len() < DAMAGED_MAX
-            && let btree_map::Entry::Vacant(entry) = self.damaged.entry((group, key))
+        if self.corrupt.len() < CORRUPT_MAX
+            && let btree_map::Entry::Vacant(entry) = self.corrupt.entry((group, key))
         {
-            entry.insert(Damage { attempts: 0, ask_at: now });
+            entry.insert(Corruption { attempts: 0, ask_at: now });
         }
     }
 
     /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
-    fn still_damaged(&mut self, stores: &GroupStores<'_>, group: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
+    fn still_corrupt(&mut self, stores: &GroupStores<'_>, group: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
         let store = stores.get(&group)?;
         let chunk = (group, key.clone());
-        let damage = self.damaged.get_mut(&chunk)?;
-        let read = read_if_damaged(store, key);
-        let Ok(Some(DamagedChunk { path, location, bytes })) = read else {
-            self.damaged.remove(&chunk);
+        let corruption = self.corrupt.get_mut(&chunk)?;
+        let read = read_if_corrupt(store, key);
+        let Ok(Some(CorruptChunk { path, location, bytes })) = read else {
+            self.corrupt.remove(&chunk);
             return None;
         };
-        if damage.attempts == 0 {
+        if corruption.attempts == 0 {
             let (topic, partition, end_offset) = describe_chunk(&store.inner, key).unwrap_or_default();
             tracing::warn!(
                 path,
@@ -201,14 +201,14 @@ impl Repairer {
                 bytes = location.len,
                 "records are damaged; asking the other members for a copy"
             );
-            damage.attempts = 1;
+            corruption.attempts = 1;
             self.stats.found += 1;
         }
         Some((location, bytes))
     }
 }
 
-impl Damage {
+impl Corruption {
     /// Asks the peers in turn, and more slowly with each round.
     fn next_peer(&mut self, now: Nanos, peers: &[NodeId]) -> Option<NodeId> {
         let count = peers.len().max(1) as u64;
@@ -219,18 +219,18 @@ impl Damage {
 }
 
 /// What the file has in the place of a chunk that fails its checksum.
-struct DamagedChunk {
+struct CorruptChunk {
     path: String,
     location: Location,
     bytes: Vec<u8>,
 }
 
 /// Returns `None` if the chunk is intact or gone.
-fn read_if_damaged(store: &AnySegmentStore, key: &[u8]) -> Result<Option<DamagedChunk>, StoreError> {
+fn read_if_corrupt(store: &AnySegmentStore, key: &[u8]) -> Result<Option<CorruptChunk>, StoreError> {
     let Some((id, location)) = store.locations()?.locate(key)? else { return Ok(None) };
     let mut reader = store.files.reader();
     let (bytes, is_intact) = reader.read_unchecked(id, location)?;
-    Ok((!is_intact).then(|| DamagedChunk { path: store.files.path(id), location, bytes: bytes.to_vec() }))
+    Ok((!is_intact).then(|| CorruptChunk { path: store.files.path(id), location, bytes: bytes.to_vec() }))
 }
 
 /// Rebuilds the chunk from its damaged bytes and a peer's copy, and commits it. Returns whether the copy was of use.

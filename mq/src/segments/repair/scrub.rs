@@ -63,7 +63,7 @@ fn read_slice(
     store.locations()?.scan_locations((Excluded(&after), Unbounded), Direction::Forward, &mut |key, id, location| {
         match reader.read_unchecked(id, location) {
             Ok((_, true)) => {}
-            Ok((_, false)) => store.files.report_damage(key),
+            Ok((_, false)) => store.files.report_corruption(key),
             Err(error) => tracing::error!(%error, "cannot open a segment file; restart this member to check its files"),
         }
         key.clone_into(last_key);

@@ -130,8 +130,8 @@ impl Cluster {
     }
 
     fn stats(&self, replica: usize) -> [u64; 3] {
-        let RepairStats { found, repaired, damaged, .. } = self.replicas[replica].repairer.stats();
-        [found, repaired, damaged]
+        let RepairStats { found, repaired, corrupt, .. } = self.replicas[replica].repairer.stats();
+        [found, repaired, corrupt]
     }
 }
 
@@ -150,7 +150,7 @@ fn every_byte_of_a_chunk_is_repaired_from_other_chunks() {
 }
 
 #[test]
-fn the_scrub_finds_damage_that_nobody_reads_and_then_pauses() {
+fn the_scrub_finds_corruption_that_nobody_reads_and_then_pauses() {
     let mut cluster = Cluster::with_chunks([1, 3, 12]);
     cluster.replicas[0].repairer = Repairer::new(Some(Nanos::from_secs(60)));
     cluster.replicas[0].flip(12 * BATCH_BYTES - 1, 1);
@@ -164,7 +164,7 @@ fn the_scrub_finds_damage_that_nobody_reads_and_then_pauses() {
 }
 
 #[test]
-fn two_damaged_copies_of_one_batch_make_an_intact_one() {
+fn two_corrupt_copies_of_one_batch_make_an_intact_one() {
     let mut cluster = Cluster::with_chunks([1, 12, 12]);
     [10, 70, 90].into_iter().for_each(|at| cluster.replicas[0].flip(at, 1));
     [9, 80].into_iter().for_each(|at| cluster.replicas[1].flip(at, 1));
@@ -228,7 +228,7 @@ fn a_repair_waits_for_room_on_a_full_disk() {
 }
 
 #[test]
-fn damage_on_all_replicas_loses_nothing_while_they_append_and_clean() {
+fn corruption_on_all_replicas_loses_nothing_while_they_append_and_clean() {
     let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1")];
     let compacted = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
     let mut repaired = 0;
@@ -252,7 +252,7 @@ fn damage_on_all_replicas_loses_nothing_while_they_append_and_clean() {
 
 /// Each replica gets one damaged byte. A replica's reads may fail meanwhile, but return only what was written.
 fn work(cluster: &mut Cluster, seed: u64) {
-    let mut undamaged = vec![0, 1, 2];
+    let mut intact = vec![0, 1, 2];
     for _ in 0..60 {
         let replica = cluster.rng.below(3) as usize;
         match cluster.rng.below(20) {
@@ -264,7 +264,7 @@ fn work(cluster: &mut Cluster, seed: u64) {
             2 | 3 => cluster.run(3, 1),
             4 => _ = cluster.replicas[replica].store.reclaim(),
             5 | 6 => {
-                let Some(replica) = undamaged.pop().map(|at| &cluster.replicas[at]) else { continue };
+                let Some(replica) = intact.pop().map(|at| &cluster.replicas[at]) else { continue };
                 replica.flip(cluster.rng.below(replica.disk.used().max(1)), 1 << cluster.rng.below(8));
             }
             7 => {

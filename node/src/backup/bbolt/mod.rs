@@ -51,7 +51,7 @@ impl Meta {
         let mut page = [0; 64];
         file.seek(SeekFrom::Start(offset + HEADER_BYTES as u64))?;
         file.read_exact(&mut page).map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => Error::Damaged("it ends within its first two pages"),
+            std::io::ErrorKind::UnexpectedEof => Error::Corrupt("it ends within its first two pages"),
             _ => error.into(),
         })?;
         let (mut fields, mut checksum) = page.split_at(56);
@@ -66,7 +66,7 @@ impl Meta {
         let pages = fields.get_u64_le();
         let transaction = fields.get_u64_le();
         if !is_intact || (magic, version) != (MAGIC, VERSION) || page_bytes < PAGE_BYTES_MIN {
-            return Err(Error::Damaged("a meta page is invalid"));
+            return Err(Error::Corrupt("a meta page is invalid"));
         }
         Ok(Self { page_bytes, root, pages, transaction })
     }

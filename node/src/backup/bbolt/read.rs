@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
         let pages = u64::from(fields.get_u32_le()) + 1;
         require(number == page, "a page has the wrong number")?;
         require(pages <= self.meta.pages - page && pages * page_bytes <= NODE_BYTES_MAX, "a page is too long")?;
-        self.pages_left = self.pages_left.checked_sub(pages).ok_or(Error::Damaged("a page is used twice"))?;
+        self.pages_left = self.pages_left.checked_sub(pages).ok_or(Error::Corrupt("a page is used twice"))?;
 
         let mut node = vec![0; (pages * page_bytes) as usize];
         let (start, rest) = node.split_at_mut(HEADER_BYTES);
@@ -120,7 +120,7 @@ fn part(node: &Bytes, at: usize, len: usize) -> Result<Bytes, Error> {
 }
 
 const fn require(holds: bool, problem: &'static str) -> Result<(), Error> {
-    if holds { Ok(()) } else { Err(Error::Damaged(problem)) }
+    if holds { Ok(()) } else { Err(Error::Corrupt(problem)) }
 }
 
 /// An etcd snapshot has ten buckets.

@@ -53,7 +53,7 @@ pub(crate) fn write(meta: Meta, view: &dyn StoreView, out: &mut dyn Write) -> Re
 
 fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Error> {
     scan(view, TABLES.revisions, |key, row| {
-        for (key, value) in etcd_rows(key, row).ok_or(Error::Damaged("a row of the key-value store is invalid"))? {
+        for (key, value) in etcd_rows(key, row).ok_or(Error::Corrupt("a row of the key-value store is invalid"))? {
             file.put(&key, &value)?;
         }
         Ok(())
@@ -146,7 +146,7 @@ fn scan(
 
 /// Reads the big-endian number at the start of a key or value.
 fn leading_number(mut bytes: &[u8]) -> Result<i64, Error> {
-    bytes.try_get_i64().map_err(|_| Error::Damaged("a number is too short"))
+    bytes.try_get_i64().map_err(|_| Error::Corrupt("a number is too short"))
 }
 
 /// The whole snapshot counts as the first entry of the new log.

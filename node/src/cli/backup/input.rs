@@ -74,7 +74,9 @@ impl Backup {
         let mut file = PlainFile { reader, bytes };
         match file.read("checking", Verified::check) {
             Ok(verified) => Ok(Self { file, verified }),
-            Err(Error::Io(error)) if is_encrypted && encryption::is_damage(&error) => Err(anyhow!(encryption::DAMAGED)),
+            Err(Error::Io(error)) if is_encrypted && encryption::is_corruption(&error) => {
+                Err(anyhow!(encryption::CORRUPT))
+            }
             Err(error) => Err(error.into()),
         }
     }

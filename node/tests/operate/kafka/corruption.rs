@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::bit_rot::flip;
 use super::client::{batch, produce};
-use super::damage::flip;
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
 use crate::harness::{Cluster, Server, output, triune, until};

@@ -9,7 +9,7 @@ use triune_mq::wire::*;
 
 use super::client::{Client, batch, fetch, produce};
 use super::transactions::Producer;
-use super::{command, connect, damage, share, storage};
+use super::{bit_rot, command, connect, share, storage};
 use crate::harness::{Cluster, Server, triune, until};
 
 const ELSEWHERE: ErrorCode = ErrorCode::NOT_LEADER_OR_FOLLOWER;
@@ -34,7 +34,7 @@ fn a_member_serves_its_data_groups_and_points_to_the_others() {
     the_command_line_finds_each_partition(cluster, away);
     a_fetch_treats_each_group_alone(cluster, here, away, &placed);
     offsets_and_records_are_shown_everywhere(cluster, placed[away][0]);
-    damage_is_repaired_from_a_voter(cluster, placed[away][0]);
+    corruption_is_repaired_from_a_voter(cluster, placed[away][0]);
     a_group_without_a_quorum_stops_only_its_partitions(cluster, away, &placed);
 }
 
@@ -151,7 +151,7 @@ fn page(cluster: &Cluster, member: usize, path: &str) -> String {
     text
 }
 
-fn damage_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
+fn corruption_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
     // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
     for value in ["to be damaged", "flushed later"] {
         command(cluster, "produce t", value).unwrap();
@@ -159,7 +159,7 @@ fn damage_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
         until("the voter has flushed", || storage::segments(cluster, voter).into_iter().any(has_it).then_some(()));
     }
     cluster.kill(voter);
-    damage::flip_record(cluster, voter, "to be damaged", 1);
+    bit_rot::flip_record(cluster, voter, "to be damaged", 1);
     cluster.launch(voter);
     until("the scrub has repaired it", || cluster.log_text(voter).contains("repaired damaged").then_some(()));
     assert_eq!(storage::read(&mut connect(cluster, voter), "t", 4)[2], "to be damaged");

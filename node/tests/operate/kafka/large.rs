@@ -4,8 +4,8 @@ use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{BATCH_BYTES_MAX, Batch, DELIVER_AT_HEADER, Record};
 
+use super::bit_rot::{flip_record, restart_and_read};
 use super::client::{Client, batch, fetch, produce, record, values};
-use super::damage::{flip_record, restart_and_read};
 use super::storage::segment_bytes;
 use super::{command, connect};
 use crate::harness::{Cluster, Server, until};

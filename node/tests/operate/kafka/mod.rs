@@ -1,11 +1,11 @@
 //! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
 
 mod admin;
+mod bit_rot;
 mod catch_up;
 mod cleanup;
 pub mod client;
 mod corruption;
-mod damage;
 mod data_groups;
 mod deleted;
 mod extensions;

@@ -120,11 +120,11 @@ fn a_newer_client_learns_the_versions(client: &mut Client) {
 }
 
 fn bad_batches_store_nothing(client: &mut Client) {
-    let mut damaged = batch("value").to_vec();
-    *damaged.iter_mut().nth_back(2).unwrap() ^= 1;
+    let mut corrupt = batch("value").to_vec();
+    *corrupt.iter_mut().nth_back(2).unwrap() ^= 1;
     for (request, code) in [
         (produce("missing", batch("x")), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
-        (produce("log", damaged.into()), ErrorCode::CORRUPT_MESSAGE),
+        (produce("log", corrupt.into()), ErrorCode::CORRUPT_MESSAGE),
         (produce("log", batch(vec![0; 3 << 20])), ErrorCode::MESSAGE_TOO_LARGE),
         (produce("log", batch("x").repeat(2).into()), ErrorCode::INVALID_RECORD),
         (produce("log", [&7_i64.to_be_bytes(), &batch("x")[8..]].concat().into()), ErrorCode::INVALID_RECORD),

@@ -83,7 +83,7 @@ impl World {
                 }
                 self.counters.hit("state repaired");
             }
-            if self.damage.is_repaired() && self.rng.below(8) == 0 {
+            if self.bit_rot.is_repaired() && self.rng.below(8) == 0 {
                 node.older_files = node.files.copy();
             }
         }
@@ -92,7 +92,7 @@ impl World {
     fn await_repairs(&mut self) -> Result<(), String> {
         self.expect("all files are repaired", Nanos::from_secs(60), |w| {
             let is_whole = |node: &Node| node.gone || (!node.is_state_corrupt && node.drawn_as == node.id);
-            Ok(w.damage.is_repaired() && w.nodes.iter().all(is_whole))
+            Ok(w.bit_rot.is_repaired() && w.nodes.iter().all(is_whole))
         })
     }
 

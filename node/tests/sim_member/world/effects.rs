@@ -131,12 +131,12 @@ impl World {
             }
             result if self.tier.waits_for(id) => self.tier.answered(id, result, &mut self.counters)?,
             result if self.queue.waits_for(id) => {
-                self.queue.expects_damage = self.damage.has_begun() || self.nodes[n].has_just_replaced_rows();
+                self.queue.expects_corruption = self.bit_rot.has_begun() || self.nodes[n].has_just_replaced_rows();
                 self.queue.answered(id, result, &mut self.counters)?;
             }
             result if self.shares.waits_for(id) || self.delays.waits_for(id) => {
-                self.shares.expects_damage = self.nodes[n].has_just_replaced_rows();
-                self.delays.expects_damage = self.shares.expects_damage;
+                self.shares.expects_corruption = self.nodes[n].has_just_replaced_rows();
+                self.delays.expects_corruption = self.shares.expects_corruption;
                 self.pipeline_answered(id, result)?;
             }
             result if self.clients.orders.waits_for(id) => {

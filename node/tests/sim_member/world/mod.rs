@@ -60,12 +60,12 @@ pub use self::rounds::{OF_ROUNDS, RARELY_OF_ROUNDS};
 use self::servers::{CacheThread, ServerCall};
 use self::sickness::Checkups;
 use self::zones::Zones;
+use crate::bit_rot::BitRot;
 use crate::cache::CacheClients;
 use crate::chains::ChainClient;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
 use crate::clocks::ClockChecker;
-use crate::damage::Damage;
 use crate::delays::DelayClients;
 use crate::node::{Job, Node, protocols};
 use crate::operator::{AllowedTasks, Operator};
@@ -205,7 +205,7 @@ enum Ev {
     Resume(usize),
     Rejoin(usize),
     Chaos,
-    Damage,
+    BitRot,
     Wall,
 }
 
@@ -229,7 +229,7 @@ struct World {
     nodes: Vec<Node>,
     formed: Vec<FormedMember>,
     chaos: Chaos,
-    damage: Damage,
+    bit_rot: BitRot,
     sync_mean: Nanos,
     clients: Clients,
     cache: CacheClients,
@@ -364,7 +364,7 @@ impl World {
             // A sync takes 200 µs, or up to 50 ms where slow disks are on.
             sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
             chaos: Chaos::new(swarm, &ids, faults_from, &rng),
-            damage: Damage::new(&rng, !allowed_tasks.removes),
+            bit_rot: BitRot::new(&rng, !allowed_tasks.removes),
             clients: Clients::new(&rng),
             // These clients ignore slots, which works only in a group that has never had any.
             cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
@@ -433,7 +433,7 @@ impl World {
                 Ev::ScriptClient,
                 Ev::PipelineClient,
                 Ev::TierClient,
-                Ev::Damage,
+                Ev::BitRot,
             ] {
                 self.events.push(Nanos::ZERO, event);
             }
@@ -451,7 +451,7 @@ impl World {
             return self.judge_restore();
         }
         self.liveness()?;
-        self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
+        self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.bit_rot.is_repaired()))?;
         self.judge_cuts()?;
         self.judge_replay()?;
         self.judge_queue()?;
@@ -553,9 +553,9 @@ impl World {
                 }
                 self.plan_chaos();
             }
-            Ev::Damage => {
-                self.damage.step(self.now, &self.nodes, self.quiet, &mut self.counters);
-                self.events.push(self.now.after(Damage::STEP), Ev::Damage);
+            Ev::BitRot => {
+                self.bit_rot.step(self.now, &self.nodes, self.quiet, &mut self.counters);
+                self.events.push(self.now.after(BitRot::STEP), Ev::BitRot);
             }
             Ev::Wall => {
                 self.review_state_files();

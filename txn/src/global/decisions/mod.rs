@@ -166,14 +166,14 @@ impl<V: Voter> Engine for Decisions<V> {
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
         let mut log = DecisionLog::default();
-        let mut damaged = None;
+        let mut corruption = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             if let Err(error) = log.add_row(key, row) {
-                damaged = Some(error);
+                corruption = Some(error);
             }
-            damaged.is_none()
+            corruption.is_none()
         })?;
-        damaged.map_or(Ok(log), Err)
+        corruption.map_or(Ok(log), Err)
     }
 
     fn new(log: DecisionLog, (): &(), _: &Setup) -> Self {

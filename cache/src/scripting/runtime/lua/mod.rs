@@ -59,7 +59,7 @@ struct State {
     /// Why the script must stop.
     stop: Option<&'static str>,
     /// Whether the hook or a failed allocation has raised an error. Lua's state cannot be trusted then (guard 5).
-    is_damaged: bool,
+    is_corrupt: bool,
     protocol: Protocol,
     /// The state of `math.random`.
     random: u64,
@@ -133,9 +133,9 @@ impl Interpreter {
 
     /// Frees garbage if there is much. Returns false if the interpreter must be replaced.
     pub(super) fn tidy(&self) -> bool {
-        let is_damaged = state(&self.lua).is_damaged;
+        let is_corrupt = state(&self.lua).is_corrupt;
         self.lua.expire_registry_values();
-        if is_damaged {
+        if is_corrupt {
             return false;
         }
         if self.lua.used_memory() < HEAP_BYTES_MAX / 2 {
@@ -158,7 +158,7 @@ impl Interpreter {
         lua.set_memory_limit(HEAP_BYTES_MAX)?;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CHECK), |lua, _| {
             if let Err(stop) = check_stop(lua) {
-                state(lua).is_damaged = true;
+                state(lua).is_corrupt = true;
                 return Err(stop);
             }
             Ok(VmState::Continue)
@@ -190,7 +190,7 @@ impl Interpreter {
             Ok(Some(failure)) => Err(failure),
             // The error has bypassed the sandbox's handler.
             Err(error) => {
-                state(lua).is_damaged = true;
+                state(lua).is_corrupt = true;
                 let stop = state(lua).stop.unwrap_or(OUT_OF_MEMORY);
                 let text = error.downcast_ref::<Error>().map_or(stop.as_bytes(), Error::as_ref).into();
                 Err(Failure { text, place: None })

@@ -214,7 +214,7 @@ fn only_another_member_reads_an_upload_back_unless_there_is_none() {
 }
 
 #[test]
-fn records_whose_object_is_missing_or_damaged_stay_local_and_are_uploaded_again() {
+fn records_whose_object_is_missing_or_corrupt_stay_local_and_are_uploaded_again() {
     let faults: [fn(&Bytes) -> Bytes; 2] =
         [|_| Bytes::new(), |it| [&it[..999], &[!it[999]], &it[1_000..]].concat().into()];
     for fault in faults {

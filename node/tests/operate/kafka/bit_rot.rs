@@ -55,14 +55,14 @@ pub(super) fn restart_and_read(cluster: &mut Cluster, member: usize, values: &[B
 }
 
 #[test]
-fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
+fn the_scrub_repairs_one_batch_that_is_corrupt_on_all_members() {
     let (mut cluster, values) = start(3, &["--groups=3"]);
     cluster.kill_all();
     (0..3).for_each(|member| flip_record(&cluster, member, "value 05", 100 + member));
     (0..3).for_each(|member| cluster.launch(member));
     for member in 0..3 {
         await_metric(&cluster, member, "triune_mq_chunks_repaired_total", 1.0);
-        await_metric(&cluster, member, "triune_mq_damaged_chunks", 0.0);
+        await_metric(&cluster, member, "triune_mq_corrupt_chunks", 0.0);
         cluster.await_log(member, "records are damaged");
         cluster.await_log(member, r#"topic="t" partition=0 end_offset="#);
         assert!(read(&mut connect(&cluster, member), "t", values.len()) == values, "member {member}");
@@ -78,11 +78,11 @@ fn the_console_consumer_continues_at_another_member() {
     connect(&cluster, 2);
     let printed = triune(&[&"consume", &"t", &"--brokers", &cluster.kafka_addrs()[2]]).unwrap();
     assert!(printed.lines().eq(values.iter().map(|value| str::from_utf8(value).unwrap())));
-    await_metric(&cluster, 2, "triune_mq_chunks_found_damaged_total", 1.0);
+    await_metric(&cluster, 2, "triune_mq_chunks_found_corrupt_total", 1.0);
 }
 
 #[test]
-fn consumers_backups_and_snapshots_get_past_damage_that_they_find() {
+fn consumers_backups_and_snapshots_get_past_corruption_that_they_find() {
     let (mut cluster, values) = start(1, &["--storage-scrub-interval=0", "--consensus-snapshot-entries=1"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);

@@ -23,7 +23,7 @@ use crate::node::Node;
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 2] = ["bit flipped", "chunk repaired"];
 
-pub struct Damage {
+pub struct BitRot {
     rng: Rng,
     is_enabled: bool,
     has_begun: bool,
@@ -48,7 +48,7 @@ struct Flip {
     position: Position,
 }
 
-impl Damage {
+impl BitRot {
     pub const STEP: Nanos = Nanos::from_millis(50);
 
     /// Seeds that remove members must not enable it: the last member may be the damaged one.

@@ -6,7 +6,7 @@
 //! **For a replicated server, start at `api::serve`** (feature `server`). The README starts a cluster. `serve` returns
 //! a handle, whose messages are in `store`. `store` and `tasks` (feature `replicated`) run the queue on `triune-member`.
 //!
-//! **Without a cluster,** use `Folder`. It needs the feature `folder`; see `examples/embedded.rs`.
+//! **Without a cluster,** use `LocalQueue`. It needs the feature `local`; see `examples/embedded.rs`.
 //!
 //! The state machines behind both are in `testing`, which needs the feature of that name.
 
@@ -23,9 +23,9 @@ mod bucket;
 pub mod config;
 pub mod consumer_group;
 mod error;
-#[cfg(feature = "folder")]
-mod folder;
 mod limits;
+#[cfg(feature = "local")]
+mod local;
 mod names;
 mod partitioner;
 mod pattern;
@@ -51,9 +51,9 @@ pub use batch::record::{DELIVER_AT_HEADER, Record};
 pub use batch::{Batch, Sequence};
 pub use bucket::{Block, Bucket};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
-#[cfg(feature = "folder")]
-pub use folder::{Folder, FolderError};
 pub(crate) use limits::{SharedLimits, UsageByFamily, family};
+#[cfg(feature = "local")]
+pub use local::{LocalQueue, LocalQueueError};
 pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name};
 pub use partitioner::partition_for_key;
 pub(crate) use pattern::Pattern;

@@ -102,8 +102,8 @@ fn cgroup_limit(line: &str, read: impl Fn(&Path) -> String) -> Option<u64> {
         _ => return None,
     };
     // The limits of all parent groups apply too. A container often sees its own group as the root.
-    let folders = Path::new(group).ancestors().map(|group| Path::new(root).join(group));
-    let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
+    let directories = Path::new(group).ancestors().map(|group| Path::new(root).join(group));
+    let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
     paths.filter_map(|path| read(&path).trim().parse::<u64>().ok()).min()
 }
 

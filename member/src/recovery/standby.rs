@@ -273,7 +273,7 @@ impl Standby<'_> {
         let primary = timelines.iter().find(|timeline| timeline.archive.cluster() == archive.cluster())?;
         // A primary can have several children, as when its first restore went to the wrong time.
         let is_successor = |child: &&Timeline| child.has_succeeded(vec![primary.clone()]) == Ok(true);
-        let successor = timelines.iter().rfind(is_successor)?.archive.folder();
+        let successor = timelines.iter().rfind(is_successor)?.archive.directory();
         let advice = format!("{successor} has replaced the primary; empty the data directory and start again");
         tracing::error!("{advice}");
         Some(advice)
@@ -309,7 +309,7 @@ impl Standby<'_> {
         // A member that has lost its disk after the promotion would otherwise become a standby of its own cluster.
         let parent_end = parent.map(|parent| Archive::new(Arc::clone(store), parent).end()).transpose()?.flatten();
         if parent_end.is_some_and(|end| end.standby == self.id()) {
-            return Err(StandbyError::ClusterPromoted(archive.folder()));
+            return Err(StandbyError::ClusterPromoted(archive.directory()));
         }
         Ok(archive.cluster())
     }

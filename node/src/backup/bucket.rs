@@ -103,8 +103,8 @@ impl Upload {
             match self.bucket.delete(&manifest.part_key(&self.key, number)) {
                 Ok(()) | Err(ObjectError::Missing) => {}
                 Err(error) => {
-                    let folder = manifest.folder(&self.key);
-                    return eprintln!("warning: cannot delete the unused objects under {folder}: {error}");
+                    let directory = manifest.directory(&self.key);
+                    return eprintln!("warning: cannot delete the unused objects under {directory}: {error}");
                 }
             }
         }
@@ -194,12 +194,12 @@ impl Manifest {
         Some(Self { id: u64::from_str_radix(id, 16).ok()?, parts: parts.parse().ok()? })
     }
 
-    fn folder(self, key: &str) -> String {
+    fn directory(self, key: &str) -> String {
         format!("{key}.parts/{:016x}/", self.id)
     }
 
     fn part_key(self, key: &str, number: u64) -> String {
-        format!("{}{number:08}", self.folder(key))
+        format!("{}{number:08}", self.directory(key))
     }
 }
 
@@ -225,9 +225,9 @@ mod tests {
     use super::*;
 
     /// A bucket in a folder, which is deleted on drop.
-    struct Folder(PathBuf);
+    struct Directory(PathBuf);
 
-    impl Folder {
+    impl Directory {
         fn new(name: &str) -> Self {
             let root = std::env::temp_dir().join(format!("triune-backup-bucket-{}-{name}", std::process::id()));
             fs::create_dir_all(&root).unwrap();
@@ -235,7 +235,7 @@ mod tests {
         }
 
         fn open(&self) -> Box<dyn ObjectStore> {
-            bucket::open(&BucketUrl::Folder(self.0.clone()), "the folder").unwrap()
+            bucket::open(&BucketUrl::Directory(self.0.clone()), "the folder").unwrap()
         }
 
         fn keys(&self) -> Vec<String> {
@@ -255,7 +255,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for Directory {
         fn drop(&mut self) {
             let _absent = fs::remove_dir_all(&self.0);
         }
@@ -267,48 +267,48 @@ mod tests {
 
     #[test]
     fn a_backup_of_any_size_replaces_the_older_one_and_its_parts() {
-        let folder = Folder::new("sizes");
-        assert!(Download::begin(folder.open(), "k").unwrap().is_none());
+        let directory = Directory::new("sizes");
+        assert!(Download::begin(directory.open(), "k").unwrap().is_none());
         for len in [350, 99, 100, 101, 200] {
-            folder.begin(&file(len)).finish().unwrap();
-            assert_eq!(folder.read().unwrap(), file(len));
-            assert_eq!(folder.keys().len(), 1 + len.div_ceil(PART_BYTES));
+            directory.begin(&file(len)).finish().unwrap();
+            assert_eq!(directory.read().unwrap(), file(len));
+            assert_eq!(directory.keys().len(), 1 + len.div_ceil(PART_BYTES));
         }
     }
 
     #[test]
     fn a_failed_backup_leaves_the_older_one_as_it_was() {
-        let folder = Folder::new("failed");
-        folder.begin(&file(250)).finish().unwrap();
-        let before = folder.keys();
-        let abandoned = folder.begin(&[1; 350]);
-        assert_eq!(folder.read().unwrap(), file(250));
+        let directory = Directory::new("failed");
+        directory.begin(&file(250)).finish().unwrap();
+        let before = directory.keys();
+        let abandoned = directory.begin(&[1; 350]);
+        assert_eq!(directory.read().unwrap(), file(250));
         drop(abandoned);
-        assert_eq!(folder.keys(), before);
+        assert_eq!(directory.keys(), before);
 
-        let upload = folder.begin(&[1; 350]);
-        let away = Folder(folder.0.with_extension("away"));
-        fs::rename(&folder.0, &away.0).unwrap();
+        let upload = directory.begin(&[1; 350]);
+        let away = Directory(directory.0.with_extension("away"));
+        fs::rename(&directory.0, &away.0).unwrap();
         assert!(upload.finish().unwrap_err().to_string().contains("cannot put k.parts/"));
         assert_eq!(away.read().unwrap(), file(250));
     }
 
     #[test]
     fn a_missing_part_is_named() {
-        let folder = Folder::new("missing");
-        folder.begin(&file(250)).finish().unwrap();
-        let lost = folder.keys().remove(2);
-        folder.open().delete(&lost).unwrap();
-        assert_eq!(folder.read().unwrap_err().to_string(), format!("cannot get {lost}: not found"));
+        let directory = Directory::new("missing");
+        directory.begin(&file(250)).finish().unwrap();
+        let lost = directory.keys().remove(2);
+        directory.open().delete(&lost).unwrap();
+        assert_eq!(directory.read().unwrap_err().to_string(), format!("cannot get {lost}: not found"));
     }
 
     #[test]
     fn a_whole_backup_can_be_read_and_replaced_but_no_other_object() {
-        let folder = Folder::new("whole");
-        folder.open().publish("k", file(250).into()).unwrap();
-        assert_eq!(folder.read().unwrap(), file(250));
-        folder.begin(&file(10)).finish().unwrap();
-        folder.open().publish("k", "a letter".into()).unwrap();
-        assert!(Upload::begin(folder.open(), "k").is_err());
+        let directory = Directory::new("whole");
+        directory.open().publish("k", file(250).into()).unwrap();
+        assert_eq!(directory.read().unwrap(), file(250));
+        directory.begin(&file(10)).finish().unwrap();
+        directory.open().publish("k", "a letter".into()).unwrap();
+        assert!(Upload::begin(directory.open(), "k").is_err());
     }
 }

@@ -78,7 +78,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let target = source.target(options.at)?;
-    eprintln!("copying {} as of {}", source.archive.folder(), DayTime(target.key.day_ms));
+    eprintln!("copying {} as of {}", source.archive.directory(), DayTime(target.key.day_ms));
     let groups = target.global_groups();
     let fill = move |dir: &Path| {
         let check = |files: &StateFiles| {

@@ -75,7 +75,7 @@ impl FromStr for ArchiveUrl {
         let absolute = std::path::absolute(text).ok().filter(|_| !text.contains("://"));
         let text = absolute.as_ref().and_then(|path| path.to_str()).unwrap_or(text);
         let split = text.trim_end_matches('/').rsplit_once('/');
-        match split.and_then(|(bucket, folder)| Some((bucket, Archive::cluster_of(folder)?))) {
+        match split.and_then(|(bucket, directory)| Some((bucket, Archive::cluster_of(directory)?))) {
             Some((bucket, cluster)) => Ok(Self { bucket: bucket.parse()?, cluster: Some(cluster) }),
             None => Ok(Self { bucket: text.parse()?, cluster: None }),
         }

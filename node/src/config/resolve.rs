@@ -97,8 +97,8 @@ impl Resolved {
     pub(crate) fn shared_settings(&self) -> Vec<String> {
         // `triune dev` gives its members default folders. A member that joins them with `triune start` has no such
         // defaults, so the values are passed on although nobody has set them.
-        let is_dev_folder = |it: &Setting| Dev::FOLDERS.iter().any(|(key, _)| *key == it.key) && !it.value.is_empty();
-        let is_set = |it: &Setting| it.origin != Origin::Default || is_dev_folder(it);
+        let is_dev_dir = |it: &Setting| Dev::DIRS.iter().any(|(key, _)| *key == it.key) && !it.value.is_empty();
+        let is_set = |it: &Setting| it.origin != Origin::Default || is_dev_dir(it);
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
         let is_exposed = |listener: &Listener| {
             // The admin port has no advertised address, so it never counts as exposed.
@@ -225,7 +225,7 @@ impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
     pub(crate) const MEMBERS_MAX: u16 = 5;
     /// The settings for which a folder under the root stands in for object storage by default, and the folders' names.
-    pub(crate) const FOLDERS: [(&str, &str); 2] = [("mq.bucket", "bucket"), ("archive.url", "archive")];
+    pub(crate) const DIRS: [(&str, &str); 2] = [("mq.bucket", "bucket"), ("archive.url", "archive")];
 
     /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.
     /// With `tls`, they use throwaway certificates, which the caller must create.
@@ -262,8 +262,7 @@ impl Dev {
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
-            defaults
-                .extend(Self::FOLDERS.map(|(key, name)| (key, Self::folder_under(root, name).display().to_string())));
+            defaults.extend(Self::DIRS.map(|(key, name)| (key, Self::dir_under(root, name).display().to_string())));
             Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
@@ -274,8 +273,8 @@ impl Dev {
         layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text)
     }
 
-    /// Returns the path of one of the [`Self::FOLDERS`].
-    pub(crate) fn folder_under(root: &str, name: &str) -> PathBuf {
+    /// Returns the path of one of the [`Self::DIRS`].
+    pub(crate) fn dir_under(root: &str, name: &str) -> PathBuf {
         std::path::absolute(Path::new(root).join(name)).unwrap_or_default()
     }
 }

@@ -37,10 +37,10 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         let mut settings = dev.members.iter().flat_map(Resolved::settings);
         settings.any(|it: &Setting| it.key == key && it.origin == Origin::Default)
     };
-    let folders = Dev::FOLDERS.into_iter().filter(|(key, _)| is_default(*key));
-    let folders = Vec::from_iter(folders.map(|(_, name)| Dev::folder_under(&dev.root, name)));
+    let directories = Dev::DIRS.into_iter().filter(|(key, _)| is_default(*key));
+    let directories = Vec::from_iter(directories.map(|(_, name)| Dev::dir_under(&dev.root, name)));
     let check_all = || {
-        for dir in dirs.iter().chain(&folders) {
+        for dir in dirs.iter().chain(&directories) {
             check(dir, dev).map_err(End::rejected)?;
         }
         Ok::<_, End>(())
@@ -53,7 +53,9 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         locks.push(lock(dir, stop).await?);
     }
     check_all()?;
-    for dir in locks.iter().map(triune_storage::FileDisk::root).chain(folders.iter().map(|folder| folder.as_path())) {
+    for dir in
+        locks.iter().map(triune_storage::FileDisk::root).chain(directories.iter().map(|directory| directory.as_path()))
+    {
         let claimed = fs::create_dir_all(dir).and_then(|()| claim(dir, &members, dev.fresh));
         claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::rejected)?;
     }

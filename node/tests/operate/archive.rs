@@ -100,8 +100,8 @@ impl Site {
 
     fn objects(&self, kind: &str) -> Vec<PathBuf> {
         let children = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
-        let folders = children(self.archive.clone()).flat_map(|cluster| children(cluster.join(kind)));
-        let mut objects = Vec::from_iter(folders.flat_map(children));
+        let directories = children(self.archive.clone()).flat_map(|cluster| children(cluster.join(kind)));
+        let mut objects = Vec::from_iter(directories.flat_map(children));
         objects.sort();
         objects
     }
@@ -242,12 +242,12 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
     assert_eq!(new.restore(None, &["--groups=2"]).unwrap().get("next").unwrap(), "");
 
     // A cluster whose list of cuts cannot be read does not hide the state of the next one.
-    let folders = Vec::from_iter(verified.lines().filter(|line| line.starts_with("cluster-")));
-    for folder in &folders {
-        fs::write(new.archive.join(folder).join("start"), "garbage").unwrap();
+    let directories = Vec::from_iter(verified.lines().filter(|line| line.starts_with("cluster-")));
+    for directory in &directories {
+        fs::write(new.archive.join(directory).join("start"), "garbage").unwrap();
     }
     let error = triune(&[&"archive", &"verify", &new.archive]).unwrap_err();
-    assert!(error.contains(folders[0]) && error.contains(folders[1]), "{error}");
+    assert!(error.contains(directories[0]) && error.contains(directories[1]), "{error}");
 }
 
 #[test]

@@ -59,14 +59,14 @@ impl ObjectStore for MemObjects {
         Ok(())
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError> {
         let state = self.connect()?;
-        Ok(state.objects.keys().filter(|key| key.starts_with(folder) && key.as_str() > after).cloned().collect())
+        Ok(state.objects.keys().filter(|key| key.starts_with(directory) && key.as_str() > after).cloned().collect())
     }
 
-    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
-        let keys = self.list(folder, "")?;
-        let names = keys.iter().filter_map(|key| Some(key.strip_prefix(folder)?.split_once('/')?.0.to_owned()));
+    fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
+        let keys = self.list(directory, "")?;
+        let names = keys.iter().filter_map(|key| Some(key.strip_prefix(directory)?.split_once('/')?.0.to_owned()));
         Ok(BTreeSet::from_iter(names).into_iter().collect())
     }
 }

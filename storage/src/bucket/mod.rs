@@ -6,7 +6,7 @@
 //! Only what all servers agree on is used. There are no conditional puts and no multipart uploads.
 
 #[cfg(feature = "file")]
-mod folder;
+mod directory;
 #[cfg(feature = "testing")]
 pub(crate) mod mem;
 #[cfg(feature = "s3")]
@@ -42,11 +42,11 @@ pub trait ObjectStore: Send + Sync {
     /// Deletes an object. If there is none, it succeeds or fails with [`ObjectError::Missing`].
     fn delete(&self, key: &str) -> Result<(), ObjectError>;
 
-    /// Lists, in order, the keys that begin with `folder` and are greater than `after`. `folder` is empty or ends with `/`.
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError>;
+    /// Lists, in order, the keys that begin with `directory` and are greater than `after`. `directory` is empty or ends with `/`.
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError>;
 
-    /// Lists, in order, the names of the folders directly in `folder`, which is empty or ends with `/`.
-    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError>;
+    /// Lists, in order, the names of the folders directly in `directory`, which is empty or ends with `/`.
+    fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError>;
 }
 
 /// Why a request to a bucket has failed.
@@ -67,7 +67,7 @@ pub enum ObjectError {
 #[cfg(feature = "file")]
 pub fn open(url: &BucketUrl, setting: &'static str) -> Result<Box<dyn ObjectStore>, String> {
     match url {
-        BucketUrl::Folder(root) => Ok(Box::new(folder::Folder { root: root.clone(), setting })),
+        BucketUrl::Directory(root) => Ok(Box::new(directory::Directory { root: root.clone(), setting })),
         #[cfg(feature = "s3")]
         BucketUrl::S3 { name, prefix } => Ok(Box::new(s3::S3::new(name, prefix, setting)?)),
         #[cfg(not(feature = "s3"))]

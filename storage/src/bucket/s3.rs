@@ -112,23 +112,23 @@ impl ObjectStore for S3 {
         self.request(key, GET_TIMEOUT, async |path| self.store.delete(path).await)
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError> {
         // SeaweedFS 4.18 lists nothing if the listing starts after the name of the folder itself.
-        let offset = (after > folder).then(|| Path::from(format!("{}{after}", self.prefix)));
+        let offset = (after > directory).then(|| Path::from(format!("{}{after}", self.prefix)));
         let listing = async |path: &Path| match &offset {
             Some(offset) => self.store.list_with_offset(Some(path), offset).try_collect().await,
             None => self.store.list(Some(path)).try_collect().await,
         };
-        let objects: Vec<_> = self.request(folder, PUT_TIMEOUT, listing)?;
+        let objects: Vec<_> = self.request(directory, PUT_TIMEOUT, listing)?;
         let keys = objects.iter().filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix));
         let mut keys = Vec::from_iter(keys.filter(|key| *key > after).map(str::to_owned));
         keys.sort_unstable();
         Ok(keys)
     }
 
-    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
+    fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
         let listing =
-            self.request(folder, GET_TIMEOUT, async |path| self.store.list_with_delimiter(Some(path)).await)?;
+            self.request(directory, GET_TIMEOUT, async |path| self.store.list_with_delimiter(Some(path)).await)?;
         let mut names = Vec::from_iter(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned));
         names.sort_unstable();
         Ok(names)

@@ -5,11 +5,11 @@ use super::*;
 use crate::testdir::TestDir;
 
 #[test]
-fn a_folder_lists_like_a_server() {
+fn a_directory_lists_like_a_server() {
     let dir = TestDir::new("bucket");
     std::fs::create_dir_all(dir.path()).unwrap();
-    let folder = open(&BucketUrl::Folder(dir.path().into()), "--test").unwrap();
-    for store in [&*folder, &MemObjects::default()] {
+    let directory = open(&BucketUrl::Directory(dir.path().into()), "--test").unwrap();
+    for store in [&*directory, &MemObjects::default()] {
         for key in ["a/2/y", "a/1/x", "a/2/x", "a/z", "a-b", "b/1"] {
             store.publish(key, "first".into()).unwrap();
         }
@@ -18,19 +18,19 @@ fn a_folder_lists_like_a_server() {
         assert_eq!(store.list("", "").unwrap(), ["a-b", "a/1/x", "a/2/x", "a/2/y", "a/z", "b/1"]);
         assert_eq!(store.list("a/", "a/2/x").unwrap(), ["a/2/y", "a/z"]);
         assert_eq!(store.list("c/", ""), Ok(Vec::new()));
-        assert_eq!(store.folders("a/").unwrap(), ["1", "2"]);
+        assert_eq!(store.directories("a/").unwrap(), ["1", "2"]);
 
         store.delete("a/1/x").unwrap();
-        assert_eq!(store.folders("a/").unwrap(), ["2"]);
+        assert_eq!(store.directories("a/").unwrap(), ["2"]);
         assert_eq!(store.get("a/1/x"), Err(ObjectError::Missing));
     }
 }
 
 #[test]
-fn a_missing_folder_is_a_failure_and_not_an_empty_bucket() {
+fn a_missing_directory_is_a_failure_and_not_an_empty_bucket() {
     let dir = TestDir::new("unmounted");
-    let folder = open(&BucketUrl::Folder(dir.path().join("absent")), "--test").unwrap();
-    assert!(matches!(folder.list("", ""), Err(ObjectError::Failed(cause)) if cause.contains("correct --test")));
+    let directory = open(&BucketUrl::Directory(dir.path().join("absent")), "--test").unwrap();
+    assert!(matches!(directory.list("", ""), Err(ObjectError::Failed(cause)) if cause.contains("correct --test")));
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -71,12 +71,12 @@ impl ObjectStore for Server {
         if self.1 == Defect::IgnoresDeletions { Ok(()) } else { self.0.delete(key) }
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
-        self.0.list(folder, after)
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+        self.0.list(directory, after)
     }
 
-    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
-        self.0.folders(folder)
+    fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
+        self.0.directories(directory)
     }
 }
 

@@ -8,7 +8,7 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BucketUrl {
     /// A folder that exists, and is the same for all members.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// A service that speaks S3, which needs the feature `s3`. The server and the credentials come from AWS's variables
     /// and files.
     S3 {
@@ -26,7 +26,7 @@ impl FromStr for BucketUrl {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a folder";
         let Some(path) = text.strip_prefix("s3://") else {
-            return if text.starts_with('/') { Ok(Self::Folder(text.into())) } else { Err(EXPECTED) };
+            return if text.starts_with('/') { Ok(Self::Directory(text.into())) } else { Err(EXPECTED) };
         };
         if !cfg!(feature = "s3") {
             return Err("the path of a folder, because this binary was built without the feature s3");
@@ -43,7 +43,7 @@ impl FromStr for BucketUrl {
 impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(root) => root.display().fmt(f),
+            Self::Directory(root) => root.display().fmt(f),
             Self::S3 { name, prefix } => f.write_str(format!("s3://{name}/{prefix}").trim_end_matches('/')),
         }
     }

@@ -47,16 +47,16 @@ pub fn put_base(
     let BaseOrder { group, index_min, after_ms, version } = order;
     let index = applied_mark(view)?.map_or(0, |mark| mark.position.index.0);
     assert!(index >= index_min, "the entries between the base and the cut may be in no later cut");
-    let folder = format!("{BASES}{after_ms:014}-{group}-{id:016x}");
+    let directory = format!("{BASES}{after_ms:014}-{group}-{id:016x}");
 
     let mut stream = Stream::new(tables);
     let mut offset = 0;
     let parts = std::iter::from_fn(|| next_part(view, &mut stream, &mut offset).transpose());
     let put = |(number, part): (u32, Result<Vec<u8>, StateError>)| {
         let part = part?;
-        archive.put_private(&part_key(&folder, number), &part).map(|()| part.len() as u64)
+        archive.put_private(&part_key(&directory, number), &part).map(|()| part.len() as u64)
     };
-    let mut base = Base { folder: folder.clone(), parts: 0, bytes: 0, index, after_ms, version };
+    let mut base = Base { directory: directory.clone(), parts: 0, bytes: 0, index, after_ms, version };
     in_order(archive.concurrency, (0..).zip(parts), put, |bytes| {
         base.bytes += bytes?;
         base.parts += 1;
@@ -113,10 +113,10 @@ fn read_base(
     }
     let reject = |error: ReadError| match error {
         ReadError::Older(older) => StateError::from(older).into(),
-        error => archive.corrupt(&base.folder, error),
+        error => archive.corrupt(&base.directory, error),
     };
     let mut reader = Reader::new(tables);
-    let get = |number| archive.get(&part_key(&base.folder, number));
+    let get = |number| archive.get(&part_key(&base.directory, number));
     in_order(archive.concurrency, 0..base.parts, get, |part| {
         let part = part?;
         let mut batch = StoreBatch::default();
@@ -127,13 +127,13 @@ fn read_base(
 }
 
 /// Returns the time and the group in the name of a base's folder.
-pub(super) fn parse_folder(name: &str) -> Option<(u64, u32)> {
+pub(super) fn parse_dir(name: &str) -> Option<(u64, u32)> {
     let mut parts = name.strip_prefix(BASES).unwrap_or(name).split('-');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-pub(super) fn part_key(folder: &str, number: u32) -> String {
-    format!("{folder}/{number:07}")
+pub(super) fn part_key(directory: &str, number: u32) -> String {
+    format!("{directory}/{number:07}")
 }
 
 pub(super) const BASES: &str = "bases/";

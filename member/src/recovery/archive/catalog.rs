@@ -26,10 +26,11 @@ impl Timeline {
     /// # Errors
     /// If the bucket fails.
     pub fn list(store: &Arc<dyn ObjectStore>) -> Result<Vec<Self>, ArchiveError> {
-        let folders = store.folders("");
-        let folders = folders.map_err(|error| ArchiveError::Bucket { key: "/".into(), cause: error.to_string() })?;
+        let directories = store.directories("");
+        let directories =
+            directories.map_err(|error| ArchiveError::Bucket { key: "/".into(), cause: error.to_string() })?;
         let mut timelines = Vec::new();
-        for cluster in folders.iter().filter_map(|folder| Archive::cluster_of(folder)) {
+        for cluster in directories.iter().filter_map(|directory| Archive::cluster_of(directory)) {
             let archive = Archive::new(Arc::clone(store), cluster);
             let Some(newest) = archive.newest_cut(|_| true)? else { continue };
             let parent = match archive.manifest(newest) {
@@ -48,7 +49,7 @@ impl Timeline {
     /// # Errors
     /// If the bucket fails, and [`ArchiveError::Unavailable`] if there is no such cluster or more than one.
     pub fn choose(mut timelines: Vec<Self>, at: Option<DayTime>) -> Result<Self, ArchiveError> {
-        let folders = Vec::from_iter(timelines.iter().map(|timeline| format!("/{}", timeline.archive.folder())));
+        let directories = Vec::from_iter(timelines.iter().map(|timeline| format!("/{}", timeline.archive.directory())));
         if let Some(at) = at.filter(|_| timelines.len() > 1) {
             let mut running = Vec::new();
             for timeline in &timelines {
@@ -69,7 +70,7 @@ impl Timeline {
         }
         Err(ArchiveError::Unavailable(format!(
             "several clusters have written to this URL; see `triune archive list`, and add one of {} to it",
-            folders.join(", ")
+            directories.join(", ")
         )))
     }
 

@@ -112,7 +112,7 @@ pub struct GroupManifest {
 pub struct Base {
     /// The folder with the parts, which are numbered from 0.
     #[prost(string, tag = "1")]
-    pub(super) folder: String,
+    pub(super) directory: String,
     #[prost(uint32, tag = "2")]
     pub(super) parts: u32,
     /// The size of the snapshot.
@@ -249,7 +249,7 @@ impl Archive {
     /// Lists the folders that can have cuts of these log times. One listing of a month would take longer than a request may.
     fn hours(&self, log_ms: RangeInclusive<u64>) -> Result<Vec<String>, ArchiveError> {
         let wanted = log_ms.start() / HOUR_MS..=log_ms.end() / HOUR_MS;
-        let mut hours = self.folders(CUTS)?;
+        let mut hours = self.directories(CUTS)?;
         hours.retain(|hour| hour.parse().is_ok_and(|hour| wanted.contains(&hour)));
         Ok(hours)
     }

@@ -67,13 +67,13 @@ impl Archive {
     }
 
     /// Returns the name of the cluster's folder. Added to the bucket's URL, it selects this archive among others.
-    pub fn folder(&self) -> String {
-        format!("{FOLDER_PREFIX}{}", self.cluster)
+    pub fn directory(&self) -> String {
+        format!("{DIR_PREFIX}{}", self.cluster)
     }
 
     /// Returns the cluster whose folder has this name.
-    pub fn cluster_of(folder: &str) -> Option<ClusterId> {
-        u64::from_str_radix(folder.strip_prefix(FOLDER_PREFIX)?, 16).ok().map(ClusterId)
+    pub fn cluster_of(directory: &str) -> Option<ClusterId> {
+        u64::from_str_radix(directory.strip_prefix(DIR_PREFIX)?, 16).ok().map(ClusterId)
     }
 
     /// Puts an object that has clients' data.
@@ -135,21 +135,21 @@ impl Archive {
     }
 
     /// As [`ObjectStore::list`], within the cluster's folder.
-    pub(super) fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ArchiveError> {
+    pub(super) fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ArchiveError> {
         let keys =
-            self.store.list(&self.full(folder), &self.full(after)).map_err(|error| self.failed(folder, error))?;
+            self.store.list(&self.full(directory), &self.full(after)).map_err(|error| self.failed(directory, error))?;
         let own = self.full("");
         Ok(keys.iter().filter_map(|key| key.strip_prefix(&own)).map(str::to_owned).collect())
     }
 
-    /// As [`ObjectStore::folders`], within the cluster's folder.
-    pub(super) fn folders(&self, folder: &str) -> Result<Vec<String>, ArchiveError> {
-        self.store.folders(&self.full(folder)).map_err(|error| self.failed(folder, error))
+    /// As [`ObjectStore::directories`], within the cluster's folder.
+    pub(super) fn directories(&self, directory: &str) -> Result<Vec<String>, ArchiveError> {
+        self.store.directories(&self.full(directory)).map_err(|error| self.failed(directory, error))
     }
 
     /// Returns the key in the bucket.
     pub(super) fn full(&self, key: &str) -> String {
-        format!("{}/{key}", self.folder())
+        format!("{}/{key}", self.directory())
     }
 
     pub(super) fn corrupt(&self, key: &str, cause: impl fmt::Display) -> ArchiveError {
@@ -205,7 +205,7 @@ fn checksum_of(key: &str, sealed: &[u8]) -> u32 {
 /// The size at which an object of entries or a part of a base ends. It bounds the memory of a transfer.
 pub(super) const OBJECT_BYTES: usize = if cfg!(test) { 1 << 10 } else { 8 << 20 };
 pub(super) const HOUR_MS: u64 = 3_600_000;
-const FOLDER_PREFIX: &str = "cluster-";
+const DIR_PREFIX: &str = "cluster-";
 const MAGIC: &[u8] = b"TRIUNEA1";
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;

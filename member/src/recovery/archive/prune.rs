@@ -5,7 +5,7 @@
 
 use triune_transport::GroupId;
 
-use super::base::{BASES, parse_folder, part_key};
+use super::base::{BASES, parse_dir, part_key};
 use super::entries::ENTRIES;
 use super::error::ArchiveError;
 use super::manifest::{CUTS, CutKey, Manifest};
@@ -25,9 +25,9 @@ pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError
     let is_start_due = archive.start_ms()? < anchor.key.log_ms && put_start().is_err();
     delete_before(archive, CUTS, (anchor.horizon_ms() + 1).min(anchor.key.log_ms))?;
     delete_before(archive, ENTRIES, anchor.horizon_ms() + 1)?;
-    for folder in archive.folders(BASES)? {
-        if is_replaced(&folder, &anchor) {
-            delete_all(archive, archive.list(&format!("{BASES}{folder}/"), "")?)?;
+    for directory in archive.directories(BASES)? {
+        if is_replaced(&directory, &anchor) {
+            delete_all(archive, archive.list(&format!("{BASES}{directory}/"), "")?)?;
         }
     }
     if is_start_due { put_start() } else { Ok(()) }
@@ -41,7 +41,7 @@ impl Archive {
     /// If the bucket fails.
     pub fn still_has(&self, manifest: &Manifest) -> Result<bool, ArchiveError> {
         let bases = manifest.groups.iter().flat_map(|group| &group.base);
-        let last_parts = bases.filter_map(|base| Some(part_key(&base.folder, base.parts.checked_sub(1)?)));
+        let last_parts = bases.filter_map(|base| Some(part_key(&base.directory, base.parts.checked_sub(1)?)));
         for key in last_parts.chain([manifest.key.to_string()]) {
             if !self.exists(&key)? {
                 return Ok(false);
@@ -57,19 +57,19 @@ impl Archive {
 }
 
 /// Whether a base, complete or not, was ordered before the one that the anchor names for its group.
-fn is_replaced(folder: &str, anchor: &Manifest) -> bool {
-    let Some((ordered_ms, group)) = parse_folder(folder) else { return false };
-    let kept = anchor.group(GroupId(group)).and_then(|group| parse_folder(&group.base.as_ref()?.folder));
+fn is_replaced(directory: &str, anchor: &Manifest) -> bool {
+    let Some((ordered_ms, group)) = parse_dir(directory) else { return false };
+    let kept = anchor.group(GroupId(group)).and_then(|group| parse_dir(&group.base.as_ref()?.directory));
     kept.is_some_and(|(kept_ms, _)| ordered_ms < kept_ms)
 }
 
 /// Deletes the objects in the folder `kind` whose time is less than `log_ms`.
 fn delete_before(archive: &Archive, kind: &str, log_ms: u64) -> Result<(), ArchiveError> {
     let end = timed_key(kind, log_ms);
-    for hour in archive.folders(kind)? {
-        let folder = format!("{kind}{hour}/");
-        if folder < end {
-            let mut keys = archive.list(&folder, "")?;
+    for hour in archive.directories(kind)? {
+        let directory = format!("{kind}{hour}/");
+        if directory < end {
+            let mut keys = archive.list(&directory, "")?;
             keys.retain(|key| *key < end);
             delete_all(archive, keys)?;
         }

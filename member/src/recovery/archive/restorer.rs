@@ -126,8 +126,8 @@ impl Restorer {
             let is_missing = |cut: &CutKey| cut.log_ms > after_ms && cuts.binary_search(cut).is_err();
             missing = missing.or_else(|| manifests.iter().filter_map(|manifest| manifest.previous).find(is_missing));
             for base in manifests.iter().flat_map(|manifest| &manifest.groups).flat_map(|group| &group.base) {
-                if !self.passed_bases.contains_key(&base.folder) {
-                    self.passed_bases.insert(base.folder.clone(), base.clone());
+                if !self.passed_bases.contains_key(&base.directory) {
+                    self.passed_bases.insert(base.directory.clone(), base.clone());
                 }
             }
             self.replay_cuts(&manifests, &goals, &mut || {

@@ -100,8 +100,8 @@ impl Primary {
         self.chain.on_base(GROUP, base.unwrap());
     }
 
-    fn keys(&self, folder: &str) -> Vec<String> {
-        self.bucket.list(&format!("cluster-1/{folder}"), "").unwrap()
+    fn keys(&self, directory: &str) -> Vec<String> {
+        self.bucket.list(&format!("cluster-1/{directory}"), "").unwrap()
     }
 }
 
@@ -224,7 +224,7 @@ fn old_objects_go_only_when_a_base_precedes_the_whole_window() {
             assert_eq!(restore(&primary.archive, Some(cut.day_ms)).ok(), (m >= n).then_some(5 * m as u64 + 5));
         }
     }
-    assert!(primary.keys("cuts/").len() <= 4 && primary.archive.folders("bases/").unwrap().len() <= 2);
+    assert!(primary.keys("cuts/").len() <= 4 && primary.archive.directories("bases/").unwrap().len() <= 2);
 }
 
 #[test]

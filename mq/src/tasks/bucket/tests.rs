@@ -39,7 +39,7 @@ impl ObjectStore for Hanging {
         Ok(Vec::new())
     }
 
-    fn folders(&self, _: &str) -> Result<Vec<String>, ObjectError> {
+    fn directories(&self, _: &str) -> Result<Vec<String>, ObjectError> {
         Ok(Vec::new())
     }
 }

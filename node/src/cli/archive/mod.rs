@@ -65,7 +65,7 @@ fn timelines(url: &ArchiveUrl) -> anyhow::Result<Vec<Timeline>> {
 fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
     for Timeline { archive, newest, parent } in &timelines(url)? {
         let parent = parent.map(|parent| format!(", restored from cluster-{parent}")).unwrap_or_default();
-        print_line(&format!("{}{parent}", archive.folder()));
+        print_line(&format!("{}{parent}", archive.directory()));
         list_spans(&Catalog::read(archive)?.spans());
         if !newest.is_restorable() {
             print_line(&format!("  gap      until a new base is complete; the last cut is {}", DayTime(newest.day_ms)));
@@ -112,13 +112,13 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
     let newest_ms = timelines.iter().map(|timeline| timeline.newest.day_ms).max();
     let mut failures = Vec::new();
     for Timeline { archive, newest, .. } in &timelines {
-        print_line(&archive.folder());
+        print_line(&archive.directory());
         let mut url = url.clone();
         url.cluster = Some(archive.cluster());
         let has_successor = Some(newest.day_ms) < newest_ms;
         let verified = Source::open(&url, None, identity).and_then(|source| verify(&source, has_successor, work_dir));
         if let Err(error) = verified {
-            failures.push(format!("{}: {error:#}", archive.folder()));
+            failures.push(format!("{}: {error:#}", archive.directory()));
         }
     }
     let advice = if timelines.len() > 1 { "\nto verify only one cluster, add its folder to the URL" } else { "" };

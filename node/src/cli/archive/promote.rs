@@ -57,7 +57,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
         "standby {:016x} takes over from {} at {}; {loss}\nnext: when `triune status` shows its members, send the \
          clients there",
         end.standby,
-        archive.folder(),
+        archive.directory(),
         DayTime(end.cut.day_ms)
     ));
     Ok(ExitCode::SUCCESS)
@@ -113,7 +113,7 @@ fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64>
     standbys.retain(|standby| wanted.is_none_or(|wanted| wanted == *standby));
     let first = standbys.pop_first().with_context(|| {
         let which = if wanted.is_some() { "no such standby" } else { "no standby" };
-        format!("{which} follows {}, so nothing was changed; start one with --standby", archive.folder())
+        format!("{which} follows {}, so nothing was changed; start one with --standby", archive.directory())
     })?;
     ensure!(standbys.is_empty(), "several standbys follow the archive; see `triune archive list`, and pass --standby");
     Ok(first)

@@ -96,9 +96,9 @@ fn fetch(location: &Location, identities: Option<&Identities>, spool_dir: &Path)
         Location::Path(path) if path.is_dir() => return Ok(None),
         Location::Path(path) => File::open(path)?,
         Location::Bucket { name, .. } if name.is_empty() => return Ok(None),
-        Location::Bucket { folder, name } => {
-            let download = Download::begin(connect(folder)?, name)?;
-            if download.is_some() && has_archive(&*connect(folder)?, name) {
+        Location::Bucket { directory, name } => {
+            let download = Download::begin(connect(directory)?, name)?;
+            if download.is_some() && has_archive(&*connect(directory)?, name) {
                 eprintln!("warning: an archive has this URL too, and may be newer; add a / at the end to use it");
             }
             return download.map(|mut download| spool(&mut download, identities, spool_dir)).transpose();
@@ -110,7 +110,9 @@ fn fetch(location: &Location, identities: Option<&Identities>, spool_dir: &Path)
 
 /// The right to read a backup does not include the right to list, so a failure counts as no.
 fn has_archive(bucket: &dyn ObjectStore, name: &str) -> bool {
-    bucket.folders(&format!("{name}/")).is_ok_and(|folders| folders.iter().any(|it| Archive::cluster_of(it).is_some()))
+    bucket
+        .directories(&format!("{name}/"))
+        .is_ok_and(|directories| directories.iter().any(|it| Archive::cluster_of(it).is_some()))
 }
 
 /// Copies a stream to a spool file.

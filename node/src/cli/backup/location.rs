@@ -16,7 +16,7 @@ pub(in crate::cli) enum Location {
     Path(PathBuf),
     /// `s3://BUCKET/KEY`, divided at its last slash. The `name` is empty if the URL names only a bucket or a prefix.
     Bucket {
-        folder: BucketUrl,
+        directory: BucketUrl,
         name: String,
     },
 }
@@ -26,8 +26,8 @@ impl Location {
     pub(in crate::cli) fn of_input(argument: &Path, at: Option<DayTime>) -> anyhow::Result<Self> {
         match Self::parse(argument, "standard input")? {
             // In a bucket, a backup can have the key that is also the folder of an archive.
-            Self::Bucket { folder, name } if at.is_some() && !name.is_empty() => {
-                Self::parse(Path::new(&format!("{folder}/{name}/")), "standard input")
+            Self::Bucket { directory, name } if at.is_some() && !name.is_empty() => {
+                Self::parse(Path::new(&format!("{directory}/{name}/")), "standard input")
             }
             location => Ok(location),
         }
@@ -54,8 +54,8 @@ impl Location {
         // The error does not repeat the URL, which may have a password by mistake.
         let invalid = |_| anyhow!("expected s3://BUCKET/KEY, with only letters, digits and . _ - between the slashes");
         text.parse::<BucketUrl>().map_err(invalid)?;
-        let (folder, name) = rest.rsplit_once('/').unwrap_or((rest, ""));
-        Ok(Self::Bucket { folder: format!("s3://{folder}").parse().map_err(invalid)?, name: name.into() })
+        let (directory, name) = rest.rsplit_once('/').unwrap_or((rest, ""));
+        Ok(Self::Bucket { directory: format!("s3://{directory}").parse().map_err(invalid)?, name: name.into() })
     }
 }
 
@@ -64,14 +64,14 @@ impl fmt::Display for Location {
         match self {
             Self::Stream(name) => f.write_str(name),
             Self::Path(path) => path.display().fmt(f),
-            Self::Bucket { folder, name } => write!(f, "{folder}/{name}"),
+            Self::Bucket { directory, name } => write!(f, "{directory}/{name}"),
         }
     }
 }
 
-/// Connects to the `folder` of a [`Location::Bucket`].
-pub(super) fn connect(folder: &BucketUrl) -> anyhow::Result<Box<dyn ObjectStore>> {
-    bucket::open(folder, "the URL").map_err(anyhow::Error::msg)
+/// Connects to the `directory` of a [`Location::Bucket`].
+pub(super) fn connect(directory: &BucketUrl) -> anyhow::Result<Box<dyn ObjectStore>> {
+    bucket::open(directory, "the URL").map_err(anyhow::Error::msg)
 }
 
 #[cfg(all(test, feature = "s3"))]
@@ -81,10 +81,13 @@ mod tests {
     #[test]
     fn a_url_is_divided_at_its_last_slash() {
         let parse = |text: &str| Location::of_input(Path::new(text), None);
-        for (text, folder, name) in
+        for (text, directory, name) in
             [("s3://b/p/k", "s3://b/p", "k"), ("s3://b/p/", "s3://b/p", ""), ("s3://b", "s3://b", "")]
         {
-            assert_eq!(parse(text).unwrap(), Location::Bucket { folder: folder.parse().unwrap(), name: name.into() });
+            assert_eq!(
+                parse(text).unwrap(),
+                Location::Bucket { directory: directory.parse().unwrap(), name: name.into() }
+            );
         }
         assert!(["s3://", "s3://b/..", "s3://me:secret@b/k"].iter().all(|text| parse(text).is_err()));
     }

@@ -99,7 +99,7 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     if is_unattended && options.at.is_none() {
         bail!("the members could restore different times; pass the same --at to all of them. The newest is {time}");
     }
-    print_line(&format!("restoring {} as of {time}", source.archive.folder()));
+    print_line(&format!("restoring {} as of {time}", source.archive.directory()));
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
     let revision = source.restore(&target, options.rewind(), scope, dir, |files| tiered.check_groups(files));

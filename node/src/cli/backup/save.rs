@@ -100,9 +100,9 @@ impl<'a> Output<'a> {
                 let replaceable: &[&[u8]] = if recipients.is_empty() { &[MAGIC] } else { &[MAGIC, encryption::MAGIC] };
                 Self::File(PartFile::create(path, "a backup", replaceable)?, path)
             }
-            Location::Bucket { folder, name } => {
+            Location::Bucket { directory, name } => {
                 ensure!(!name.is_empty(), "add the backup's name to the URL");
-                Self::Bucket(Upload::begin(connect(folder)?, name)?)
+                Self::Bucket(Upload::begin(connect(directory)?, name)?)
             }
         })
     }

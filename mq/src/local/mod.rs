@@ -33,30 +33,30 @@ use crate::{
     Record, Scheduler, SegmentStore, TopicDescription, tables,
 };
 
-/// A durable queue in a folder, for one process. It needs the feature `folder`.
+/// A durable queue in a folder, for one process. It needs the feature `local`.
 ///
 /// Every change is synced before it returns, so append many records in one call for throughput. Nothing runs in the
-/// background: call [`Folder::clean`] now and then if a topic has retention or compaction, and
-/// [`Folder::deliver_due`] if one delays its records.
+/// background: call [`LocalQueue::clean`] now and then if a topic has retention or compaction, and
+/// [`LocalQueue::deliver_due`] if one delays its records.
 ///
 /// ```
-/// use triune_mq::{Folder, NewTopic, Record};
+/// use triune_mq::{LocalQueue, NewTopic, Record};
 ///
 /// # let path = std::env::temp_dir().join(format!("triune-mq-doc-{}", std::process::id()));
-/// let mut queue = Folder::open(&path)?;
+/// let mut queue = LocalQueue::open(&path)?;
 /// queue.create_topic(&NewTopic::new("orders", 1))?;
 /// queue.append("orders", 0, &[Record::new("placed"), Record::new("paid")])?;
 /// queue.commit("billing", "orders", 0, 1)?;
 /// drop(queue);
 ///
-/// let queue = Folder::open(&path)?;
+/// let queue = LocalQueue::open(&path)?;
 /// let unread = queue.read("orders", 0, queue.committed("billing", "orders", 0).unwrap_or(0))?;
 /// assert_eq!(unread[0].value, Some("paid".into()));
 /// # std::fs::remove_dir_all(path)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct Folder {
+pub struct LocalQueue {
     store: Arc<SegmentStore<RedbStore>>,
     /// `None` after a failure that only opening the folder again can resolve.
     state: Option<State>,
@@ -64,10 +64,10 @@ pub struct Folder {
     clock: fn() -> u64,
 }
 
-/// Why a call to a [`Folder`] failed.
+/// Why a call to a [`LocalQueue`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum FolderError {
+pub enum LocalQueueError {
     /// The request is invalid, or records are damaged. Nothing has changed.
     #[error(transparent)]
     Queue(#[from] QueueError),
@@ -105,24 +105,24 @@ enum Checkpoint {
     ChangesAndSweep,
 }
 
-impl Folder {
+impl LocalQueue {
     /// Opens or creates the folder, and locks it until the result is dropped. It reads the index, but no records.
     ///
     /// # Errors
     /// If the folder is locked, cannot be written or has an older format, or its index or a segment file is damaged.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self, FolderError> {
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, LocalQueueError> {
         let disk = FileDisk::open(path)?;
         Self::open_on(Arc::new(disk), || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64))
     }
 
-    /// Like [`Folder::open`], with another disk, and a clock in ms since 1970. It serves tests and simulations.
+    /// Like [`LocalQueue::open`], with another disk, and a clock in ms since 1970. It serves tests and simulations.
     ///
     /// # Errors
-    /// As [`Folder::open`].
-    pub fn open_on(disk: Arc<dyn Disk>, clock: fn() -> u64) -> Result<Self, FolderError> {
+    /// As [`LocalQueue::open`].
+    pub fn open_on(disk: Arc<dyn Disk>, clock: fn() -> u64) -> Result<Self, LocalQueueError> {
         // Opening the store would remove all segment files, because a new state file lists none.
         match disk.open(OLDER_STATE_FILE, OpenMode::Read) {
-            Ok(_) => return Err(FolderError::OlderFormat),
+            Ok(_) => return Err(LocalQueueError::OlderFormat),
             Err(DiskError::NotFound { .. }) => {}
             Err(error) => return Err(StoreError::from(error).into()),
         }
@@ -136,7 +136,7 @@ impl Folder {
     ///
     /// # Errors
     /// If the name or the number of partitions is invalid, the topic is to be tiered, or the disk fails.
-    pub fn create_topic(&mut self, topic: &NewTopic) -> Result<bool, FolderError> {
+    pub fn create_topic(&mut self, topic: &NewTopic) -> Result<bool, LocalQueueError> {
         if topic.settings.is_tiered() {
             return Err(QueueError::NoBucket.into());
         }
@@ -153,7 +153,7 @@ impl Folder {
     ///
     /// # Errors
     /// If the topic does not exist, or the disk fails.
-    pub fn delete_topic(&mut self, topic: &str) -> Result<(), FolderError> {
+    pub fn delete_topic(&mut self, topic: &str) -> Result<(), LocalQueueError> {
         self.change(|state, _| {
             state.queue.delete_topic(topic)?;
             state.consumer_groups.topic_deleted(topic);
@@ -172,7 +172,7 @@ impl Folder {
     /// # Errors
     /// If the partition does not exist, there are no records or more than [`BATCH_BYTES_MAX`] of them, the topic's
     /// settings reject them, or the disk fails.
-    pub fn append(&mut self, topic: &str, partition: i32, records: &[Record]) -> Result<Range<i64>, FolderError> {
+    pub fn append(&mut self, topic: &str, partition: i32, records: &[Record]) -> Result<Range<i64>, LocalQueueError> {
         self.change(|state, now_ms| {
             let settings = &state.queue.topic(topic).ok_or(QueueError::UnknownTopicOrPartition)?.settings;
             let batch = Admission { settings, now_ms }.admit(&batch(records, now_ms)?);
@@ -187,8 +187,8 @@ impl Folder {
     /// Continue after the offset of the last one: compaction leaves gaps.
     ///
     /// # Errors
-    /// If the partition does not exist, `offset` is outside [`Folder::offsets`], or the records are damaged.
-    pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, FolderError> {
+    /// If the partition does not exist, `offset` is outside [`LocalQueue::offsets`], or the records are damaged.
+    pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, LocalQueueError> {
         let queue = &self.state()?.queue;
         let mut records = Vec::new();
         loop {
@@ -211,7 +211,7 @@ impl Folder {
     ///
     /// # Errors
     /// If the partition does not exist.
-    pub fn offsets(&self, topic: &str, partition: i32) -> Result<Range<i64>, FolderError> {
+    pub fn offsets(&self, topic: &str, partition: i32) -> Result<Range<i64>, LocalQueueError> {
         Ok(self.state()?.queue.offsets(topic, partition).ok_or(QueueError::UnknownTopicOrPartition)?)
     }
 
@@ -225,7 +225,7 @@ impl Folder {
         topic: &str,
         partition: i32,
         offset: i64,
-    ) -> Result<(), FolderError> {
+    ) -> Result<(), LocalQueueError> {
         self.offsets(topic, partition)?;
         let partition =
             OffsetCommitRequestPartition { partition_index: partition, committed_offset: offset, ..Default::default() };
@@ -243,11 +243,11 @@ impl Folder {
                 ConsumerGroupReply::Code(code) => code,
                 other => unreachable!("a commit is not answered with {other:?}"),
             };
-            code.into_result().map_err(FolderError::Offset)
+            code.into_result().map_err(LocalQueueError::Offset)
         })
     }
 
-    /// Returns what [`Folder::commit`] stored last. Retention may have removed that record since.
+    /// Returns what [`LocalQueue::commit`] stored last. Retention may have removed that record since.
     pub fn committed(&self, consumer_group: &str, topic: &str, partition: i32) -> Option<i64> {
         let topics = vec![OffsetFetchRequestTopic {
             name: topic.into(),
@@ -269,7 +269,7 @@ impl Folder {
     ///
     /// # Errors
     /// If the disk fails. A partition with damaged records is logged and skipped.
-    pub fn clean(&mut self) -> Result<(), FolderError> {
+    pub fn clean(&mut self) -> Result<(), LocalQueueError> {
         let mut next_topic = Some(String::new());
         while let Some(first_topic) = next_topic {
             let now_ms = (self.clock)();
@@ -292,7 +292,7 @@ impl Folder {
     ///
     /// # Errors
     /// If the disk fails. A partition with damaged records is logged and skipped.
-    pub fn deliver_due(&mut self) -> Result<(), FolderError> {
+    pub fn deliver_due(&mut self) -> Result<(), LocalQueueError> {
         let step = |State { queue, scheduler, .. }: &mut State, now_ms| {
             queue.release(&scheduler.step(queue.due(now_ms)));
             Ok(scheduler.is_behind())
@@ -306,14 +306,17 @@ impl Folder {
     }
 
     /// Runs `change` with the current time, and makes its effect durable. It must have no effect if it fails.
-    fn change<T>(&mut self, change: impl FnOnce(&mut State, u64) -> Result<T, FolderError>) -> Result<T, FolderError> {
+    fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut State, u64) -> Result<T, LocalQueueError>,
+    ) -> Result<T, LocalQueueError> {
         let result = change(self.state.as_mut().ok_or(StoreError::Poisoned)?, (self.clock)())?;
         self.checkpoint(Checkpoint::Changes)?;
         Ok(result)
     }
 
     /// Removes the rows and files of all records that are gone.
-    fn sweep(&mut self) -> Result<(), FolderError> {
+    fn sweep(&mut self) -> Result<(), LocalQueueError> {
         while self.state()?.queue.needs_sweep() {
             self.checkpoint(Checkpoint::ChangesAndSweep)?;
         }
@@ -376,7 +379,7 @@ fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
 /// The name has the number of the format, so that another format is recognized without opening the file.
 const STATE_FILE: &str = "state-2";
 const OLDER_STATE_FILE: &str = "state";
-/// The size limit of one fetch in [`Folder::read`].
+/// The size limit of one fetch in [`LocalQueue::read`].
 const READ_BYTES: usize = 1 << 20;
 
 #[cfg(test)]

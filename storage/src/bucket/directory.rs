@@ -14,13 +14,13 @@ use bytes::Bytes;
 
 use super::{ObjectError, ObjectStore};
 
-pub(super) struct Folder {
+pub(super) struct Directory {
     pub(super) root: PathBuf,
     /// What the operator must correct if there is no such folder.
     pub(super) setting: &'static str,
 }
 
-impl Folder {
+impl Directory {
     /// Runs `action` on the path of `key`, and translates its error.
     fn with_path<T>(&self, key: &str, action: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, ObjectError> {
         self.check_root()?;
@@ -73,9 +73,9 @@ impl Folder {
         Ok(())
     }
 
-    /// Returns the name of each file and directory in `folder`, and whether it is a directory.
-    fn read_dir(&self, folder: &str) -> io::Result<Vec<(String, bool)>> {
-        let entries = match fs::read_dir(self.root.join(folder)) {
+    /// Returns the name of each file and directory in `directory`, and whether it is a directory.
+    fn read_dir(&self, directory: &str) -> io::Result<Vec<(String, bool)>> {
+        let entries = match fs::read_dir(self.root.join(directory)) {
             Ok(entries) => entries,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -93,9 +93,9 @@ impl Folder {
         Ok(found)
     }
 
-    fn add_keys(&self, folder: &str, after: &str, keys: &mut Vec<String>) -> io::Result<()> {
-        for (name, is_dir) in self.read_dir(folder)? {
-            let key = format!("{folder}{name}");
+    fn add_keys(&self, directory: &str, after: &str, keys: &mut Vec<String>) -> io::Result<()> {
+        for (name, is_dir) in self.read_dir(directory)? {
+            let key = format!("{directory}{name}");
             if is_dir {
                 let inner = format!("{key}/");
                 // All keys in any other directory precede `after`.
@@ -110,7 +110,7 @@ impl Folder {
     }
 }
 
-impl ObjectStore for Folder {
+impl ObjectStore for Directory {
     fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
         self.with_path(key, |path| {
             self.write(path, &object)?;
@@ -154,17 +154,17 @@ impl ObjectStore for Folder {
         })
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, ObjectError> {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError> {
         self.check_root()?;
         let mut keys = Vec::new();
-        self.add_keys(folder, after, &mut keys).map_err(|error| self.explain(&error))?;
+        self.add_keys(directory, after, &mut keys).map_err(|error| self.explain(&error))?;
         keys.sort_unstable();
         Ok(keys)
     }
 
-    fn folders(&self, folder: &str) -> Result<Vec<String>, ObjectError> {
+    fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
         self.check_root()?;
-        let entries = self.read_dir(folder).map_err(|error| self.explain(&error))?;
+        let entries = self.read_dir(directory).map_err(|error| self.explain(&error))?;
         let mut names = Vec::from_iter(entries.into_iter().filter(|(_, is_dir)| *is_dir).map(|(name, _)| name));
         names.sort_unstable();
         Ok(names)

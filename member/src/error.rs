@@ -354,7 +354,7 @@ pub enum TokenError {
     #[error("the token has no usable subject: {0}; check oidc.subject_claim")]
     Subject(Box<str>),
     #[error("the token's subject has no role, or is disabled: {0}")]
-    NoRights(Box<str>),
+    NoPermission(Box<str>),
 }
 
 impl RequestError {

@@ -122,13 +122,13 @@ impl Transfer {
         if second_database.is_none() && !has_second_key {
             return None;
         }
-        let keys = || command.keys_with_rights(args);
-        let inputs: Vec<_> = keys().filter(|(_, rights)| rights.read).map(|(key, _)| key.to_vec()).collect();
+        let keys = || command.keys_with_permissions(args);
+        let inputs: Vec<_> = keys().filter(|(_, permissions)| permissions.read).map(|(key, _)| key.to_vec()).collect();
         // The keys of `MSET` and `DEL` have nothing to do with each other.
         if inputs.is_empty() {
             return None;
         }
-        let outputs = keys().filter(|(_, rights)| rights.write).map(|(key, _)| key.to_vec()).collect();
+        let outputs = keys().filter(|(_, permissions)| permissions.write).map(|(key, _)| key.to_vec()).collect();
         Some(Self { inputs, outputs, output_database: second_database.unwrap_or(database) })
     }
 }

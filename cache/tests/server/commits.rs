@@ -249,7 +249,7 @@ fn a_malformed_txn_exec_gets_one_error_and_changes_nothing() {
 }
 
 #[test]
-fn txn_exec_needs_the_rights_to_each_command_and_key() {
+fn txn_exec_needs_the_permissions_to_each_command_and_key() {
     let mut cluster = Cluster::new();
     cluster.set_users(true, &[user("a", "~a %W~w +@all -kv.put"), user("reader", "~* +@read +@transaction")]);
     let [conn, reader] = ["a", "reader"].map(|name| cluster.log_in(1, name));

@@ -17,8 +17,8 @@ mod lease;
 pub mod limits;
 mod messages;
 mod participant;
+mod permissions;
 mod reads;
-mod rights;
 pub(crate) mod watch;
 mod writes;
 
@@ -191,11 +191,11 @@ impl Engine for KvStore {
     }
 
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
-        rights::Checker { account, store: &self.store }.may_apply(op)
+        permissions::Checker { account, store: &self.store }.may_apply(op)
     }
 
     fn may_read(&self, account: &Account, query: &Query) -> bool {
-        rights::Checker { account, store: &self.store }.may_read(query).is_ok()
+        permissions::Checker { account, store: &self.store }.may_read(query).is_ok()
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {

@@ -296,7 +296,7 @@ impl Logins {
         // Boxed, so that the futures of the ports' connections stay small.
         match Box::pin(self.check_token(issuer, from, token)).await {
             Ok(principal) => Ok(principal),
-            Err(TokenError::NoRights(_)) if !self.is_ready() => Err(AuthError::NotReady),
+            Err(TokenError::NoPermission(_)) if !self.is_ready() => Err(AuthError::NotReady),
             Err(reason) => {
                 self.count_failure(|total| tracing::warn!(%from, %reason, total, "login failed"));
                 Err(reason.into())

@@ -83,7 +83,7 @@ fn a_range_is_allowed_exactly_if_each_of_its_keys_is() {
 }
 
 #[test]
-fn rights_in_the_cache_and_the_queue_must_be_granted_by_name() {
+fn permissions_in_the_cache_and_the_queue_must_be_granted_by_name() {
     let account = account(&[&[
         permission(Permission::READ_WRITE, "\0", "\0"),
         permission(Permission::READ, ".triune/cache/*/user:?", ""),

@@ -15,11 +15,11 @@ use triune_member::api::{AuthError, RequestError};
 use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
 
 use super::KafkaApi;
-use super::auditing::{change_of_rights, describe_acl};
+use super::auditing::{change_of_permissions, describe_acl};
 use super::errors::Rejection;
+use super::permissions::{CLUSTER_NAME, Need, Permissions};
 use super::recording::note_changes;
-use super::rights::{CLUSTER_NAME, Need, Rights};
-use crate::store::rights::{ACL_NAMESPACE, Acl, Target};
+use crate::store::permissions::{ACL_NAMESPACE, Acl, Target};
 use crate::wire::{
     AclBinding, AclDescription, AclFilter, AclResult, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilterResult,
     DeleteAclsRequest, DeleteAclsResponse, DeletedAcl, DescribeAclsResource, DescribeAclsResponse, ErrorCode,
@@ -38,14 +38,14 @@ struct Entry<'a> {
 impl KafkaApi {
     pub(super) async fn create_acls(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         by: &Principal,
         request: CreateAclsRequest,
     ) -> CreateAclsResponse {
         let mut by_user = BTreeMap::<&str, Vec<Permission>>::new();
         let mut checks = Vec::new();
         for binding in &request.creations {
-            match self.check_new_acl(rights, binding) {
+            match self.check_new_acl(permissions, binding) {
                 Ok((user, acl)) => {
                     by_user.entry(user).or_default().push(to_permission(&acl));
                     checks.push(Ok(user));
@@ -68,8 +68,8 @@ impl KafkaApi {
         CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
     }
 
-    pub(super) async fn describe_acls(&self, rights: &Rights, filter: AclFilter) -> DescribeAclsResponse {
-        let accounts = self.read_accounts(rights, Need::Describe).await;
+    pub(super) async fn describe_acls(&self, permissions: &Permissions, filter: AclFilter) -> DescribeAclsResponse {
+        let accounts = self.read_accounts(permissions, Need::Describe).await;
         let mut resources = BTreeMap::<_, BTreeSet<_>>::new();
         for entry in accounts.iter().flat_map(|accounts| find(accounts, &filter)) {
             let AclBinding { resource_type, resource_name, pattern_type, principal, operation, .. } = entry.binding();
@@ -92,11 +92,11 @@ impl KafkaApi {
 
     pub(super) async fn delete_acls(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         by: &Principal,
         request: DeleteAclsRequest,
     ) -> DeleteAclsResponse {
-        let accounts = self.read_accounts(rights, Need::Alter).await;
+        let accounts = self.read_accounts(permissions, Need::Alter).await;
         let matching = |filter| accounts.iter().flat_map(|accounts| find(accounts, filter)).collect();
         let found: Vec<Vec<_>> = request.filters.iter().map(matching).collect();
         let mut by_user = BTreeMap::<_, BTreeSet<_>>::new();
@@ -144,20 +144,24 @@ impl KafkaApi {
     }
 
     /// Returns the user and the ACL that `binding` creates.
-    fn check_new_acl<'a>(&self, rights: &Rights, binding: &'a AclBinding) -> Result<(&'a str, Acl), Rejection> {
-        self.check_acl_access(rights, Need::Alter)?;
+    fn check_new_acl<'a>(
+        &self,
+        permissions: &Permissions,
+        binding: &'a AclBinding,
+    ) -> Result<(&'a str, Acl), Rejection> {
+        self.check_acl_access(permissions, Need::Alter)?;
         to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))
     }
 
     /// Checks the right to the cluster, and that authentication is on.
-    fn check_acl_access(&self, rights: &Rights, need: Need) -> Result<(), ErrorCode> {
-        rights.cluster(need)?;
+    fn check_acl_access(&self, permissions: &Permissions, need: Need) -> Result<(), ErrorCode> {
+        permissions.cluster(need)?;
         // Kafka gives the same answer when it has no authorizer. MirrorMaker then skips copying ACLs.
         if self.logins.accounts().is_enabled() { Ok(()) } else { Err(ErrorCode::SECURITY_DISABLED) }
     }
 
-    async fn read_accounts(&self, rights: &Rights, need: Need) -> Result<Arc<Accounts>, Rejection> {
-        self.check_acl_access(rights, need)?;
+    async fn read_accounts(&self, permissions: &Permissions, need: Need) -> Result<Arc<Accounts>, Rejection> {
+        self.check_acl_access(permissions, need)?;
         Ok(self.logins.read().await?.1)
     }
 
@@ -188,7 +192,7 @@ impl KafkaApi {
 fn audit(binding: &AclBinding, code: ErrorCode) {
     let AclBinding { principal, operation, resource_type, resource_name, pattern_type, .. } = binding;
     let target = describe_acl(principal, *operation, *resource_type, resource_name, *pattern_type == PREFIXED);
-    note_changes(change_of_rights(target, code));
+    note_changes(change_of_permissions(target, code));
 }
 
 impl Entry<'_> {

@@ -11,7 +11,7 @@ use triune_member::placement::DATA_VOTERS;
 use super::KafkaApi;
 use super::errors::Rejection;
 use super::partitions::AlterMode;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::wire::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreatableTopic, CreatePartitionsTopic,
     ErrorCode, ReassignablePartition, ReassignedPartition, ReassignedTopic,
@@ -136,13 +136,13 @@ impl KafkaApi {
 
     pub(super) async fn reassign_partitions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: AlterPartitionReassignmentsRequest,
     ) -> AlterPartitionReassignmentsResponse {
         let allow_replication_factor_change = request.allow_replication_factor_change;
         let mut response =
             AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..Default::default() };
-        if let Err(code) = rights.cluster(Need::Alter) {
+        if let Err(code) = permissions.cluster(Need::Alter) {
             response.error_code = self.metrics.count(code);
             return response;
         }
@@ -152,7 +152,7 @@ impl KafkaApi {
             wanted.entry(topic.name).or_default().extend(topic.partitions);
         }
         // As in Kafka, the right to alter the cluster covers every topic.
-        let found = self.find_topics(&Rights::All, &Vec::from_iter(wanted.keys().cloned())).await;
+        let found = self.find_topics(&Permissions::All, &Vec::from_iter(wanted.keys().cloned())).await;
         let capacity = self.capacity();
         let mut checks = Vec::new();
         let mut changes = Vec::new();

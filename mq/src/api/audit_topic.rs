@@ -11,18 +11,18 @@ use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 use super::KafkaApi;
 use super::errors::{Kind, Rejection};
 use super::offsets_topic::ViewFetch;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::wire::{FetchPartition, FetchResponse, FetchableTopicResponse};
 use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, Record};
 
 impl KafkaApi {
     /// Adds the view's partitions to `response`.
-    pub(super) async fn fetch_audit(&self, rights: &Rights, fetch: ViewFetch, response: &mut FetchResponse) {
+    pub(super) async fn fetch_audit(&self, permissions: &Permissions, fetch: ViewFetch, response: &mut FetchResponse) {
         let ViewFetch { topic, bytes_max, wait } = fetch;
         let share = bytes_max / topic.partitions.len().max(1);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
-            partitions.push(self.fetched(wanted.partition, self.read_audit(rights, wanted, share).await));
+            partitions.push(self.fetched(wanted.partition, self.read_audit(permissions, wanted, share).await));
         }
         if partitions.iter().all(|partition| partition.records.0.is_empty()) {
             sleep(wait).await;
@@ -52,8 +52,13 @@ impl KafkaApi {
         })
     }
 
-    async fn read_audit(&self, rights: &Rights, wanted: &FetchPartition, share: usize) -> Result<Fetched, Rejection> {
-        rights.topic(Need::Read, AUDIT_TOPIC)?;
+    async fn read_audit(
+        &self,
+        permissions: &Permissions,
+        wanted: &FetchPartition,
+        share: usize,
+    ) -> Result<Fetched, Rejection> {
+        permissions.topic(Need::Read, AUDIT_TOPIC)?;
         let offset = u64::try_from(wanted.fetch_offset).or(Err(QueueError::OffsetOutOfRange))?;
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
         let read = |consistency| self.audit_page(wanted.partition, AuditFrom::Offset(offset), bytes_max, consistency);

@@ -15,7 +15,7 @@ use triune_member::store::Ops;
 
 use crate::consumer_group::ConsumerGroupReply;
 use crate::share::ShareReply;
-use crate::store::rights::{Need, Target};
+use crate::store::permissions::{Need, Target};
 use crate::store::{Op, QueueReply};
 use crate::wire::{ErrorCode, OffsetCommitRequest, OffsetCommitResponseTopic};
 use crate::{DeleteRecords, NewTopic, QuotaChange, Setting, SettingEdit, TopicChange, consumer_group, share};
@@ -114,7 +114,7 @@ impl OffsetResets {
 }
 
 /// Describes a change of a user or an ACL that was answered with `code`. A denied one only makes its request a refusal.
-pub(super) fn change_of_rights(target: String, code: ErrorCode) -> Option<Change> {
+pub(super) fn change_of_permissions(target: String, code: ErrorCode) -> Option<Change> {
     let outcome = match code {
         ErrorCode::NONE => Outcome::Ok,
         ErrorCode::CLUSTER_AUTHORIZATION_FAILED => return None,

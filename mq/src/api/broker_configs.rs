@@ -14,7 +14,7 @@ use super::KafkaApi;
 use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
 use super::errors::{Rejection, Results};
 use super::partitions::AlterMode;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::store::{limits, requests};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 use crate::{BrokerChange, BrokerSettings, NewTopic, Setting, Settings};
@@ -30,8 +30,12 @@ struct Flag {
 
 impl KafkaApi {
     /// Describes the settings of `broker`. The empty name asks for what was changed for all brokers.
-    pub(super) async fn describe_broker(&self, rights: &Rights, broker: &str) -> Result<Vec<Described>, Rejection> {
-        rights.cluster(Need::DescribeConfigs)?;
+    pub(super) async fn describe_broker(
+        &self,
+        permissions: &Permissions,
+        broker: &str,
+    ) -> Result<Vec<Described>, Rejection> {
+        permissions.cluster(Need::DescribeConfigs)?;
         self.check_broker(broker)?;
         let all = self.broker_settings().await?;
 
@@ -57,12 +61,12 @@ impl KafkaApi {
     /// Checks a request to change a broker's settings, and returns the change to log.
     pub(super) fn broker_change(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         resource: &IncrementalAlterConfigsResource,
         omitted: Omitted,
     ) -> Result<BrokerChange, Rejection> {
         let broker = &resource.resource_name;
-        rights.cluster(Need::AlterConfigs)?;
+        permissions.cluster(Need::AlterConfigs)?;
         self.check_broker(broker)?;
         check_request(&resource.configs)?;
 

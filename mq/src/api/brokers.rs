@@ -24,7 +24,7 @@ use triune_transport::{GroupId, NodeId};
 use super::errors::Rejection;
 use super::frames::Closed;
 use super::listing::Holders;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::wire::{
@@ -213,14 +213,14 @@ impl KafkaApi {
 
     pub(super) async fn find_coordinator(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: FindCoordinatorRequest,
     ) -> FindCoordinatorResponse {
         let brokers = self.brokers().await;
         let broker = |key: &str| {
             match request.key_type {
-                CONSUMER_GROUP => rights.consumer_group(Need::Describe, key)?,
-                TRANSACTION => rights.transactional_id(Need::Describe, key)?,
+                CONSUMER_GROUP => permissions.consumer_group(Need::Describe, key)?,
+                TRANSACTION => permissions.transactional_id(Need::Describe, key)?,
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
             let brokers = brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?;

@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
 use super::partitions::AlterMode;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::store::requests;
 use crate::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
@@ -56,7 +56,7 @@ pub(super) enum Omitted {
 impl KafkaApi {
     pub(super) async fn describe_configs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
         // A repeated resource would let a small request cause a huge response.
@@ -71,13 +71,17 @@ impl KafkaApi {
         let resources = request.resources.into_iter().zip(topics);
         let synonyms = request.include_synonyms;
         let results: Vec<_> =
-            resources.map(|(it, topic)| self.describe_resource(rights, it, topic, synonyms)).collect();
+            resources.map(|(it, topic)| self.describe_resource(permissions, it, topic, synonyms)).collect();
         let results = stream::iter(results).buffered(READS_AT_ONCE).collect().await;
         DescribeConfigsResponse { throttle_time_ms: 0, results }
     }
 
     /// Serves AlterConfigs. The settings that the request leaves out return to their defaults.
-    pub(super) async fn replace_configs(&self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    pub(super) async fn replace_configs(
+        &self,
+        permissions: &Permissions,
+        request: AlterConfigsRequest,
+    ) -> AlterConfigsResponse {
         let resources = request.resources.into_iter().map(|resource| IncrementalAlterConfigsResource {
             resource_type: resource.resource_type,
             resource_name: resource.resource_name,
@@ -85,28 +89,29 @@ impl KafkaApi {
         });
         let request =
             IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
-        self.alter_configs(rights, request, Omitted::Reset).await
+        self.alter_configs(permissions, request, Omitted::Reset).await
     }
 
     pub(super) async fn alter_configs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: IncrementalAlterConfigsRequest,
         omitted: Omitted,
     ) -> AlterConfigsResponse {
         // The topics are changed together, in one entry. The other resources get a result here too, which is ignored.
-        let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, omitted)).collect();
+        let changes =
+            request.resources.iter().map(|resource| self.topic_change(permissions, resource, omitted)).collect();
         let mode = AlterMode::from_validate_only(request.validate_only);
         let topics = self.alter_topic_settings(changes, mode).await;
 
         let mut responses = Vec::new();
         for (resource, topic) in request.resources.into_iter().zip(topics) {
             let result = match resource.resource_type {
-                RESOURCE_GROUP => match self.check_group_configs(rights, &resource, omitted) {
+                RESOURCE_GROUP => match self.check_group_configs(permissions, &resource, omitted) {
                     Ok(configure) if mode == AlterMode::Apply => self.configure_group(configure).await,
                     checked => checked.map(drop),
                 },
-                RESOURCE_BROKER => match self.broker_change(rights, &resource, omitted) {
+                RESOURCE_BROKER => match self.broker_change(permissions, &resource, omitted) {
                     Ok(change) => self.alter_brokers(change, mode).await,
                     Err(rejection) => Err(rejection),
                 },
@@ -121,18 +126,18 @@ impl KafkaApi {
 
     async fn describe_resource(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         resource: DescribeConfigsResource,
         topic: Result<TopicDescription, Rejection>,
         synonyms: bool,
     ) -> DescribeConfigsResult {
         let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
         let found = match resource_type {
-            RESOURCE_TOPIC => {
-                check_topic(rights, Need::DescribeConfigs, &resource_name).and(topic).map(|it| describe(&it.settings))
-            }
-            RESOURCE_GROUP => Box::pin(self.describe_group_configs(rights, &resource_name)).await,
-            RESOURCE_BROKER => Box::pin(self.describe_broker(rights, &resource_name)).await,
+            RESOURCE_TOPIC => check_topic(permissions, Need::DescribeConfigs, &resource_name)
+                .and(topic)
+                .map(|it| describe(&it.settings)),
+            RESOURCE_GROUP => Box::pin(self.describe_group_configs(permissions, &resource_name)).await,
+            RESOURCE_BROKER => Box::pin(self.describe_broker(permissions, &resource_name)).await,
             _ => Err(no_settings()),
         };
         let (mut configs, result) = match found {
@@ -153,14 +158,14 @@ impl KafkaApi {
 
     fn topic_change(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         resource: &IncrementalAlterConfigsResource,
         omitted: Omitted,
     ) -> Result<TopicChange, Rejection> {
         if resource.resource_type != RESOURCE_TOPIC {
             return Err(no_settings());
         }
-        check_topic(rights, Need::AlterConfigs, &resource.resource_name)?;
+        check_topic(permissions, Need::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
         let mut all = Vec::new();
         if omitted == Omitted::Reset {
@@ -287,8 +292,8 @@ fn describe(settings: &Settings) -> Vec<Described> {
     Setting::ALL.iter().map(|setting| describe_setting(setting.name(), *setting, settings)).collect()
 }
 
-fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection> {
-    rights.topic(need, name)?;
+fn check_topic(permissions: &Permissions, need: Need, name: &str) -> Result<(), Rejection> {
+    permissions.topic(need, name)?;
     Ok(check_topic_name(name)?)
 }
 

@@ -35,8 +35,8 @@ use super::configs::Omitted;
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
+use super::permissions::Permissions;
 use super::pipeline_order::{Line, PipelineOrder};
-use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
@@ -77,7 +77,7 @@ struct ProducePipeline {
     requests: Vec<(RequestHeader, ProduceRequest)>,
     /// The size of their records.
     bytes: usize,
-    rights: Rights,
+    permissions: Permissions,
     caller: Caller,
     client: DisconnectSignal,
     throttle_time_ms: i32,
@@ -134,7 +134,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         self.kafka.wait_for_cluster().await?;
         self.kafka.refresh_quotas().await;
         loop {
-            if self.session.rights().is_none() {
+            if self.session.permissions().is_none() {
                 self.log_in().await?;
                 self.place.log_in();
             }
@@ -146,7 +146,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     /// Serves small requests, for a limited time, until the client has logged in.
     async fn log_in(&mut self) -> Result<(), Closed> {
         let exchange = async {
-            while self.session.rights().is_none() {
+            while self.session.permissions().is_none() {
                 self.serve_next(self.kafka.logins.login_bytes_max()).await?;
             }
             Ok(())
@@ -175,7 +175,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         };
         // A client that needs no SASL exchange, such as one with a certificate, counts as logged in from its first
         // request on.
-        if !self.place.has_logged_in() && self.session.rights().is_some() {
+        if !self.place.has_logged_in() && self.session.permissions().is_some() {
             self.place.log_in();
         }
 
@@ -282,7 +282,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 response.error_code
             }
             request => {
-                if self.session.rights().is_none() {
+                if self.session.permissions().is_none() {
                     // The user that a certificate names may be newer than this member's table.
                     self.kafka.logins.catch_up().await;
                 }
@@ -410,8 +410,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         bucket: Option<&Bucket>,
         ending: &mut Result<(), Closed>,
     ) -> Result<ProducePipeline, Closed> {
-        let rights = authorize(&mut self.session, ApiKey::Produce);
-        let rights = rights.inspect_err(|_| record_rejection(self.kafka, &self.session, &header))?;
+        let permissions = authorize(&mut self.session, ApiKey::Produce);
+        let permissions = permissions.inspect_err(|_| record_rejection(self.kafka, &self.session, &header))?;
         let mut throttle_time_ms = self.charge_produce(bucket, &request);
         let caller = recording::caller(&self.session, &header);
         let mut requests = vec![(header, request)];
@@ -443,7 +443,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             return Err(Closed::ByClient);
         }
         let bytes = requests.iter().map(|(_, request)| record_bytes(request)).sum();
-        Ok(ProducePipeline { requests, bytes, rights, caller, client, throttle_time_ms, order: self.pipelines.join() })
+        Ok(ProducePipeline {
+            requests,
+            bytes,
+            permissions,
+            caller,
+            client,
+            throttle_time_ms,
+            order: self.pipelines.join(),
+        })
     }
 
     /// Takes the next request if it is a Produce and has arrived completely.
@@ -479,7 +487,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
 impl ProducePipeline {
     async fn serve(self, kafka: &KafkaApi) -> ServedPipeline {
-        let Self { requests, bytes, rights, caller, client, throttle_time_ms, order } = self;
+        let Self { requests, bytes, permissions, caller, client, throttle_time_ms, order } = self;
         let began = Instant::now();
         let count = requests.len();
         let mut responses = Writer::default();
@@ -489,7 +497,7 @@ impl ProducePipeline {
         open.join_traces(requests.iter().flat_map(|(_, request)| recording::trace_contexts(request)));
         let outcome = recording::serve(
             &mut open,
-            pin!(client.scope(kafka.produce(&rights, requests, &order, throttle_time_ms, &mut responses))),
+            pin!(client.scope(kafka.produce(&permissions, requests, &order, throttle_time_ms, &mut responses))),
         )
         .await;
         kafka.metrics.served(ApiKey::Produce, count, began);
@@ -570,38 +578,42 @@ async fn dispatch<'a>(
 ) -> Result<(), Closed> {
     let began = Instant::now();
     let version = header.version;
-    let rights = &authorize(session, header.key)?;
+    let permissions = &authorize(session, header.key)?;
     match request {
         Request::Produce(_) | Request::ApiVersions(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
             unreachable!("the connection serves these itself")
         }
         Request::DescribeUserScramCredentials(request) => {
-            out.response(header, &kafka.describe_credentials(rights, request).await)
+            out.response(header, &kafka.describe_credentials(permissions, request).await)
         }
         Request::AlterUserScramCredentials(request) => {
-            out.response(header, &kafka.alter_credentials(rights, &session.principal, request).await)
+            out.response(header, &kafka.alter_credentials(permissions, &session.principal, request).await)
         }
-        Request::Metadata(request) => out.response(header, &kafka.metadata(rights, request, version, session).await?),
-        Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(rights, request).await),
-        Request::CreateTopics(request) => out.response(header, &kafka.create_topics(rights, request).await),
-        Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(rights, request).await),
-        Request::CreatePartitions(request) => out.response(header, &kafka.create_partitions(rights, request).await),
-        Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(rights, request).await),
-        Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(rights, request).await),
-        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(rights, request).await),
+        Request::Metadata(request) => {
+            out.response(header, &kafka.metadata(permissions, request, version, session).await?)
+        }
+        Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(permissions, request).await),
+        Request::CreateTopics(request) => out.response(header, &kafka.create_topics(permissions, request).await),
+        Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(permissions, request).await),
+        Request::CreatePartitions(request) => {
+            out.response(header, &kafka.create_partitions(permissions, request).await)
+        }
+        Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(permissions, request).await),
+        Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(permissions, request).await),
+        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(permissions, request).await),
         Request::IncrementalAlterConfigs(request) => {
-            out.response(header, &kafka.alter_configs(rights, request, Omitted::Kept).await)
+            out.response(header, &kafka.alter_configs(permissions, request, Omitted::Kept).await)
         }
-        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(rights, request).await),
+        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(permissions, request).await),
         Request::AddPartitionsToTxn(request) => {
-            let response = kafka.add_partitions_to_txn(rights, request, version).await;
+            let response = kafka.add_partitions_to_txn(permissions, request, version).await;
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
             let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
             session.failed_to_add = has_failed.then(|| request_stamp::now(kafka));
             out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
-            out.response(header, &kafka.add_offsets_to_txn(rights, request, version).await)
+            out.response(header, &kafka.add_offsets_to_txn(permissions, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
             // For librdkafka, Metadata lists a removed broker under the address of a living one
@@ -610,7 +622,7 @@ async fn dispatch<'a>(
             let is_first = !session.has_sent_offsets;
             session.has_sent_offsets = true;
             let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
-            out.response(header, &kafka.txn_offset_commit(rights, request, version, redirects).await)
+            out.response(header, &kafka.txn_offset_commit(permissions, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
             // After a failed AddPartitionsToTxn, an abort may find no open transaction. With `may_cancel`, it succeeds
@@ -624,37 +636,41 @@ async fn dispatch<'a>(
                 // abort.
                 request_stamp::update(|connection| connection.rewind(moment));
             }
-            out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
+            out.response(header, &kafka.end_txn(permissions, request, version, may_cancel).await)
         }
         Request::DescribeTransactions(request) => {
-            out.response(header, &kafka.describe_transactions(rights, request).await)
+            out.response(header, &kafka.describe_transactions(permissions, request).await)
         }
-        Request::ListTransactions(request) => out.response(header, &kafka.list_transactions(rights, request).await),
-        Request::DescribeProducers(request) => out.response(header, &kafka.describe_producers(rights, request).await),
+        Request::ListTransactions(request) => {
+            out.response(header, &kafka.list_transactions(permissions, request).await)
+        }
+        Request::DescribeProducers(request) => {
+            out.response(header, &kafka.describe_producers(permissions, request).await)
+        }
         Request::InitProducerId(request) if request.transactional_id.is_some() => {
-            out.response(header, &kafka.init_transactions(rights, request, version).await)
+            out.response(header, &kafka.init_transactions(permissions, request, version).await)
         }
-        Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(rights).await),
+        Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(permissions).await),
         Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, room).await?),
-        Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(rights, request).await),
-        Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(rights, request).await),
+        Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(permissions, request).await),
+        Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(permissions, request).await),
         Request::JoinGroup(request) => {
-            out.response(header, &kafka.join_group(rights, request, header, session.address).await)
+            out.response(header, &kafka.join_group(permissions, request, header, session.address).await)
         }
         Request::ConsumerGroupHeartbeat(request) => {
-            out.response(header, &kafka.consumer_heartbeat(rights, request, header, session.address).await)
+            out.response(header, &kafka.consumer_heartbeat(permissions, request, header, session.address).await)
         }
         Request::ConsumerGroupDescribe(request) => {
-            out.response(header, &kafka.describe_consumers(rights, request).await)
+            out.response(header, &kafka.describe_consumers(permissions, request).await)
         }
-        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(rights, request).await),
-        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(rights, request).await),
-        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(rights, request, version).await),
+        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(permissions, request).await),
+        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(permissions, request).await),
+        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(permissions, request, version).await),
         Request::OffsetCommit(request) => {
-            out.response(header, &kafka.offset_commit(rights, request, &mut session.offset_resets).await)
+            out.response(header, &kafka.offset_commit(permissions, request, &mut session.offset_resets).await)
         }
         Request::OffsetFetch(request) => {
-            let mut response = kafka.offset_fetch(rights, request, version).await;
+            let mut response = kafka.offset_fetch(permissions, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
             // and follows the coordinator when a heartbeat fails or the connection ends.
             for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
@@ -664,55 +680,61 @@ async fn dispatch<'a>(
             }
             out.response(header, &response)
         }
-        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(rights, request).await),
-        Request::ListGroups(request) => out.response(header, &kafka.list_groups(rights, request).await),
+        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(permissions, request).await),
+        Request::ListGroups(request) => out.response(header, &kafka.list_groups(permissions, request).await),
         Request::DescribeGroups(request) => {
-            out.response(header, &kafka.describe_groups(rights, request, version).await)
+            out.response(header, &kafka.describe_groups(permissions, request, version).await)
         }
-        Request::DescribeClientQuotas(request) => out.response(header, &kafka.describe_quotas(rights, request).await),
-        Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(rights, request).await),
-        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(rights, request).await?),
+        Request::DescribeClientQuotas(request) => {
+            out.response(header, &kafka.describe_quotas(permissions, request).await)
+        }
+        Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(permissions, request).await),
+        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(permissions, request).await?),
         Request::DescribeTopicPartitions(request) => {
-            out.response(header, &kafka.describe_partitions(rights, request).await?)
+            out.response(header, &kafka.describe_partitions(permissions, request).await?)
         }
-        Request::DescribeLogDirs(request) => out.response(header, &kafka.describe_log_dirs(rights, request).await?),
-        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(rights, request).await),
+        Request::DescribeLogDirs(request) => {
+            out.response(header, &kafka.describe_log_dirs(permissions, request).await?)
+        }
+        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(permissions, request).await),
         Request::ListConfigResources(request) => {
-            out.response(header, &kafka.list_config_resources(rights, request, version).await?)
+            out.response(header, &kafka.list_config_resources(permissions, request, version).await?)
         }
         Request::AlterPartitionReassignments(request) => {
-            out.response(header, &kafka.reassign_partitions(rights, request).await)
+            out.response(header, &kafka.reassign_partitions(permissions, request).await)
         }
-        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(rights)),
-        Request::DescribeQuorum(request) => out.response(header, &kafka.describe_quorum(rights, request).await),
-        Request::DescribeAcls(filter) => out.response(header, &kafka.describe_acls(rights, filter).await),
+        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(permissions)),
+        Request::DescribeQuorum(request) => out.response(header, &kafka.describe_quorum(permissions, request).await),
+        Request::DescribeAcls(filter) => out.response(header, &kafka.describe_acls(permissions, filter).await),
         Request::CreateAcls(request) => {
-            out.response(header, &kafka.create_acls(rights, &session.principal, request).await)
+            out.response(header, &kafka.create_acls(permissions, &session.principal, request).await)
         }
         Request::DeleteAcls(request) => {
-            out.response(header, &kafka.delete_acls(rights, &session.principal, request).await)
+            out.response(header, &kafka.delete_acls(permissions, &session.principal, request).await)
         }
-        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(rights, request).await),
+        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(permissions, request).await),
         Request::ShareGroupHeartbeat(request) => {
-            out.response(header, &kafka.share_heartbeat(rights, request, header, session.address).await)
+            out.response(header, &kafka.share_heartbeat(permissions, request, header, session.address).await)
         }
-        Request::ShareGroupDescribe(request) => out.response(header, &kafka.describe_shares(rights, request).await),
+        Request::ShareGroupDescribe(request) => {
+            out.response(header, &kafka.describe_shares(permissions, request).await)
+        }
         // The futures of these two are large, and are boxed. Otherwise the task of every connection would grow to their
         // size.
         Request::ShareFetch(request) => {
             out.response(header, &Box::pin(share_fetch(kafka, session, header, request, room)).await)
         }
         Request::ShareAcknowledge(request) => {
-            out.response(header, &Box::pin(kafka.share_acknowledge(rights, request)).await)
+            out.response(header, &Box::pin(kafka.share_acknowledge(permissions, request)).await)
         }
         Request::DescribeShareGroupOffsets(request) => {
-            out.response(header, &kafka.describe_share_offsets(rights, request).await)
+            out.response(header, &kafka.describe_share_offsets(permissions, request).await)
         }
         Request::AlterShareGroupOffsets(request) => {
-            out.response(header, &kafka.alter_share_offsets(rights, request).await)
+            out.response(header, &kafka.alter_share_offsets(permissions, request).await)
         }
         Request::DeleteShareGroupOffsets(request) => {
-            out.response(header, &kafka.delete_share_offsets(rights, request).await)
+            out.response(header, &kafka.delete_share_offsets(permissions, request).await)
         }
     }
     kafka.metrics.served(header.key, 1, began);
@@ -737,13 +759,13 @@ async fn fetch<'a>(
     let view = ViewFetch::take(&mut request, crate::OFFSETS_TOPIC);
     let audit_view = ViewFetch::take(&mut request, crate::AUDIT_TOPIC);
     let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
-    let rights = authorize(session, header.key)?;
-    let mut response = kafka.without_revoked(&rights, response);
+    let permissions = authorize(session, header.key)?;
+    let mut response = kafka.without_revoked(&permissions, response);
     if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
-        Box::pin(kafka.fetch_commits(&rights, view, &mut response)).await;
+        Box::pin(kafka.fetch_commits(&permissions, view, &mut response)).await;
     }
     if let Some(view) = audit_view.filter(|_| response.error_code == ErrorCode::NONE) {
-        Box::pin(kafka.fetch_audit(&rights, view, &mut response)).await;
+        Box::pin(kafka.fetch_audit(&permissions, view, &mut response)).await;
     }
     for topic in &response.responses {
         let bytes = topic.partitions.iter().flat_map(|partition| &partition.records.0).map(Bytes::len).sum();
@@ -790,8 +812,8 @@ fn is_before_2_10(version: &str) -> bool {
 }
 
 /// Returns the session's rights, or closes the connection if they do not cover `api`.
-fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
-    session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
+fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Permissions, Closed> {
+    session.permissions().filter(|permissions| permissions.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
 
 const fn needs_login(api: ApiKey) -> bool {

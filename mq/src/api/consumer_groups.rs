@@ -17,8 +17,8 @@ use triune_member::api::RequestError;
 
 use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
+use super::permissions::{Need, Permissions};
 use super::recording::note_changes;
-use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
@@ -38,7 +38,7 @@ use crate::wire::{
 impl KafkaApi {
     pub(super) async fn join_group(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: JoinGroupRequest,
         header: &RequestHeader,
         address: IpAddr,
@@ -54,14 +54,14 @@ impl KafkaApi {
             initial_delay_ms: self.settings.initial_rebalance_delay.as_millis() as i32,
             can_skip_assignment: header.version >= 9,
         };
-        match self.change_consumer_group(rights, Op::Join(join)).await {
+        match self.change_consumer_group(permissions, Op::Join(join)).await {
             ConsumerGroupReply::Joined(response) => response,
             other => JoinGroupResponse { error_code: self.count_reply_code(&other), member_id, ..Default::default() },
         }
     }
 
-    pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
-        match self.change_consumer_group(rights, Op::Sync(request)).await {
+    pub(super) async fn sync_group(&self, permissions: &Permissions, request: SyncGroupRequest) -> SyncGroupResponse {
+        match self.change_consumer_group(permissions, Op::Sync(request)).await {
             ConsumerGroupReply::Synced(response) => response,
             other => SyncGroupResponse { error_code: self.count_reply_code(&other), ..Default::default() },
         }
@@ -71,9 +71,9 @@ impl KafkaApi {
     ///
     /// Success without a leader is safe: the next leader restarts the session, and the log checks each commit's
     /// generation.
-    pub(super) async fn heartbeat(&self, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
+    pub(super) async fn heartbeat(&self, permissions: &Permissions, request: HeartbeatRequest) -> HeartbeatResponse {
         let group = self.group_of_name(&request.group_id);
-        let error_code = if let Err(code) = rights.consumer_group(Need::Read, &request.group_id) {
+        let error_code = if let Err(code) = permissions.consumer_group(Need::Read, &request.group_id) {
             self.metrics.count(code)
         } else if self.known_leader(group).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
@@ -96,17 +96,17 @@ impl KafkaApi {
 
     pub(super) async fn consumer_heartbeat(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ConsumerGroupHeartbeatRequest,
         header: &RequestHeader,
         address: IpAddr,
     ) -> ConsumerGroupHeartbeatResponse {
         let client_id = String::from_utf8_lossy(&header.client_id).into();
         let client_host = format!("/{address}");
-        let error_code = match self.subscription(rights, &request).await {
+        let error_code = match self.subscription(permissions, &request).await {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches };
-                match self.change_consumer_group(rights, Op::Heartbeat(heartbeat)).await {
+                match self.change_consumer_group(permissions, Op::Heartbeat(heartbeat)).await {
                     ConsumerGroupReply::Heartbeat(response) => return response,
                     other => self.count_reply_code(&other),
                 }
@@ -124,24 +124,24 @@ impl KafkaApi {
 
     pub(super) async fn describe_consumers(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ConsumerGroupDescribeRequest,
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_consumer_group(request.group_ids, |id| {
-            rights.consumer_group(Need::Describe, &id)?;
+            permissions.consumer_group(Need::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::DescribeConsumers(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
                 ConsumerGroupReply::Consumers(mut group) => {
                     if request.include_authorized_operations {
-                        group.authorized_operations = rights.group_operations(&group_id);
+                        group.authorized_operations = permissions.group_operations(&group_id);
                     }
                     // The description names topics, so the user needs the right to describe each of them.
                     let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
                     let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
                     let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
-                    let allowed = named.chain(assigned).try_for_each(|name| rights.topic(Need::Describe, name));
+                    let allowed = named.chain(assigned).try_for_each(|name| permissions.topic(Need::Describe, name));
                     let Err(code) = allowed else {
                         return group;
                     };
@@ -156,7 +156,7 @@ impl KafkaApi {
 
     pub(super) async fn leave_group(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: LeaveGroupRequest,
         version: i16,
     ) -> LeaveGroupResponse {
@@ -166,7 +166,7 @@ impl KafkaApi {
         }
         let reason = request.members.first().and_then(|member| member.reason.as_deref());
         log_reason("a consumer asks to leave its group", &request.group_id, reason);
-        match self.change_consumer_group(rights, Op::Leave(request)).await {
+        match self.change_consumer_group(permissions, Op::Leave(request)).await {
             ConsumerGroupReply::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
                 LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
@@ -177,13 +177,13 @@ impl KafkaApi {
 
     pub(super) async fn offset_commit(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: OffsetCommitRequest,
         resets: &mut OffsetResets,
     ) -> OffsetCommitResponse {
         let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
-        let denied = self.take_denied(rights, &mut request);
-        let mut topics = match self.change_consumer_group(rights, Op::Commit(request.clone())).await {
+        let denied = self.take_denied(permissions, &mut request);
+        let mut topics = match self.change_consumer_group(permissions, Op::Commit(request.clone())).await {
             ConsumerGroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.count_reply_code(&other)),
         };
@@ -196,11 +196,12 @@ impl KafkaApi {
     /// Removes the topics whose offsets the user must not commit, and returns their results.
     pub(super) fn take_denied(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: &mut OffsetCommitRequest,
     ) -> Vec<OffsetCommitResponseTopic> {
-        let group = rights.consumer_group(Need::Read, &request.group_id);
-        let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
+        let group = permissions.consumer_group(Need::Read, &request.group_id);
+        let topics =
+            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.name).is_err()).collect();
         let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
         OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
@@ -208,12 +209,12 @@ impl KafkaApi {
     /// Serves OffsetFetch. From version 8 on, a request covers several consumer groups, and each is answered once.
     pub(super) async fn offset_fetch(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: OffsetFetchRequest,
         version: i16,
     ) -> OffsetFetchResponse {
         if version < 8 {
-            return self.offsets_of(rights, request).await;
+            return self.offsets_of(permissions, request).await;
         }
 
         let mut groups = Vec::<OffsetFetchResponseGroup>::new();
@@ -234,8 +235,8 @@ impl KafkaApi {
                 Some(last) if last.error_code == UNAVAILABLE => {
                     OffsetFetchResponse { error_code: UNAVAILABLE, ..Default::default() }
                 }
-                _ if version >= 10 => self.offsets_by_id(rights, one).await,
-                _ => self.offsets_of(rights, one).await,
+                _ if version >= 10 => self.offsets_by_id(permissions, one).await,
+                _ => self.offsets_of(permissions, one).await,
             };
             groups.push(OffsetFetchResponseGroup { group_id, topics, error_code });
         }
@@ -243,11 +244,11 @@ impl KafkaApi {
     }
 
     /// Like [`Self::offsets_of`], for the versions that identify topics by id.
-    async fn offsets_by_id(&self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
+    async fn offsets_by_id(&self, permissions: &Permissions, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
         let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
         let ids = self.name_topics(wanted).await;
         let wants_all = request.topics.is_none();
-        let mut response = self.offsets_of(rights, request).await;
+        let mut response = self.offsets_of(permissions, request).await;
         for topic in &mut response.topics {
             topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
         }
@@ -256,7 +257,7 @@ impl KafkaApi {
         // 0, and is left out.
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
-            let found = self.find_topics(rights, &names).await;
+            let found = self.find_topics(permissions, &names).await;
             for (found, topic) in found.into_iter().zip(&mut response.topics) {
                 topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
             }
@@ -266,8 +267,8 @@ impl KafkaApi {
     }
 
     /// Reads the committed offsets of one consumer group.
-    async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        let answer = match rights.consumer_group(Need::Describe, &request.group_id) {
+    async fn offsets_of(&self, permissions: &Permissions, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let answer = match permissions.consumer_group(Need::Describe, &request.group_id) {
             Ok(()) => self.read_consumer_group(Query::Offsets(request.clone())).await,
             Err(code) => ConsumerGroupReply::Code(code),
         };
@@ -275,11 +276,11 @@ impl KafkaApi {
             ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.count_reply_code(&other)),
         };
-        topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+        topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok());
 
         for topic in request.topics.into_iter().flatten() {
             // Version 1 has no code for the whole response, so an error is repeated for each partition.
-            let Err(error_code) = error_code.into_result().and(rights.topic(Need::Describe, &topic.name)) else {
+            let Err(error_code) = error_code.into_result().and(permissions.topic(Need::Describe, &topic.name)) else {
                 continue;
             };
             let failed = |partition_index| OffsetFetchResponsePartition {
@@ -296,12 +297,12 @@ impl KafkaApi {
 
     pub(super) async fn offset_delete(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: OffsetDeleteRequest,
     ) -> OffsetDeleteResponse {
         let denied: Vec<_> =
-            request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
-        let answer = match rights.consumer_group(Need::Delete, &request.group_id) {
+            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.name).is_err()).collect();
+        let answer = match permissions.consumer_group(Need::Delete, &request.group_id) {
             Ok(()) => {
                 consumer_group_answer(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
             }
@@ -316,7 +317,11 @@ impl KafkaApi {
         OffsetDeleteResponse { topics, ..Default::default() }
     }
 
-    pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
+    pub(super) async fn list_groups(
+        &self,
+        permissions: &Permissions,
+        request: ListGroupsRequest,
+    ) -> ListGroupsResponse {
         let mut groups = match self.list_all(|_| requests::list_consumer_groups()).await {
             Ok(groups) => groups,
             Err(error) => {
@@ -335,7 +340,7 @@ impl KafkaApi {
         if !self.answers_lists().await {
             groups.clear();
         }
-        groups.retain(|group| rights.consumer_group(Need::Describe, &group.group_id).is_ok());
+        groups.retain(|group| permissions.consumer_group(Need::Describe, &group.group_id).is_ok());
         let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
         groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
         let types: BTreeSet<_> = request.types_filter.iter().map(|name| name.to_lowercase()).collect();
@@ -345,12 +350,12 @@ impl KafkaApi {
 
     pub(super) async fn describe_groups(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeGroupsRequest,
         version: i16,
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups, |id| {
-            rights.consumer_group(Need::Describe, &id)?;
+            permissions.consumer_group(Need::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::Describe(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
@@ -359,7 +364,7 @@ impl KafkaApi {
                 DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
             }
             ConsumerGroupReply::Described(group) if request.include_authorized_operations => {
-                DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
+                DescribedGroup { authorized_operations: permissions.group_operations(&group_id), ..group }
             }
             ConsumerGroupReply::Described(group) => group,
             other => DescribedGroup { group_id, error_code: self.count_reply_code(&other), ..Default::default() },
@@ -367,9 +372,13 @@ impl KafkaApi {
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
     }
 
-    pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+    pub(super) async fn delete_groups(
+        &self,
+        permissions: &Permissions,
+        request: DeleteGroupsRequest,
+    ) -> DeleteGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups_names, |id| {
-            rights.consumer_group(Need::Delete, &id)?;
+            permissions.consumer_group(Need::Delete, &id)?;
             Ok(requests::change_consumer_group(Op::Delete(id)))
         });
         let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&answer) };
@@ -378,8 +387,8 @@ impl KafkaApi {
 
     /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then answers `Wait`,
     /// and a read of the local replica waits for the outcome.
-    async fn change_consumer_group(&self, rights: &Rights, op: Op) -> ConsumerGroupReply {
-        if let Err(code) = rights.consumer_group(Need::Read, op.group_id()) {
+    async fn change_consumer_group(&self, permissions: &Permissions, op: Op) -> ConsumerGroupReply {
+        if let Err(code) = permissions.consumer_group(Need::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
         let group = self.group_of_name(op.group_id());

@@ -11,7 +11,7 @@ use triune_storage::layout;
 use triune_transport::GroupId;
 
 use super::frames::Closed;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::TopicDescription;
 use crate::store::requests;
@@ -28,7 +28,7 @@ use crate::wire::{
 impl KafkaApi {
     pub(super) async fn describe_cluster(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeClusterRequest,
     ) -> Result<DescribeClusterResponse, Closed> {
         let mut response = DescribeClusterResponse::default();
@@ -53,7 +53,7 @@ impl KafkaApi {
             response.brokers.extend(brokers.dead.into_iter().map(with_fenced(true)));
         }
         if request.include_cluster_authorized_operations {
-            response.cluster_authorized_operations = rights.cluster_operations();
+            response.cluster_authorized_operations = permissions.cluster_operations();
         }
         Ok(DescribeClusterResponse {
             cluster_id: brokers.cluster_id,
@@ -65,7 +65,7 @@ impl KafkaApi {
     /// Returns one page of partitions, ordered by the names of their topics (KIP-966).
     pub(super) async fn describe_partitions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeTopicPartitionsRequest,
     ) -> Result<DescribeTopicPartitionsResponse, Closed> {
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
@@ -73,17 +73,17 @@ impl KafkaApi {
         let cursor = request.cursor.unwrap_or_default();
         let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
         if names.is_empty() {
-            names.extend(self.topic_names(rights).await?);
+            names.extend(self.topic_names(permissions).await?);
         }
         let names = Vec::from_iter(names.split_off(&cursor.topic_name));
 
         let mut response = DescribeTopicPartitionsResponse::default();
         let mut left = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX);
-        let found = self.find_topics(rights, &names).await;
+        let found = self.find_topics(permissions, &names).await;
         for (found, name) in found.into_iter().zip(names) {
             let mut described = DescribedTopic {
                 name: Some(name.clone()),
-                topic_authorized_operations: rights.topic_operations(&name),
+                topic_authorized_operations: permissions.topic_operations(&name),
                 ..Default::default()
             };
             match found {
@@ -115,17 +115,17 @@ impl KafkaApi {
 
     pub(super) async fn describe_log_dirs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeLogDirsRequest,
     ) -> Result<DescribeLogDirsResponse, Closed> {
-        if let Err(code) = rights.cluster(Need::Describe) {
+        if let Err(code) = permissions.cluster(Need::Describe) {
             return Ok(DescribeLogDirsResponse { error_code: self.metrics.count(code), ..Default::default() });
         }
 
         let wanted: Option<BTreeMap<_, _>> = request
             .topics
             .map(|topics| topics.into_iter().map(|it| (it.name, BTreeSet::from_iter(it.partitions))).collect());
-        let mut topics = self.all_topics(rights).await?;
+        let mut topics = self.all_topics(permissions).await?;
         topics.retain(|topic| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(&topic.name)));
         let sizes = self.partition_sizes(&topics).await?;
         let mut dir = LogDir { log_dir: layout::MQ.into(), ..Default::default() };
@@ -147,13 +147,17 @@ impl KafkaApi {
     }
 
     /// Answers that no partition needs an election. As in Kafka, a request for all partitions leaves those out.
-    pub(super) async fn elect_leaders(&self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
-        if let Err(code) = rights.cluster(Need::Alter) {
+    pub(super) async fn elect_leaders(
+        &self,
+        permissions: &Permissions,
+        request: ElectLeadersRequest,
+    ) -> ElectLeadersResponse {
+        if let Err(code) = permissions.cluster(Need::Alter) {
             return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
         }
         let topics = request.topic_partitions.unwrap_or_default();
         let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
-        let found = self.find_topics(rights, &names).await;
+        let found = self.find_topics(permissions, &names).await;
         let results = found.into_iter().zip(topics).map(|(found, topic)| {
             let partitions = topic.partitions.into_iter().map(|partition_id| {
                 let error_code = match &found {
@@ -171,12 +175,12 @@ impl KafkaApi {
     /// Lists what has settings. Version 0 lists only subscriptions to clients' metrics, and there are none.
     pub(super) async fn list_config_resources(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ListConfigResourcesRequest,
         version: i16,
     ) -> Result<ListConfigResourcesResponse, Closed> {
         let mut response = ListConfigResourcesResponse {
-            error_code: self.metrics.count(rights.cluster(Need::DescribeConfigs).into()),
+            error_code: self.metrics.count(permissions.cluster(Need::DescribeConfigs).into()),
             ..Default::default()
         };
         if version == 0 || response.error_code != ErrorCode::NONE {
@@ -192,7 +196,7 @@ impl KafkaApi {
                 Vec::new()
             }
         };
-        let topics = self.topic_names(rights).await?;
+        let topics = self.topic_names(permissions).await?;
 
         for (resource_type, names) in
             [(RESOURCE_BROKER, brokers), (RESOURCE_TOPIC, topics), (RESOURCE_GROUP, share_groups)]
@@ -205,9 +209,9 @@ impl KafkaApi {
         Ok(response)
     }
 
-    pub(super) fn list_reassignments(&self, rights: &Rights) -> ListPartitionReassignmentsResponse {
+    pub(super) fn list_reassignments(&self, permissions: &Permissions) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse {
-            error_code: self.metrics.count(rights.cluster(Need::Describe).into()),
+            error_code: self.metrics.count(permissions.cluster(Need::Describe).into()),
             ..Default::default()
         }
     }
@@ -215,13 +219,13 @@ impl KafkaApi {
     /// Describes the log of group 0, which has the topics. The offset of a replica is what it has last reported.
     pub(super) async fn describe_quorum(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeQuorumRequest,
     ) -> DescribeQuorumResponse {
         let is_known = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
             && topic.partitions == [QuorumRequestPartition::default()]);
         let known = if is_known { Ok(()) } else { Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) };
-        let allowed = rights.cluster(Need::Describe).and(known);
+        let allowed = permissions.cluster(Need::Describe).and(known);
         let status = if allowed.is_ok() { self.member_client.status().await } else { None };
         let Some((header, status)) = status.filter(|(_, status)| status.has_leader) else {
             let code = allowed.err().unwrap_or(ErrorCode::LEADER_NOT_AVAILABLE);
@@ -260,8 +264,8 @@ impl KafkaApi {
         DescribeQuorumResponse { error_code: ErrorCode::NONE, topics }
     }
 
-    async fn topic_names(&self, rights: &Rights) -> Result<Vec<String>, Closed> {
-        Ok(self.all_topics_and_view(rights).await?.into_iter().map(|topic| topic.name).collect())
+    async fn topic_names(&self, permissions: &Permissions) -> Result<Vec<String>, Closed> {
+        Ok(self.all_topics_and_view(permissions).await?.into_iter().map(|topic| topic.name).collect())
     }
 
     /// Returns the sizes of each topic's partitions, for those that have a replica here.

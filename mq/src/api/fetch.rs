@@ -22,7 +22,7 @@ use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::{GroupId, Nanos};
 
 use super::errors::{Kind, Rejection, Results, all_rejected, each, lookup_name, merge, topics_of};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::routing::{Part, in_request_order};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::{limits, requests};
@@ -55,7 +55,7 @@ impl KafkaApi {
     /// Serves a Fetch. The caller keeps `room` until the response is written.
     pub(super) async fn fetch<'a>(
         &'a self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: FetchRequest,
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> FetchResponse {
@@ -67,7 +67,7 @@ impl KafkaApi {
 
         drop_repeats(&mut request);
         let denied: Vec<_> =
-            request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.topic).is_err()).collect();
+            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.topic).is_err()).collect();
         if request.topics.is_empty() && !denied.is_empty() {
             tokio::time::sleep(ERROR_DELAY).await;
         }
@@ -113,11 +113,11 @@ impl KafkaApi {
         response
     }
 
-    /// Removes the topics' records that `rights` no longer cover. A long poll must not deliver what was written after
+    /// Removes the topics' records that `permissions` no longer cover. A long poll must not deliver what was written after
     /// its user lost the right to it.
-    pub(super) fn without_revoked(&self, rights: &Rights, mut response: FetchResponse) -> FetchResponse {
+    pub(super) fn without_revoked(&self, permissions: &Permissions, mut response: FetchResponse) -> FetchResponse {
         for topic in &mut response.responses {
-            let Err(code) = rights.topic(Need::Read, &topic.topic) else { continue };
+            let Err(code) = permissions.topic(Need::Read, &topic.topic) else { continue };
             for partition in topic.partitions.iter_mut().filter(|partition| partition.error_code != code) {
                 *partition = self.fetched(partition.partition_index, Err(code.into()));
             }
@@ -131,12 +131,16 @@ impl KafkaApi {
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
 
-    pub(super) async fn list_offsets(&self, rights: &Rights, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    pub(super) async fn list_offsets(
+        &self,
+        permissions: &Permissions,
+        request: ListOffsetsRequest,
+    ) -> ListOffsetsResponse {
         let mut queries = Vec::new();
         let mut checks = Vec::new();
         let mut seen = BTreeSet::new();
         for topic in &request.topics {
-            if let Err(code) = rights.topic(Need::Describe, &topic.name) {
+            if let Err(code) = permissions.topic(Need::Describe, &topic.name) {
                 checks.resize(checks.len() + topic.partitions.len(), Err(code.into()));
                 continue;
             }
@@ -165,7 +169,7 @@ impl KafkaApi {
         let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
         for (place, OffsetQuery { topic, partition, target }) in of_view {
             *found.get_mut(place).expect("each query has a result") = if topic == OFFSETS_TOPIC {
-                self.find_commit(rights, partition, target).await
+                self.find_commit(permissions, partition, target).await
             } else {
                 self.find_audit_entry(partition, target).await
             };

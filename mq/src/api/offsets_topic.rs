@@ -12,7 +12,7 @@ use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::consumer_group::{Commit, CommitPage, CommitsFrom};
 use crate::store::requests;
@@ -49,12 +49,17 @@ impl ViewFetch {
 
 impl KafkaApi {
     /// Adds the view's partitions to `response`.
-    pub(super) async fn fetch_commits(&self, rights: &Rights, fetch: ViewFetch, response: &mut FetchResponse) {
+    pub(super) async fn fetch_commits(
+        &self,
+        permissions: &Permissions,
+        fetch: ViewFetch,
+        response: &mut FetchResponse,
+    ) {
         let ViewFetch { topic, bytes_max, wait } = fetch;
         let share = bytes_max / topic.partitions.len().max(1);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
-            partitions.push(self.fetched(wanted.partition, self.read_commits(rights, wanted, share).await));
+            partitions.push(self.fetched(wanted.partition, self.read_commits(permissions, wanted, share).await));
         }
         if partitions.iter().all(|partition| partition.records.0.is_empty()) {
             sleep(wait).await;
@@ -65,12 +70,14 @@ impl KafkaApi {
     /// Looks up an offset of the view for ListOffsets.
     pub(super) async fn find_commit(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         partition: i32,
         target: OffsetTarget,
     ) -> Result<FoundOffset, Rejection> {
         // A search by time covers all commits. Even the offset alone would tell when a hidden one was made.
-        if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp) && !matches!(rights, Rights::All) {
+        if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp)
+            && !matches!(permissions, Permissions::All)
+        {
             return Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into());
         }
         let day_offset_ms = self.member_client.clock.now().day_offset_ms;
@@ -92,8 +99,13 @@ impl KafkaApi {
         })
     }
 
-    async fn read_commits(&self, rights: &Rights, wanted: &FetchPartition, share: usize) -> Result<Fetched, Rejection> {
-        rights.topic(Need::Read, OFFSETS_TOPIC)?;
+    async fn read_commits(
+        &self,
+        permissions: &Permissions,
+        wanted: &FetchPartition,
+        share: usize,
+    ) -> Result<Fetched, Rejection> {
+        permissions.topic(Need::Read, OFFSETS_TOPIC)?;
         let from = CommitsFrom::Position(wanted.fetch_offset);
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
         let read = |consistency| self.commit_page(wanted.partition, from, bytes_max, consistency);
@@ -110,7 +122,7 @@ impl KafkaApi {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
-        let batches = to_batches(rights, &page.commits, self.member_client.clock.now().day_offset_ms);
+        let batches = to_batches(permissions, &page.commits, self.member_client.clock.now().day_offset_ms);
         Ok(Fetched {
             high_watermark: page.end,
             last_stable_offset: page.end,
@@ -135,9 +147,12 @@ impl KafkaApi {
 }
 
 /// Encodes the commits that the reader may see, each as a batch of its own, because their offsets are far apart.
-fn to_batches(rights: &Rights, commits: &[Commit], day_offset_ms: i64) -> Vec<u8> {
+fn to_batches(permissions: &Permissions, commits: &[Commit], day_offset_ms: i64) -> Vec<u8> {
     let is_visible = |Commit { key, .. }: &Commit| {
-        rights.consumer_group(Need::Describe, &key.group_id).and(rights.topic(Need::Describe, &key.topic)).is_ok()
+        permissions
+            .consumer_group(Need::Describe, &key.group_id)
+            .and(permissions.topic(Need::Describe, &key.topic))
+            .is_ok()
     };
     let mut out = Vec::new();
     for commit in commits.iter().filter(|commit| is_visible(commit)) {

@@ -6,7 +6,7 @@
 use tokio::sync::Semaphore;
 
 use super::errors::{Kind, Rejection};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
@@ -14,8 +14,12 @@ use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderR
 use crate::{OrderQuery, OrderedRange};
 
 impl KafkaApi {
-    pub(super) async fn fetch_order(&self, rights: &Rights, request: FetchOrderRequest) -> FetchOrderResponse {
-        let result = self.next_runs(rights, request.partitions).await;
+    pub(super) async fn fetch_order(
+        &self,
+        permissions: &Permissions,
+        request: FetchOrderRequest,
+    ) -> FetchOrderResponse {
+        let result = self.next_runs(permissions, request.partitions).await;
         let runs = result.iter().flatten();
         let runs = runs.map(|run| FetchOrderRun { index: run.query as i32, end_offset: run.offsets.end }).collect();
         let (error_code, error_message) = self.outcome(result);
@@ -24,14 +28,14 @@ impl KafkaApi {
 
     async fn next_runs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         wanted: Vec<FetchOrderPartition>,
     ) -> Result<Vec<OrderedRange>, Rejection> {
         if wanted.len() > PARTITIONS_MAX {
             let message = format!("a total order can be read from at most {PARTITIONS_MAX} partitions");
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
         }
-        wanted.iter().try_for_each(|partition| rights.topic(Need::Read, &partition.topic))?;
+        wanted.iter().try_for_each(|partition| permissions.topic(Need::Read, &partition.topic))?;
 
         let queries =
             wanted.into_iter().map(|it| OrderQuery { topic: it.topic, partition: it.partition, offset: it.offset });

@@ -11,7 +11,7 @@ use triune_transport::GroupId;
 use super::errors::{
     Kind, Rejection, Results, all_rejected, check_writable, each, lookup_name, merge, passed, topics_of,
 };
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::wire::{
@@ -39,14 +39,14 @@ impl AlterMode {
 impl KafkaApi {
     pub(super) async fn create_partitions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: CreatePartitionsRequest,
     ) -> CreatePartitionsResponse {
         let names: Vec<_> = request.topics.iter().map(|topic| lookup_name(&topic.name).to_owned()).collect();
         let found = topics_of(self.read(requests::describe_topics(names)).await, request.topics.len(), Kind::Admin);
         let capacity = self.capacity();
         let changes = request.topics.iter().zip(found).map(|(topic, found)| {
-            rights.topic(Need::Alter, &topic.name)?;
+            permissions.topic(Need::Alter, &topic.name)?;
             // For an unknown topic, the change reports the error.
             let assignments = match found {
                 Err(rejection) if rejection.code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION => Vec::new(),
@@ -63,11 +63,15 @@ impl KafkaApi {
         CreatePartitionsResponse { throttle_time_ms: 0, results: results.collect() }
     }
 
-    pub(super) async fn delete_records(&self, rights: &Rights, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+    pub(super) async fn delete_records(
+        &self,
+        permissions: &Permissions,
+        request: DeleteRecordsRequest,
+    ) -> DeleteRecordsResponse {
         let mut deletions = Vec::new();
         for topic in &request.topics {
             let name = lookup_name(&topic.name);
-            let right = rights.topic(Need::Delete, &topic.name).map_err(Rejection::from).and(check_writable(name));
+            let right = permissions.topic(Need::Delete, &topic.name).map_err(Rejection::from).and(check_writable(name));
             for wanted in &topic.partitions {
                 let below = Some(wanted.offset).filter(|offset| *offset != END);
                 deletions.push(match right.clone() {
@@ -102,7 +106,7 @@ impl KafkaApi {
     /// epoch has no end.
     pub(super) async fn epoch_ends(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: OffsetForLeaderEpochRequest,
     ) -> OffsetForLeaderEpochResponse {
         let topics = request.topics.iter().map(|topic| {
@@ -115,7 +119,7 @@ impl KafkaApi {
             ListOffsetsTopic { name: topic.topic.clone(), partitions }
         });
         let ends =
-            self.list_offsets(rights, ListOffsetsRequest { topics: topics.collect(), ..Default::default() }).await;
+            self.list_offsets(permissions, ListOffsetsRequest { topics: topics.collect(), ..Default::default() }).await;
 
         let topics = request.topics.into_iter().zip(ends.topics).map(|(topic, ends)| {
             let partitions = topic.partitions.iter().zip(ends.partitions).map(|(wanted, end)| {

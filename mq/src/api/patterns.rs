@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::KafkaApi;
 use super::consumer_groups::consumer_group_answer;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::Pattern;
 use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
 use crate::store::requests;
@@ -25,13 +25,13 @@ impl KafkaApi {
     /// The result is empty if the consumer has no pattern, or if the coordinator already knows these matches.
     pub(super) async fn subscription(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: &ConsumerGroupHeartbeatRequest,
     ) -> Result<Matches, ErrorCode> {
-        rights.consumer_group(Need::Read, &request.group_id)?;
-        request.subscribed_topic_names.iter().flatten().try_for_each(|name| rights.topic(Need::Describe, name))?;
+        permissions.consumer_group(Need::Read, &request.group_id)?;
+        request.subscribed_topic_names.iter().flatten().try_for_each(|name| permissions.topic(Need::Describe, name))?;
         if let Some(pattern) = &request.subscribed_topic_regex {
-            return self.match_topics(rights, pattern).await;
+            return self.match_topics(permissions, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
         let ConsumerGroupReply::Matches(known) =
@@ -39,14 +39,14 @@ impl KafkaApi {
         else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };
-        Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)
+        Ok(if_changed(&known, self.match_topics(permissions, &known.pattern)).await)
     }
 
-    async fn match_topics(&self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
+    async fn match_topics(&self, permissions: &Permissions, pattern: &str) -> Result<Matches, ErrorCode> {
         if pattern.is_empty() {
             return Ok(Matches::default());
         }
-        let all = self.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
+        let all = self.all_topics(permissions).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
         let topics = select(pattern.into(), all, |topic| &topic.name).await?;
         Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
     }

@@ -16,8 +16,8 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_rejected, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
+use super::permissions::{Need, Permissions};
 use super::pipeline_order::PipelineOrder;
-use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::{KafkaApi, LEADER_WAIT_MAX, recording};
 use crate::store::requests;
@@ -42,7 +42,7 @@ impl KafkaApi {
     /// Appends the batches of all requests in order, and writes a response for each request that wants one.
     pub(super) async fn produce(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut pipeline: Vec<(RequestHeader, ProduceRequest)>,
         order: &PipelineOrder,
         throttle_time_ms: i32,
@@ -73,7 +73,7 @@ impl KafkaApi {
             }
         }
         for requests in pipeline.chunk_by(is_same_sender) {
-            results.extend(self.produce_as_one_sender(rights, requests, is_plain.then_some(order)).await);
+            results.extend(self.produce_as_one_sender(permissions, requests, is_plain.then_some(order)).await);
         }
 
         let mut results = results.into_iter();
@@ -114,8 +114,8 @@ impl KafkaApi {
     }
 
     /// Gives an idempotent producer without transactions its id.
-    pub(super) async fn init_producer_id(&self, rights: &Rights) -> InitProducerIdResponse {
-        let code = if let Err(code) = rights.producer_id() {
+    pub(super) async fn init_producer_id(&self, permissions: &Permissions) -> InitProducerIdResponse {
+        let code = if let Err(code) = permissions.producer_id() {
             code
         } else {
             match self.write(requests::init_producer()).await {
@@ -132,7 +132,7 @@ impl KafkaApi {
     /// `order`, the earlier pipelines have ended.
     async fn produce_as_one_sender(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         pipeline: &[(RequestHeader, ProduceRequest)],
         order: Option<&PipelineOrder>,
     ) -> Results<Appended> {
@@ -142,7 +142,8 @@ impl KafkaApi {
         });
         // No transaction has an empty id.
         let sender = sender.filter(|sender| !sender.transactional_id.is_empty());
-        let may_send = sender.as_ref().map_or(Ok(()), |it| rights.transactional_id(Need::Write, &it.transactional_id));
+        let may_send =
+            sender.as_ref().map_or(Ok(()), |it| permissions.transactional_id(Need::Write, &it.transactional_id));
 
         let mut appends = Vec::with_capacity(pipeline.len());
         let mut checks = Vec::with_capacity(pipeline.len());
@@ -150,7 +151,7 @@ impl KafkaApi {
             // All batches of one request share this limit on their decompressed size.
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
-                let allowed = may_send.and(rights.topic(Need::Write, &topic.name));
+                let allowed = may_send.and(permissions.topic(Need::Write, &topic.name));
                 for partition in &topic.partition_data {
                     let batch = match allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name)) {
                         Ok(()) => parse(&partition.records, &mut budget_bytes).await.map_err(Rejection::from),
@@ -241,7 +242,7 @@ impl KafkaApi {
         lacks_keys: bool,
         count_max: usize,
     ) -> Vec<BatchIndexAndErrorMessage> {
-        let Some(Ok(topic)) = self.find_topics(&Rights::All, &[topic.into()]).await.pop() else {
+        let Some(Ok(topic)) = self.find_topics(&Permissions::All, &[topic.into()]).await.pop() else {
             return Vec::new();
         };
 

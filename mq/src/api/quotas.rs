@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::KafkaApi;
 use super::errors::{Rejection, passed};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
 use crate::store::requests;
 use crate::wire::{
@@ -43,20 +43,20 @@ impl KafkaApi {
 
     pub(super) async fn describe_quotas(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeClientQuotasRequest,
     ) -> DescribeClientQuotasResponse {
-        let found = self.find_quotas(rights, &request).await;
+        let found = self.find_quotas(permissions, &request).await;
         let (error_code, error_message) = self.outcome(found.as_ref().map_err(Rejection::clone));
         DescribeClientQuotasResponse { throttle_time_ms: 0, error_code, error_message, entries: found.ok() }
     }
 
     pub(super) async fn alter_quotas(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: AlterClientQuotasRequest,
     ) -> AlterClientQuotasResponse {
-        let (checks, changes) = passed(request.entries.iter().map(|entry| changes(rights, entry)).collect());
+        let (checks, changes) = passed(request.entries.iter().map(|entry| changes(permissions, entry)).collect());
         let all: Vec<_> = changes.into_iter().flatten().collect();
         let stored = if request.validate_only || all.is_empty() { Ok(()) } else { self.store_quotas(all).await };
         let entries = request.entries.into_iter().zip(checks).map(|(entry, check)| {
@@ -80,10 +80,10 @@ impl KafkaApi {
 
     async fn find_quotas(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: &DescribeClientQuotasRequest,
     ) -> Result<Vec<QuotaEntry>, Rejection> {
-        rights.cluster(Need::DescribeConfigs)?;
+        permissions.cluster(Need::DescribeConfigs)?;
         let filters = &request.components;
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
@@ -104,8 +104,8 @@ impl KafkaApi {
 }
 
 /// Checks the changes for one entity, and returns them as the queue logs them.
-fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
-    rights.cluster(Need::AlterConfigs)?;
+fn changes(permissions: &Permissions, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
+    permissions.cluster(Need::AlterConfigs)?;
     let entity = from_wire(&entry.entity).ok_or_else(|| {
         invalid("a quota applies to a user, a client-id or both, and their names have 1 to 255 bytes")
     })?;

@@ -24,7 +24,7 @@ use triune_member::users::{Accounts, Principal, SUBJECT_PREFIX};
 
 use super::auditing::OffsetResets;
 use super::errors::Rejection;
-use super::rights::Rights;
+use super::permissions::Permissions;
 use super::sasl::{self, ClientFirst, Exchange};
 use crate::wire::{ErrorCode, SaslHandshakeResponse};
 
@@ -49,7 +49,7 @@ pub(super) struct Session<'a> {
     pub(super) offset_resets: OffsetResets,
     logins: &'a Logins,
     accounts: watch::Receiver<Arc<Accounts>>,
-    rights: Option<Rights>,
+    permissions: Option<Permissions>,
     step: Step,
     handshake_version: i16,
 }
@@ -75,7 +75,7 @@ impl<'a> Session<'a> {
         };
         let address = client.remote.ip();
         let mut accounts = logins.subscribe();
-        // This makes the first call of `rights` look them up.
+        // This makes the first call of `permissions` look them up.
         accounts.mark_changed();
         Self {
             address,
@@ -89,23 +89,23 @@ impl<'a> Session<'a> {
             offset_resets: OffsetResets::default(),
             logins,
             accounts,
-            rights: None,
+            permissions: None,
             step: Step::Start,
             handshake_version: 0,
         }
     }
 
     /// Returns the client's current rights, or `None` unless it has a valid login or needs none.
-    pub(super) fn rights(&mut self) -> Option<&Rights> {
+    pub(super) fn permissions(&mut self) -> Option<&Permissions> {
         if self.accounts.has_changed().unwrap_or(true) {
             let accounts = self.accounts.borrow_and_update();
-            self.rights = match accounts.resolve(&self.principal) {
-                _ if !accounts.is_enabled() => Some(Rights::All),
-                Ok(account) if account.is_root() => Some(Rights::All),
-                account => account.ok().map(|account| Rights::Of(account.into_owned())),
+            self.permissions = match accounts.resolve(&self.principal) {
+                _ if !accounts.is_enabled() => Some(Permissions::All),
+                Ok(account) if account.is_root() => Some(Permissions::All),
+                account => account.ok().map(|account| Permissions::Of(account.into_owned())),
             };
         }
-        self.rights.as_ref().filter(|_| !self.is_logging_in())
+        self.permissions.as_ref().filter(|_| !self.is_logging_in())
     }
 
     /// Whether the client's token has ended. Ask when a request arrives: one that is waiting is still answered.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, topics_of};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::TopicDescription;
 use crate::store::requests;
 use crate::wire::{
@@ -74,7 +74,11 @@ impl KafkaApi {
     }
 
     /// Serves DeleteTopics. From version 6 on, it gives a name or an id for each topic.
-    pub(super) async fn delete_topics(&self, rights: &Rights, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    pub(super) async fn delete_topics(
+        &self,
+        permissions: &Permissions,
+        request: DeleteTopicsRequest,
+    ) -> DeleteTopicsResponse {
         let mut names = request.topic_names;
         let mut ids = Vec::new();
         let mut failures = Vec::new();
@@ -96,7 +100,7 @@ impl KafkaApi {
         if !ids.is_empty() {
             let answer = self.read(requests::describe_topics_by_id(ids.clone())).await;
             for (found, id) in topics_of(answer, ids.len(), Kind::Admin).into_iter().zip(ids) {
-                match found.and_then(|topic| Ok(rights.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
+                match found.and_then(|topic| Ok(permissions.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
                     Ok(name) => {
                         by_name.insert(name, id);
                     }
@@ -109,7 +113,7 @@ impl KafkaApi {
         }
 
         names.extend(by_name.keys().cloned());
-        let mut responses = self.delete_named(rights, names).await;
+        let mut responses = self.delete_named(permissions, names).await;
         for result in &mut responses {
             result.topic_id = result.name.as_ref().and_then(|name| by_name.get(name)).copied().unwrap_or(0);
         }

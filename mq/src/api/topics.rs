@@ -12,7 +12,7 @@ use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, check_writable, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
 use super::listing::{Holders, Replicas};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::session::Session;
 use super::{KafkaApi, configs, recording};
 use crate::store::requests;
@@ -45,7 +45,7 @@ impl KafkaApi {
 
     pub(super) async fn metadata(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: MetadataRequest,
         version: i16,
         &Session { is_librdkafka, merges_brokers, .. }: &Session<'_>,
@@ -67,7 +67,7 @@ impl KafkaApi {
         let describer = self.describer(&brokers);
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
             topic_authorized_operations: if request.include_topic_authorized_operations {
-                rights.topic_operations(&topic.name)
+                permissions.topic_operations(&topic.name)
             } else {
                 i32::MIN
             },
@@ -82,9 +82,9 @@ impl KafkaApi {
 
         // Version 0 has no null, and uses the empty list for "all topics".
         let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-            None => self.all_topics_and_view(rights).await?.iter().map(describe).collect(),
+            None => self.all_topics_and_view(permissions).await?.iter().map(describe).collect(),
             Some(topics) if topics.iter().any(|topic| topic.topic_id != 0) => {
-                let all = self.all_topics_and_view(rights).await?;
+                let all = self.all_topics_and_view(permissions).await?;
                 let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
                 let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
                 // A topic's name can be null only from version 12 on.
@@ -94,7 +94,7 @@ impl KafkaApi {
             Some(topics) => {
                 let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
                 let if_missing = if request.allow_auto_topic_creation { IfMissing::Create } else { IfMissing::Fail };
-                let found = self.find_or_create_topics(rights, &names, if_missing).await;
+                let found = self.find_or_create_topics(permissions, &names, if_missing).await;
                 let topics = names.into_iter().zip(found).map(|(name, found)| match found {
                     Ok(topic) => describe(&topic),
                     Err(rejection) => failed(Some(name), 0, rejection.code),
@@ -109,7 +109,7 @@ impl KafkaApi {
             brokers: [brokers.all, if keeps_dead { brokers.dead } else { Vec::new() }, removed].concat(),
             topics,
             cluster_authorized_operations: if request.include_cluster_authorized_operations {
-                rights.cluster_operations()
+                permissions.cluster_operations()
             } else {
                 i32::MIN
             },
@@ -117,14 +117,18 @@ impl KafkaApi {
         })
     }
 
-    pub(super) async fn create_topics(&self, rights: &Rights, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    pub(super) async fn create_topics(
+        &self,
+        permissions: &Permissions,
+        request: CreateTopicsRequest,
+    ) -> CreateTopicsResponse {
         let capacity = self.capacity();
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
             let checked = if by_name.contains_key(&topic.name) {
                 Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
             } else {
-                validate(rights, topic, self.majority(), &capacity)
+                validate(permissions, topic, self.majority(), &capacity)
             };
             by_name.insert(topic.name.clone(), checked);
         }
@@ -147,7 +151,7 @@ impl KafkaApi {
                 num_partitions: topic.partitions,
                 replication_factor: capacity.factor_of(&topic) as i16,
                 configs: Some(
-                    rights
+                    permissions
                         .topic(Need::DescribeConfigs, &topic.name)
                         .map(|()| configs::of_new_topic(&topic.settings))
                         .unwrap_or_default(),
@@ -171,7 +175,7 @@ impl KafkaApi {
         let invalid = names.iter().zip(results).filter(|(_, result)| is_invalid(result));
         let (names, slots): (Vec<_>, Vec<_>) = invalid.map(|(name, slot)| (name.clone(), slot)).unzip();
         if !names.is_empty() {
-            let found = self.find_topics(&Rights::All, &names).await;
+            let found = self.find_topics(&Permissions::All, &names).await;
             for (slot, found) in slots.into_iter().zip(found) {
                 if found.is_ok() {
                     *slot = Err(QueueError::TopicExists.into());
@@ -180,10 +184,14 @@ impl KafkaApi {
         }
     }
 
-    pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
+    pub(super) async fn delete_named(
+        &self,
+        permissions: &Permissions,
+        names: Vec<String>,
+    ) -> Vec<DeletableTopicResult> {
         let names = distinct(names);
         let check = |name: &String| -> Result<String, Rejection> {
-            rights.topic(Need::Delete, name)?;
+            permissions.topic(Need::Delete, name)?;
             check_writable(name)?;
             Ok(lookup_name(name).into())
         };
@@ -203,14 +211,14 @@ impl KafkaApi {
     }
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
-    pub(super) async fn find_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        self.find_or_create_topics(rights, names, IfMissing::Fail).await
+    pub(super) async fn find_topics(&self, permissions: &Permissions, names: &[String]) -> Results<TopicDescription> {
+        self.find_or_create_topics(permissions, names, IfMissing::Fail).await
     }
 
     /// Like [`Self::find_topics`], and may create the missing topics.
     async fn find_or_create_topics(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         names: &[String],
         if_missing: IfMissing,
     ) -> Results<TopicDescription> {
@@ -219,7 +227,7 @@ impl KafkaApi {
         let mut missing = Vec::new();
         let mut slots = Vec::new();
         for (name, result) in names.iter().zip(&mut results) {
-            if let Err(code) = rights.topic(Need::Describe, name) {
+            if let Err(code) = permissions.topic(Need::Describe, name) {
                 recording::note_denied_topic(name);
                 *result = Err(code.into());
             } else if let Err(error) = check_topic_name(name) {
@@ -236,7 +244,7 @@ impl KafkaApi {
         let found = if if_missing == IfMissing::Create && self.settings.auto_create_topics {
             let replication = Replication::of_factor(self.capacity().default_factor() as u32);
             let to_new = |name: &String| -> Result<NewTopic, Rejection> {
-                rights.topic(Need::Create, name)?;
+                permissions.topic(Need::Create, name)?;
                 Ok(NewTopic { replication: replication.clone(), ..NewTopic::new(name, DEFAULT) })
             };
             let (checks, new) = passed(missing.iter().map(to_new).collect());
@@ -255,13 +263,13 @@ impl KafkaApi {
     }
 
     /// Like [`Self::all_topics`], with the views at the end.
-    pub(super) async fn all_topics_and_view(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
-        let mut topics = self.all_topics(rights).await?;
-        if rights.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
+    pub(super) async fn all_topics_and_view(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
+        let mut topics = self.all_topics(permissions).await?;
+        if permissions.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
             topics.push(TopicDescription::of_offsets(self.layout().count));
         }
         // Others with all rights must ask for it by name, so that a tool that copies every topic does not take it along.
-        if matches!(rights, Rights::Of(_)) && rights.topic(Need::Describe, AUDIT_TOPIC).is_ok() {
+        if matches!(permissions, Permissions::Of(_)) && permissions.topic(Need::Describe, AUDIT_TOPIC).is_ok() {
             topics.push(TopicDescription::of_audit_log());
         }
         Ok(topics)
@@ -271,9 +279,9 @@ impl KafkaApi {
     ///
     /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
     /// their topics are gone.
-    pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
+    pub(super) async fn all_topics(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Rejected)?;
-        topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+        topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok());
         Ok(topics)
     }
 }
@@ -317,18 +325,18 @@ impl Describer {
 
 /// Checks one topic of CreateTopics.
 fn validate(
-    rights: &Rights,
+    permissions: &Permissions,
     topic: &CreatableTopic,
     majority: usize,
     capacity: &Capacity,
 ) -> Result<NewTopic, Rejection> {
-    rights.topic(Need::Create, &topic.name)?;
+    permissions.topic(Need::Create, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     if let Some(target) = settings.delay_target() {
         // A *delay topic* moves its records to a target topic after a delay. Its creator chooses where they go, so the
         // right to create must not be enough.
-        rights.topic(Need::Read, &topic.name).and(rights.topic(Need::Write, target))?;
+        permissions.topic(Need::Read, &topic.name).and(permissions.topic(Need::Write, target))?;
     }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
         return Err(QueueError::NoDelayTarget.into());

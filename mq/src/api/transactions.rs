@@ -13,7 +13,7 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_rejected, code_of};
 use super::patterns::select;
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
@@ -33,7 +33,7 @@ use crate::wire::{
 impl KafkaApi {
     pub(super) async fn init_transactions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: InitProducerIdRequest,
         version: i16,
     ) -> InitProducerIdResponse {
@@ -44,24 +44,24 @@ impl KafkaApi {
         let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.settings.transaction_timeout_max.as_millis();
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
-        let answer = self.change_transaction(rights, op).await;
+        let answer = self.change_transaction(permissions, op).await;
         let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 4));
         InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
     pub(super) async fn add_partitions_to_txn(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: AddPartitionsToTxnRequest,
         version: i16,
     ) -> TxnPartitionsResponse {
         let AddPartitionsToTxnRequest { transactional_id, producer_id, producer_epoch, topics } = request;
-        let denial = |topic: &str| rights.topic(Need::Write, topic).err();
+        let denial = |topic: &str| permissions.topic(Need::Write, topic).err();
         let op = op(transactional_id, producer_id, producer_epoch, Action::AddPartitions(topics.clone()));
         let code = if topics.iter().any(|topic| denial(&topic.name).is_some()) {
             ErrorCode::OPERATION_NOT_ATTEMPTED
         } else {
-            match self.change_transaction(rights, op).await {
+            match self.change_transaction(permissions, op).await {
                 TransactionReply::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
                 other => self.code_and_producer(&other, fenced_code(version >= 2)).0,
             }
@@ -72,7 +72,7 @@ impl KafkaApi {
 
     pub(super) async fn add_offsets_to_txn(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: AddOffsetsToTxnRequest,
         version: i16,
     ) -> AddOffsetsToTxnResponse {
@@ -82,7 +82,7 @@ impl KafkaApi {
             request.producer_epoch,
             Action::AddConsumerGroup(request.group_id),
         );
-        let answer = self.change_transaction(rights, op).await;
+        let answer = self.change_transaction(permissions, op).await;
         let (error_code, _) = self.code_and_producer(&answer, fenced_code(version >= 2));
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
     }
@@ -91,20 +91,20 @@ impl KafkaApi {
     /// [removed broker](Self::removed_brokers), and is told to look for the coordinator.
     pub(super) async fn txn_offset_commit(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: TxnOffsetCommitRequest,
         version: i16,
         redirects: bool,
     ) -> TxnOffsetCommitResponse {
         let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
-        let denied = self.take_denied(rights, &mut commit);
+        let denied = self.take_denied(permissions, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let answer = if redirects {
             TransactionReply::Failed(ErrorCode::NOT_COORDINATOR)
         } else {
-            self.change_transaction(rights, Op { v2: version >= 5, ..op }).await
+            self.change_transaction(permissions, Op { v2: version >= 5, ..op }).await
         };
         let mut topics = match answer {
             TransactionReply::Partitions(topics) => topics,
@@ -133,7 +133,7 @@ impl KafkaApi {
     /// after a commit with an unknown outcome, and must not be told that this worked.
     pub(super) async fn end_txn(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: EndTxnRequest,
         version: i16,
         may_cancel: bool,
@@ -142,14 +142,14 @@ impl KafkaApi {
         let v2 = version >= 5;
         let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
         let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
-        let answer = self.change_transaction(rights, op).await;
+        let answer = self.change_transaction(permissions, op).await;
         let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 2));
         EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
     pub(super) async fn describe_transactions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeTransactionsRequest,
     ) -> DescribeTransactionsResponse {
         let failed =
@@ -166,8 +166,8 @@ impl KafkaApi {
             if state.transaction_start_time_ms > 0 {
                 state.transaction_start_time_ms += day_offset_ms;
             }
-            match rights.transactional_id(Need::Describe, &state.transactional_id) {
-                Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
+            match permissions.transactional_id(Need::Describe, &state.transactional_id) {
+                Ok(()) => state.topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok()),
                 Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
             }
         }
@@ -176,7 +176,7 @@ impl KafkaApi {
 
     pub(super) async fn list_transactions(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ListTransactionsRequest,
     ) -> ListTransactionsResponse {
         let now_ms = self.member_client.clock.now().log_ms.cast_signed();
@@ -198,7 +198,7 @@ impl KafkaApi {
         transaction_states.retain(|found| {
             (states.is_empty() || states.contains(&found.transaction_state))
                 && (producers.is_empty() || producers.contains(&found.producer_id))
-                && rights.transactional_id(Need::Describe, &found.transactional_id).is_ok()
+                && permissions.transactional_id(Need::Describe, &found.transactional_id).is_ok()
         });
         if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
             transaction_states = match select(pattern, transaction_states, |found| &found.transactional_id).await {
@@ -212,7 +212,7 @@ impl KafkaApi {
 
     pub(super) async fn describe_producers(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeProducersRequest,
     ) -> DescribeProducersResponse {
         let failed = |partition_index, code| PartitionProducers {
@@ -224,7 +224,7 @@ impl KafkaApi {
         let mut topics = Vec::new();
         for TopicPartitions { name, partitions } in request.topics {
             let is_valid = check_topic_name(&name).or(Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
-            if let Err(code) = is_valid.and_then(|()| rights.topic(Need::Read, &name)) {
+            if let Err(code) = is_valid.and_then(|()| permissions.topic(Need::Read, &name)) {
                 let partitions = partitions.into_iter().map(|index| failed(index, code)).collect();
                 topics.push(TopicProducers { name, partitions });
             } else {
@@ -253,14 +253,14 @@ impl KafkaApi {
     }
 
     /// Checks the rights to the transactional id, and to the consumer group if `op` names one. Then logs `op`.
-    async fn change_transaction(&self, rights: &Rights, op: Op) -> TransactionReply {
+    async fn change_transaction(&self, permissions: &Permissions, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddConsumerGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
-                rights.consumer_group(Need::Read, group_id)
+                permissions.consumer_group(Need::Read, group_id)
             }
             _ => Ok(()),
         };
-        match rights.transactional_id(Need::Write, &op.transactional_id).and(group) {
+        match permissions.transactional_id(Need::Write, &op.transactional_id).and(group) {
             Ok(()) => self.write_transaction(op).await,
             Err(code) => TransactionReply::Failed(code),
         }

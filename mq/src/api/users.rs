@@ -11,10 +11,10 @@ use triune_member::users::{Accounts, Password, Principal, User};
 
 use super::KafkaApi;
 use super::acls::role_of;
-use super::auditing::change_of_rights;
+use super::auditing::change_of_permissions;
 use super::errors::{Kind, Rejection, code_of};
+use super::permissions::{Need, Permissions};
 use super::recording::note_changes;
-use super::rights::{Need, Rights};
 use super::topics::distinct;
 use crate::wire::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
@@ -28,11 +28,11 @@ type Change<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 impl KafkaApi {
     pub(super) async fn describe_credentials(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DescribeUserScramCredentialsRequest,
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
-            rights.cluster(Need::Describe)?;
+            permissions.cluster(Need::Describe)?;
             self.logins.read().await.map_err(|error| code_of(&error, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
@@ -50,7 +50,7 @@ impl KafkaApi {
 
     pub(super) async fn alter_credentials(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         by: &Principal,
         request: AlterUserScramCredentialsRequest,
     ) -> AlterUserScramCredentialsResponse {
@@ -73,13 +73,13 @@ impl KafkaApi {
                 }
                 Ok(alter(&mut user.passwords, &changes)?)
             };
-            let edited = match rights.cluster(Need::Alter) {
+            let edited = match permissions.cluster(Need::Alter) {
                 Ok(()) => self.logins.edit_user(by, name, edit).await,
                 Err(code) => Err(Rejection::from(code)),
             };
             let (error_code, error_message) = self.outcome(edited);
             let action = if changes.iter().any(|(_, new)| new.is_some()) { "set" } else { "delete" };
-            note_changes(change_of_rights(format!("{action} the password of {name}"), error_code));
+            note_changes(change_of_permissions(format!("{action} the password of {name}"), error_code));
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
         }
         AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }

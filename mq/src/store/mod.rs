@@ -28,11 +28,11 @@ pub mod limits;
 mod messages;
 mod op;
 mod participant;
+pub(crate) mod permissions;
 mod relay;
 mod remote;
 pub mod requests;
 mod rewind;
-pub(crate) mod rights;
 pub(crate) mod routing;
 mod shares;
 pub(crate) mod stamping;
@@ -61,9 +61,9 @@ use self::cross_group::{CrossGroup, GroupKind};
 pub use self::delivered::{check_room, default_replication_factor, delivered, end_offset};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
+use self::permissions::{Need, Target};
 use self::relay::Relay;
 pub use self::remote::TopicRanges;
-use self::rights::{Need, Target};
 pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
 use crate::consumer_group::Coordinator;
@@ -243,10 +243,10 @@ impl Engine for MqStore {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         for step in txn.all_steps() {
             match step {
-                crate::Step::Publish(step) => rights::require(account, Need::Write, Target::Topic, &step.topic)?,
+                crate::Step::Publish(step) => permissions::require(account, Need::Write, Target::Topic, &step.topic)?,
                 crate::Step::Commit(step) => {
-                    rights::require(account, Need::Read, Target::Group, &step.consumer_group)?;
-                    rights::require(account, Need::Read, Target::Topic, &step.topic)?;
+                    permissions::require(account, Need::Read, Target::Group, &step.consumer_group)?;
+                    permissions::require(account, Need::Read, Target::Topic, &step.topic)?;
                 }
             }
         }

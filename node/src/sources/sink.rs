@@ -134,8 +134,8 @@ impl Sink for StoreSink {
 fn log_in(accounts: &Accounts, source: &str) -> Result<Principal, String> {
     // A source has no password. It acts as the user of its name, like a client with a verified certificate.
     let principal = Principal::of_certificate(source);
-    let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
-    if accounts.authorize(&principal, has_rights).is_err() {
+    let has_permissions = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
+    if accounts.authorize(&principal, has_permissions).is_err() {
         return Err(format!("the user {source} is missing, disabled or without a role"));
     }
     Ok(principal)

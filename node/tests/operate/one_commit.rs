@@ -166,7 +166,7 @@ fn a_transaction_with_too_many_arguments_is_rejected() {
 }
 
 #[test]
-fn each_store_checks_the_rights_of_the_connections_user() {
+fn each_store_checks_the_permissions_of_the_connections_user() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     assert_eq!(redis.call("ACL SETUSER root on >secret;ACL SETUSER app on >pw ~app:* +@all"), "+OK +OK");

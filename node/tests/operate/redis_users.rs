@@ -17,7 +17,7 @@ const SHA256_OF_ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb41
 const NO_AUTH: &str = "-NOAUTH Authentication required.";
 
 #[test]
-fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a_restart() {
+fn a_user_made_with_acl_setuser_has_the_same_permissions_on_the_etcd_port_and_after_a_restart() {
     let (mut cluster, addr) = one_member(&[]);
     let mut root = Redis::connect(&addr);
     for user in ["root on >secret", &format!("app on #{SHA256_OF_ABC} ~a* +get +set"), "open on nopass ~* +@all"] {

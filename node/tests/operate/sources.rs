@@ -120,7 +120,7 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
 
 #[test]
 #[ignore = "needs PostgreSQL; the gate runs it"]
-fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
+fn the_effects_need_the_permissions_of_the_user_with_the_name_of_the_source() {
     let (postgres, source) = database();
     let password = postgres.write("root-password", "secret");
     let (cluster, addr) = one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);

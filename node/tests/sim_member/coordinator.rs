@@ -36,7 +36,7 @@ fn stale_copies_cost_an_attempt_until_the_time_is_up() {
 }
 
 #[test]
-fn the_user_needs_the_rights_for_the_command_and_no_others() {
+fn the_user_needs_the_permissions_for_the_command_and_no_others() {
     let (_, prepares) = preparing();
     for (rules, is_denied) in [("~a ~c +rename", false), ("~c +rename", true), ("~* +@all -rename", true)] {
         let rules: Rules = rules.parse().unwrap();

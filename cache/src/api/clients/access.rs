@@ -265,7 +265,7 @@ impl Clients {
         };
         let has_ended = before.is_some() && conn.login.is_none();
         if let Some(multi) = &mut conn.multi {
-            multi.rights_changed = true;
+            multi.permissions_changed = true;
         }
 
         // A client that removes its own user still gets the reply.

@@ -107,7 +107,7 @@ pub(crate) struct Multi {
     /// Whether a command was rejected, so that `EXEC` fails.
     pub(super) failed: bool,
     /// Whether the user table has changed since `MULTI`.
-    pub(super) rights_changed: bool,
+    pub(super) permissions_changed: bool,
     /// The positions of the commands that are no longer allowed, with the reason.
     pub(super) denied: BTreeMap<usize, &'static str>,
 }

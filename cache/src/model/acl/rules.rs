@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{Denial, RuleError, Selector};
-use crate::model::command::{Command, Rights};
+use crate::model::command::{Command, Permissions};
 
 /// What one user may do. The default allows nothing.
 ///
@@ -72,7 +72,7 @@ impl Rules {
     pub fn grant(&mut self, Grant { pattern, channels, read, write }: Grant<'_>) {
         let selector = self.granted.get_or_insert_with(Selector::for_roles);
         let patterns = if channels { &mut selector.channels } else { &mut selector.keys };
-        patterns.add(pattern, Rights { read, write });
+        patterns.add(pattern, Permissions { read, write });
     }
 
     /// Allows running scripts and functions on the patterns of [`Self::grant`].
@@ -105,7 +105,7 @@ impl Rules {
         let mut grants = Vec::new();
         if let Some(granted) = &self.granted {
             for (channels, patterns) in [(0, &granted.keys), (1, &granted.channels)] {
-                for (pattern, Rights { read, write }) in patterns.iter() {
+                for (pattern, Permissions { read, write }) in patterns.iter() {
                     grants.push([&[channels, read.into(), write.into()], pattern].concat());
                 }
             }
@@ -118,7 +118,7 @@ impl Rules {
     }
 
     pub(crate) fn allows_subscription(&self, name: &[u8], is_pattern: bool) -> bool {
-        self.selectors().any(|selector| selector.allows_channel(name, is_pattern, Rights::R))
+        self.selectors().any(|selector| selector.allows_channel(name, is_pattern, Permissions::R))
     }
 
     fn selectors(&self) -> impl Iterator<Item = &Selector> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::RuleError;
-use crate::model::command::{Category, Command, Flags, Rights};
+use crate::model::command::{Category, Command, Flags, Permissions};
 use crate::model::glob::glob_match;
 
 #[derive(Clone, Debug, Default)]
@@ -52,7 +52,7 @@ enum Commands {
 pub(super) struct Patterns {
     /// Whether everything may be read and written. The list is empty then.
     all: bool,
-    list: Vec<(Vec<u8>, Rights)>,
+    list: Vec<(Vec<u8>, Permissions)>,
     /// Where each pattern is in the list.
     positions: BTreeMap<Vec<u8>, usize>,
 }
@@ -103,11 +103,11 @@ impl Selector {
             (_, ("&", _)) if self.channels.all => return Err(RuleError::AfterAllChannels),
             // Rules are stored as text with spaces between them, so a rule with a space would be read back as several.
             _ if has_separator(rule) => return Err(RuleError::Syntax),
-            (_, ("~", pattern)) => self.keys.add(pattern.as_bytes(), Rights::RW),
-            (_, ("&", pattern)) => self.channels.add(pattern.as_bytes(), Rights::RW),
+            (_, ("~", pattern)) => self.keys.add(pattern.as_bytes(), Permissions::RW),
+            (_, ("&", pattern)) => self.channels.add(pattern.as_bytes(), Permissions::RW),
             (_, ("%", rest)) => {
                 let (letters, pattern) = rest.split_once('~').ok_or(RuleError::Syntax)?;
-                self.keys.add(pattern.as_bytes(), parse_rights(letters)?);
+                self.keys.add(pattern.as_bytes(), parse_permissions(letters)?);
             }
             (_, (sign @ ("+" | "-"), name)) => {
                 // A rule for a command that only Redis has is accepted and kept, but has no effect.
@@ -137,7 +137,7 @@ impl Selector {
         if command.flags.contains(Flags::PUBSUB) {
             return self.check_channels(command, args);
         }
-        for (index, (key, needed)) in command.keys_with_rights(args).enumerate() {
+        for (index, (key, needed)) in command.keys_with_permissions(args).enumerate() {
             if !self.keys.allow(needed, |pattern| glob_match(pattern, key)) {
                 return Err(Denial::Key(index, key));
             }
@@ -145,13 +145,13 @@ impl Selector {
         // A pattern of `SORT` can reach any key, so only a rule for all keys allows it.
         match command.option_with_key_pattern(args) {
             // With a test that matches nothing, only the pattern `*` passes.
-            Some(option) if !self.keys.allow(Rights::R, |_| false) => Err(Denial::SortOption(option)),
+            Some(option) if !self.keys.allow(Permissions::R, |_| false) => Err(Denial::SortOption(option)),
             _ => Ok(()),
         }
     }
 
     pub(super) fn covers_key(&self, key: &[u8]) -> bool {
-        self.keys.allow(Rights::ANY, |pattern| glob_match(pattern, key))
+        self.keys.allow(Permissions::ANY, |pattern| glob_match(pattern, key))
     }
 
     pub(super) fn allows_everything(&self) -> bool {
@@ -160,7 +160,7 @@ impl Selector {
 
     /// Whether a channel, or a pattern of channels, is allowed. A pattern must be granted literally: `a?` matches the
     /// text `a*`, but not all that `a*` matches.
-    pub(super) fn allows_channel(&self, name: &[u8], is_pattern: bool, needed: Rights) -> bool {
+    pub(super) fn allows_channel(&self, name: &[u8], is_pattern: bool, needed: Permissions) -> bool {
         self.channels.allow(needed, |pattern| if is_pattern { pattern == name } else { glob_match(pattern, name) })
     }
 
@@ -186,8 +186,8 @@ impl Selector {
 
     fn check_channels<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
         let (count, needed) = match command.name {
-            "publish" | "spublish" => (1, Rights::W),
-            "subscribe" | "ssubscribe" | "psubscribe" => (args.len(), Rights::R),
+            "publish" | "spublish" => (1, Permissions::W),
+            "subscribe" | "ssubscribe" | "psubscribe" => (args.len(), Permissions::R),
             _ => return Ok(()),
         };
         let mut channels = args.iter().skip(1).take(count).enumerate();
@@ -243,40 +243,40 @@ impl Commands {
 impl Patterns {
     const ALL: Self = Self { all: true, list: Vec::new(), positions: BTreeMap::new() };
 
-    pub(super) fn add(&mut self, pattern: &[u8], mut rights: Rights) {
+    pub(super) fn add(&mut self, pattern: &[u8], mut permissions: Permissions) {
         let position = *self.positions.entry(pattern.to_vec()).or_insert(self.list.len());
         match self.list.get_mut(position) {
             Some((_, known)) => {
-                rights = known.union(rights);
-                *known = rights;
+                permissions = known.union(permissions);
+                *known = permissions;
             }
-            None => self.list.push((pattern.to_vec(), rights)),
+            None => self.list.push((pattern.to_vec(), permissions)),
         }
         // This pattern is printed as `~*`, and no pattern may follow that.
-        if pattern == b"*" && rights == Rights::RW {
+        if pattern == b"*" && permissions == Permissions::RW {
             *self = Self::ALL;
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Rights)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Permissions)> {
         self.list
             .iter()
-            .map(|(pattern, rights)| (&**pattern, *rights))
-            .chain(self.all.then_some((&b"*"[..], Rights::RW)))
+            .map(|(pattern, permissions)| (&**pattern, *permissions))
+            .chain(self.all.then_some((&b"*"[..], Permissions::RW)))
     }
 
     /// Whether a pattern `matches` and gives the rights. As in Redis, one pattern must give all that are needed.
-    fn allow(&self, needed: Rights, matches: impl Fn(&[u8]) -> bool) -> bool {
+    fn allow(&self, needed: Permissions, matches: impl Fn(&[u8]) -> bool) -> bool {
         // The union adds nothing exactly if the pattern has all the needed rights.
-        let mut sufficient = self.list.iter().filter(|(_, rights)| rights.union(needed) == *rights);
+        let mut sufficient = self.list.iter().filter(|(_, permissions)| permissions.union(needed) == *permissions);
         self.all || sufficient.any(|(pattern, _)| pattern == b"*" || matches(pattern))
     }
 
     fn describe(&self, sign: char) -> String {
-        let rules = self.list.iter().map(|(pattern, rights)| {
-            let prefix = match *rights {
-                Rights::R => "%R",
-                Rights::W => "%W",
+        let rules = self.list.iter().map(|(pattern, permissions)| {
+            let prefix = match *permissions {
+                Permissions::R => "%R",
+                Permissions::W => "%W",
                 _ => "",
             };
             format!("{prefix}{sign}{}", String::from_utf8_lossy(pattern))
@@ -307,11 +307,11 @@ fn runs_script(command: &Command) -> bool {
     command.is_scripting() && (command.has_keys() || matches!(command.name, "script|load" | "script|exists"))
 }
 
-fn parse_rights(letters: &str) -> Result<Rights, RuleError> {
+fn parse_permissions(letters: &str) -> Result<Permissions, RuleError> {
     if letters.is_empty() || letters.chars().any(|letter| !"rRwW".contains(letter)) {
         return Err(RuleError::Syntax);
     }
-    Ok(Rights { read: letters.contains(['r', 'R']), write: letters.contains(['w', 'W']) })
+    Ok(Permissions { read: letters.contains(['r', 'R']), write: letters.contains(['w', 'W']) })
 }
 
 pub(super) fn has_separator(text: &str) -> bool {

@@ -11,7 +11,7 @@ mod data;
 mod execute;
 mod flags;
 mod keys;
-mod rights;
+mod permissions;
 mod server;
 mod slot_stats;
 
@@ -23,7 +23,7 @@ pub use execute::Call;
 pub use flags::Flags;
 use keys::Keys;
 pub(crate) use keys::{Extent, KeySpec};
-pub(crate) use rights::Rights;
+pub(crate) use permissions::Permissions;
 pub(crate) use slot_stats::SlotQuery;
 
 use crate::model::error::{Error, printable};
@@ -44,7 +44,7 @@ pub struct Command {
     pub subcommands: &'static [Self],
     keys: Keys,
     /// What a user needs for each key. The last item covers all further keys.
-    rights: &'static [Rights],
+    permissions: &'static [Permissions],
     group: Group,
     /// The function that runs a data command. `None` for the others.
     handler: Option<Handler>,
@@ -85,7 +85,7 @@ macro_rules! commands {
         &[$(Command {
             $(handler: Some(|cx, args| $family::$function(cx, args $(, $extra)*)),)?
             $(subcommands: $subcommands,)?
-            $(rights: &[$(super::Rights::$right),+],)?
+            $(permissions: &[$(super::Permissions::$right),+],)?
             ..Command::new($name, $arity, Flags(0 $(| Flags::$flag.0)*), $keys, Group::$group)
         }),*]
     };
@@ -240,8 +240,8 @@ impl Command {
 
     const fn new(name: &'static str, arity: i32, flags: Flags, keys: Keys, group: Group) -> Self {
         let flags = if matches!(keys, Keys::Range(..)) { flags } else { Flags(flags.0 | Flags::MOVABLEKEYS.0) };
-        let rights = if flags.contains(Flags::WRITE) { &[Rights::W] } else { &[Rights::R] };
-        Self { name, arity, flags, subcommands: &[], keys, rights, group, handler: None }
+        let permissions = if flags.contains(Flags::WRITE) { &[Permissions::W] } else { &[Permissions::R] };
+        Self { name, arity, flags, subcommands: &[], keys, permissions, group, handler: None }
     }
 
     fn subcommand(&self, name: &[u8]) -> Result<&'static Self, Error> {

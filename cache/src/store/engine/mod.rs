@@ -23,7 +23,7 @@
 //!
 //! | files | subject |
 //! |---|---|
-//! | `op`, `messages`, `limits`, `rights` | what goes in and out |
+//! | `op`, `messages`, `limits`, `permissions` | what goes in and out |
 //! | `job`, `background`, `long_read` | work that is too long for a turn |
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `sweeper`, `evictor` | what only the leader does |
@@ -39,8 +39,8 @@ mod long_read;
 mod messages;
 mod op;
 mod participant;
+mod permissions;
 mod prepared;
-mod rights;
 mod sweeper;
 mod voter;
 
@@ -75,8 +75,8 @@ use long_read::LongRead;
 use messages::Request;
 pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report};
 pub use op::{Finish, Op};
+pub use permissions::rules_of;
 use prepared::{PreparedLocks, Uncollected};
-pub use rights::rules_of;
 use sweeper::Sweeper;
 
 /// The store that decides and recovers the cache's transactions across groups. A member with several groups needs it.

@@ -207,7 +207,7 @@ fn a_script_and_a_transaction_across_stores_wait_for_each_other() {
 }
 
 #[test]
-fn a_script_has_the_rights_of_its_caller() {
+fn a_script_has_the_permissions_of_its_caller() {
     let mut granted = Rules::default();
     granted.grant(Grant { pattern: b"own:*", channels: false, read: true, write: true });
     granted.grant_scripts();

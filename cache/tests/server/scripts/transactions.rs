@@ -210,7 +210,7 @@ fn the_next_round_waits_until_the_store_has_the_transaction() {
 }
 
 #[test]
-fn a_script_has_the_rights_of_the_client_and_stays_known_to_it_under_a_new_owner() {
+fn a_script_has_the_permissions_of_the_client_and_stays_known_to_it_under_a_new_owner() {
     let mut world = start();
     world.cluster.set_users(true, &[user("a", "~n +@all")]);
     let conn = world.cluster.log_in(1, "a");

@@ -153,7 +153,7 @@ impl Issuer {
             return Err(TokenError::UnknownKey);
         }
         // Anyone may be able to get tokens without rights, so these must not displace the others.
-        accounts.resolve(&principal).map_err(|_| verified.no_rights(&self.settings))?;
+        accounts.resolve(&principal).map_err(|_| verified.no_permissions(&self.settings))?;
         known.insert(digest, Session { verified, principal: principal.clone(), revision: accounts.revision() });
         Ok(principal)
     }

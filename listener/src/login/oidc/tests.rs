@@ -192,7 +192,7 @@ fn a_remembered_token_follows_the_roles_and_ends_with_its_key() {
     let log_in = |accounts| issuer.remember(&token, issuer.verify(&token)?, &accounts);
     let roles = |accounts| issuer.find(&token, &accounts).map(|principal| principal.claims.unwrap().roles.join(","));
 
-    assert!(matches!(log_in(table(1, &[])), Err(TokenError::NoRights(_))));
+    assert!(matches!(log_in(table(1, &[])), Err(TokenError::NoPermission(_))));
     assert_eq!(roles(table(1, &[])), None);
     log_in(table(2, &["a"])).unwrap();
     assert_eq!(roles(table(2, &["a"])).as_deref(), Some("a"));

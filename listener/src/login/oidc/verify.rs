@@ -51,7 +51,7 @@ struct Token<'a> {
 
 impl Verified {
     /// Explains how a subject without rights could have got some.
-    pub(super) fn no_rights(&self, settings: &OidcSettings) -> TokenError {
+    pub(super) fn no_permissions(&self, settings: &OidcSettings) -> TokenError {
         let name = String::from_utf8_lossy(&self.name);
         let by_claim = match &settings.roles_claim {
             Some(claim) => {
@@ -60,7 +60,7 @@ impl Verified {
             }
             None => "the setting oidc.roles_claim".to_owned(),
         };
-        TokenError::NoRights(format!("expected an enabled user {name} with rights, or {by_claim}").into())
+        TokenError::NoPermission(format!("expected an enabled user {name} with rights, or {by_claim}").into())
     }
 }
 

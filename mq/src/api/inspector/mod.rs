@@ -25,7 +25,7 @@ use self::rates::Reports;
 pub use self::records::{PageAt, RecordPage};
 pub use self::search::{Cursor, Findings, Search};
 use super::monitor::{Monitor, Sizes};
-use super::rights::{Need, Rights};
+use super::permissions::{Need, Permissions};
 use crate::consumer_group::{LagReport, Roster};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
@@ -89,12 +89,14 @@ impl Inspector {
     /// [`InspectError::Unavailable`].
     pub async fn lag(&self, visitor: &Visitor) -> Result<LagReport, InspectError> {
         let all = self.shared_report().await?;
-        let rights = rights_to_describe(visitor);
+        let permissions = permissions_to_describe(visitor);
         let filter = move || {
             let mut report = (*all).clone();
-            let is_visible = |topic: &str| rights.topic(Need::Describe, topic).is_ok();
+            let is_visible = |topic: &str| permissions.topic(Need::Describe, topic).is_ok();
             report.topics.retain(|(topic, _)| is_visible(topic));
-            report.groups.retain(|consumer_group| rights.consumer_group(Need::Describe, &consumer_group.id).is_ok());
+            report
+                .groups
+                .retain(|consumer_group| permissions.consumer_group(Need::Describe, &consumer_group.id).is_ok());
             for consumer_group in &mut report.groups {
                 consumer_group.topics.retain(|(topic, _)| is_visible(topic));
             }
@@ -112,7 +114,7 @@ impl Inspector {
         visitor: &Visitor,
         name: &str,
     ) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
-        rights_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
+        permissions_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
         let mut topics = self
             .monitor
             .ask_first(requests::describe_topics(vec![name.into()]))
@@ -139,8 +141,8 @@ impl Inspector {
         visitor: &Visitor,
         mut names: Vec<String>,
     ) -> Result<BTreeMap<String, Vec<u64>>, InspectError> {
-        let rights = rights_to_describe(visitor);
-        names.retain(|name| rights.topic(Need::Describe, name).is_ok());
+        let permissions = permissions_to_describe(visitor);
+        names.retain(|name| permissions.topic(Need::Describe, name).is_ok());
         let topics = self.monitor.ask_first(requests::describe_topics(names)).await.ok_or(InspectError::Unavailable)?;
         let topics = Vec::from_iter(topics.into_iter().flatten());
         let names = Vec::from_iter(topics.iter().map(|topic| topic.name.clone()));
@@ -160,7 +162,7 @@ impl Inspector {
     /// Returns the offsets that a topic has gained per second, between the recent calls of [`Self::lag`]. That is
     /// `None` after the first call, and if the user may not describe the topic.
     pub async fn rate(&self, visitor: &Visitor, topic: &str) -> Option<f64> {
-        rights_to_describe(visitor).topic(Need::Describe, topic).ok()?;
+        permissions_to_describe(visitor).topic(Need::Describe, topic).ok()?;
         self.reports.lock().await.rate(topic)
     }
 
@@ -169,13 +171,13 @@ impl Inspector {
     /// # Errors
     /// If the user may not describe the consumer group. The role `monitor` is not enough, because the list has hosts.
     pub async fn roster(&self, visitor: &Visitor, id: &str) -> Result<Roster, InspectError> {
-        let rights = rights(visitor);
-        rights.consumer_group(Need::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
+        let permissions = permissions(visitor);
+        permissions.consumer_group(Need::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
         let described = self.monitor.consumer_group(id).await.ok_or(InspectError::Unavailable)?;
         let decode = move || {
             let mut roster = Roster::new(described);
             for member in &mut roster.members {
-                member.assignment.retain(|(topic, _)| rights.topic(Need::Describe, topic).is_ok());
+                member.assignment.retain(|(topic, _)| permissions.topic(Need::Describe, topic).is_ok());
             }
             roster
         };
@@ -184,12 +186,12 @@ impl Inspector {
 
     /// Whether the user may read the records of a topic.
     pub fn may_read(visitor: &Visitor, topic: &str) -> bool {
-        rights(visitor).topic(Need::Read, topic).is_ok()
+        permissions(visitor).topic(Need::Read, topic).is_ok()
     }
 
     /// Whether the user may see the settings of a topic.
     pub fn may_see_settings(visitor: &Visitor, topic: &str) -> bool {
-        rights_to_describe(visitor).topic(Need::DescribeConfigs, topic).is_ok()
+        permissions_to_describe(visitor).topic(Need::DescribeConfigs, topic).is_ok()
     }
 
     async fn shared_report(&self) -> Result<Arc<LagReport>, InspectError> {
@@ -204,12 +206,12 @@ impl Inspector {
     }
 }
 
-fn rights(visitor: &Visitor) -> Rights {
-    visitor.account.clone().filter(|account| !account.is_root()).map_or(Rights::All, Rights::Of)
+fn permissions(visitor: &Visitor) -> Permissions {
+    visitor.account.clone().filter(|account| !account.is_root()).map_or(Permissions::All, Permissions::Of)
 }
 
-fn rights_to_describe(visitor: &Visitor) -> Rights {
-    if visitor.may_monitor() { Rights::All } else { rights(visitor) }
+fn permissions_to_describe(visitor: &Visitor) -> Permissions {
+    if visitor.may_monitor() { Permissions::All } else { permissions(visitor) }
 }
 
 /// Limits the threads for decoding and filtering. Only people wait for this work, so one is enough.

@@ -14,7 +14,7 @@ use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, Results, all_rejected};
-use super::super::rights::{Need, Rights};
+use super::super::permissions::{Need, Permissions};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::session::ConnectionId;
 use crate::api::{KafkaApi, LEADER_WAIT_MAX};
@@ -44,9 +44,9 @@ impl Topics {
     }
 
     /// Returns the replicated group of a partition that exists and that the user may read.
-    pub(super) fn group_of(&self, rights: &Rights, (id, index): Partition) -> Result<GroupId, ErrorCode> {
+    pub(super) fn group_of(&self, permissions: &Permissions, (id, index): Partition) -> Result<GroupId, ErrorCode> {
         let topic = self.0.get(&id).ok_or(ErrorCode::UNKNOWN_TOPIC_ID)?.as_ref().map_err(|code| *code)?;
-        rights.topic(Need::Read, &topic.name)?;
+        permissions.topic(Need::Read, &topic.name)?;
         let group = (0..topic.partitions).contains(&index).then(|| GroupId(topic.placement.group_of(index)));
         group.ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
     }
@@ -55,10 +55,10 @@ impl Topics {
 impl KafkaApi {
     pub(in crate::api) async fn share_acknowledge(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ShareAcknowledgeRequest,
     ) -> ShareAcknowledgeResponse {
-        self.try_share_acknowledge(rights, request).await.unwrap_or_else(|code| ShareAcknowledgeResponse {
+        self.try_share_acknowledge(permissions, request).await.unwrap_or_else(|code| ShareAcknowledgeResponse {
             error_code: self.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
@@ -138,10 +138,10 @@ impl KafkaApi {
 
     async fn try_share_acknowledge(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ShareAcknowledgeRequest,
     ) -> Result<ShareAcknowledgeResponse, ErrorCode> {
-        let name = name_of(rights, request.group_id, request.member_id)?;
+        let name = name_of(permissions, request.group_id, request.member_id)?;
         let epoch = request.share_session_epoch;
         if epoch == OPEN {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
@@ -150,7 +150,7 @@ impl KafkaApi {
 
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
-        results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
+        results.extend(self.acknowledge(&consumer, |it| known.group_of(permissions, it), request.topics).await);
         let (settings, _) = self.share_settings(&consumer.name.0, Consistency::Local).await.unwrap_or_default();
         if epoch == CLOSE {
             self.close_share_session(consumer.name).await;
@@ -173,7 +173,7 @@ impl KafkaApi {
         let known = self.share_topics(consumer.partitions.iter().map(|(id, _)| *id)).await;
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         for partition in &consumer.partitions {
-            if let Ok(group) = known.group_of(&Rights::All, *partition) {
+            if let Ok(group) = known.group_of(&Permissions::All, *partition) {
                 parts.entry(group).or_default().push(*partition);
             }
         }
@@ -286,9 +286,13 @@ impl KafkaApi {
 }
 
 /// Checks the two ids of a request, and the right to its share group.
-pub(super) fn name_of(rights: &Rights, group_id: Option<String>, member_id: Option<String>) -> Result<Name, ErrorCode> {
+pub(super) fn name_of(
+    permissions: &Permissions,
+    group_id: Option<String>,
+    member_id: Option<String>,
+) -> Result<Name, ErrorCode> {
     let name = group_id.zip(member_id).ok_or(ErrorCode::INVALID_REQUEST)?;
-    rights.consumer_group(Need::Read, &name.0)?;
+    permissions.consumer_group(Need::Read, &name.0)?;
     if crate::share::are_valid_ids(&name.0, &name.1) { Ok(name) } else { Err(ErrorCode::INVALID_REQUEST) }
 }
 

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use futures_util::future::try_join_all;
 
 use super::super::errors::{Rejection, Results};
-use super::super::rights::{Need, Rights};
+use super::super::permissions::{Need, Permissions};
 use super::super::topics::distinct;
 use super::super::{KafkaApi, LEADER_WAIT_MAX};
 use super::{code_in, coordinator_code};
@@ -30,7 +30,7 @@ use crate::wire::{
 impl KafkaApi {
     pub(in crate::api) async fn share_heartbeat(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ShareGroupHeartbeatRequest,
         header: &RequestHeader,
         address: IpAddr,
@@ -38,8 +38,8 @@ impl KafkaApi {
         let client_id = String::from_utf8_lossy(&header.client_id).into();
         let client_host = format!("/{address}");
         let mut names = request.subscribed_topic_names.iter().flatten();
-        let allowed = rights.consumer_group(Need::Read, &request.group_id);
-        let code = match allowed.and_then(|()| names.try_for_each(|name| rights.topic(Need::Describe, name))) {
+        let allowed = permissions.consumer_group(Need::Read, &request.group_id);
+        let code = match allowed.and_then(|()| names.try_for_each(|name| permissions.topic(Need::Describe, name))) {
             Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
                 ShareReply::Heartbeat(response) => return response,
                 other => code_in(&other),
@@ -56,7 +56,7 @@ impl KafkaApi {
 
     pub(in crate::api) async fn describe_shares(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: ShareGroupDescribeRequest,
     ) -> ShareGroupDescribeResponse {
         let mut groups = Vec::<DescribedShareGroup>::new();
@@ -64,11 +64,11 @@ impl KafkaApi {
             let described = match groups.last() {
                 // Without a leader, each further read would wait as long again.
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
-                _ => self.describe_share(rights, &group_id).await,
+                _ => self.describe_share(permissions, &group_id).await,
             };
             groups.push(match described {
                 Ok(group) if request.include_authorized_operations => {
-                    DescribedShareGroup { authorized_operations: rights.group_operations(&group_id), ..group }
+                    DescribedShareGroup { authorized_operations: permissions.group_operations(&group_id), ..group }
                 }
                 Ok(group) => group,
                 Err(code) => {
@@ -87,7 +87,7 @@ impl KafkaApi {
 
     pub(in crate::api) async fn describe_share_offsets(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         mut request: DescribeShareGroupOffsetsRequest,
     ) -> DescribeShareGroupOffsetsResponse {
         request.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
@@ -96,7 +96,7 @@ impl KafkaApi {
         for wanted in request.groups {
             let found = match groups.last() {
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
-                _ => self.offsets_of_share(rights, &wanted).await,
+                _ => self.offsets_of_share(permissions, &wanted).await,
             };
             let (error_code, error_message) = self.outcome(found.as_ref().map_err(|code| (*code).into()));
             let group_id = wanted.group_id;
@@ -108,10 +108,10 @@ impl KafkaApi {
 
     pub(in crate::api) async fn alter_share_offsets(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: AlterShareGroupOffsetsRequest,
     ) -> AlterShareGroupOffsetsResponse {
-        let altered = self.try_alter_share_offsets(rights, request).await;
+        let altered = self.try_alter_share_offsets(permissions, request).await;
         let (error_code, error_message) = self.outcome(altered.as_ref().map_err(|code| (*code).into()));
         let responses = altered.unwrap_or_default();
         AlterShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses }
@@ -119,15 +119,15 @@ impl KafkaApi {
 
     pub(in crate::api) async fn delete_share_offsets(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         request: DeleteShareGroupOffsetsRequest,
     ) -> DeleteShareGroupOffsetsResponse {
         let group_id = request.group_id;
         let names = distinct(request.topics.into_iter().map(|it| it.topic_name));
-        let topics = self.readable_topics(rights, &names).await;
+        let topics = self.readable_topics(permissions, &names).await;
         // A `Reset` forgets the offsets of these topics. The share group's coordinator passes it on to their groups.
         let forgotten = topics.iter().flatten().map(id_of).collect();
-        let code = match rights.consumer_group(Need::Delete, &group_id) {
+        let code = match permissions.consumer_group(Need::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
             Err(code) => code,
         };
@@ -141,12 +141,12 @@ impl KafkaApi {
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
-    async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
-        rights.consumer_group(Need::Describe, id)?;
+    async fn describe_share(&self, permissions: &Permissions, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
+        permissions.consumer_group(Need::Describe, id)?;
         let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms).linearizable();
         let group = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await.map_err(coordinator_code)??;
         let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
-        names.try_for_each(|name| rights.topic(Need::Describe, name))?;
+        names.try_for_each(|name| permissions.topic(Need::Describe, name))?;
         Ok(group)
     }
 
@@ -173,16 +173,16 @@ impl KafkaApi {
 
     async fn offsets_of_share(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         wanted: &ShareOffsetsOfGroup,
     ) -> Result<Vec<ShareOffsetsTopic>, ErrorCode> {
-        rights.consumer_group(Need::Describe, &wanted.group_id)?;
+        permissions.consumer_group(Need::Describe, &wanted.group_id)?;
         let mut all = self.share_offsets(&wanted.group_id).await?;
-        all.retain(|name, _| rights.topic(Need::Describe, name).is_ok());
+        all.retain(|name, _| permissions.topic(Need::Describe, name).is_ok());
         let Some(topics) = &wanted.topics else { return Ok(all.into_values().collect()) };
         let topics = topics.iter().map(|topic| {
             let known = all.get(&topic.name);
-            let error_code = rights.topic(Need::Describe, &topic.name).into();
+            let error_code = permissions.topic(Need::Describe, &topic.name).into();
             let partitions = topic.partitions.iter().map(|&partition_index| {
                 let blank = ShareOffsetsPartition { partition_index, error_code, ..Default::default() };
                 find(known, partition_index).cloned().unwrap_or(blank)
@@ -195,12 +195,12 @@ impl KafkaApi {
 
     async fn try_alter_share_offsets(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         AlterShareGroupOffsetsRequest { group_id, topics }: AlterShareGroupOffsetsRequest,
     ) -> Result<Vec<AlteredShareTopic>, ErrorCode> {
-        rights.consumer_group(Need::Read, &group_id)?;
+        permissions.consumer_group(Need::Read, &group_id)?;
         let names: Vec<_> = topics.iter().map(|topic| topic.topic_name.clone()).collect();
-        let found = self.readable_topics(rights, &names).await;
+        let found = self.readable_topics(permissions, &names).await;
         let check = |found: &Result<TopicDescription, Rejection>, index, offset: i64| -> Result<Partition, ErrorCode> {
             match found {
                 Ok(topic) if !(0..topic.partitions).contains(&index) => Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
@@ -236,9 +236,9 @@ impl KafkaApi {
         Ok(results.collect())
     }
 
-    async fn readable_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        let found = self.find_topics(rights, names).await.into_iter().zip(names);
-        found.map(|(topic, name)| rights.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
+    async fn readable_topics(&self, permissions: &Permissions, names: &[String]) -> Results<TopicDescription> {
+        let found = self.find_topics(permissions, names).await.into_iter().zip(names);
+        found.map(|(topic, name)| permissions.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
     }
 }
 

@@ -19,7 +19,7 @@ use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, code_of};
 use super::super::fetch::IsolationLevel;
-use super::super::rights::Rights;
+use super::super::permissions::Permissions;
 use super::super::session::Session;
 use super::super::{KafkaApi, LEADER_WAIT_MAX};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
@@ -81,14 +81,14 @@ impl KafkaApi {
         mut request: ShareFetchRequest,
         room: &mut Option<SemaphorePermit<'k>>,
     ) -> Result<ShareFetchResponse, ErrorCode> {
-        let rights = &session.rights().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
+        let permissions = &session.permissions().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         let named = partitions_of(&request.topics);
         let epoch = request.share_session_epoch;
-        let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
+        let name = name_of(permissions, request.group_id.take(), request.member_id.take())?;
         // The session limits how many unknown or forbidden partitions it keeps, so those are found before it is
         // changed.
         let known = self.share_topics(named.iter().map(|(id, _)| *id)).await;
-        let unusable = named.iter().copied().filter(|it| known.group_of(rights, *it).is_err()).collect();
+        let unusable = named.iter().copied().filter(|it| known.group_of(permissions, *it).is_err()).collect();
         let consumer = self.enter_session(name, session, &request, unusable)?;
         let topics = self.share_topics(consumer.partitions.iter().chain(&named).map(|(id, _)| *id)).await;
         // Each partition that the request names gets an entry in the response.
@@ -97,7 +97,7 @@ impl KafkaApi {
             found.at(partition);
         }
         let acks = std::mem::take(&mut request.topics);
-        for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(rights, it), acks).await {
+        for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(permissions, it), acks).await {
             let slot = found.at(partition);
             let (error_code, error_message) = self.outcome(result);
             slot.acknowledge_error_code = error_code;
@@ -126,15 +126,15 @@ impl KafkaApi {
                 now_ms: 0,
             };
             let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-            self.search_records(Search::new(rights, &consumer, &topics, &poll, &mut found), Instant::now() + wait)
+            self.search_records(Search::new(permissions, &consumer, &topics, &poll, &mut found), Instant::now() + wait)
                 .await;
         }
 
         // A long poll must not deliver records that were written after its user lost the right to them.
-        let rights = session.rights().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
+        let permissions = session.permissions().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         *room = found.room;
         for (partition, slot) in &mut found.partitions {
-            if let Err(code) = topics.group_of(rights, *partition) {
+            if let Err(code) = topics.group_of(permissions, *partition) {
                 slot.error_code = code;
                 slot.records = Records::default();
                 slot.acquired_records = Vec::new();
@@ -332,10 +332,16 @@ impl KafkaApi {
 }
 
 impl<'a, 'k> Search<'a, 'k> {
-    fn new(rights: &Rights, consumer: &'a Consumer, topics: &'a Topics, poll: &Poll, found: &'a mut Found<'k>) -> Self {
+    fn new(
+        permissions: &Permissions,
+        consumer: &'a Consumer,
+        topics: &'a Topics,
+        poll: &Poll,
+        found: &'a mut Found<'k>,
+    ) -> Self {
         let mut polls = Vec::<(GroupId, Poll)>::new();
         for &partition in &consumer.partitions {
-            match topics.group_of(rights, partition) {
+            match topics.group_of(permissions, partition) {
                 Ok(group) => match polls.iter_mut().find(|(other, _)| *other == group) {
                     Some((_, poll)) => poll.partitions.push(partition),
                     None => polls.push((group, Poll { partitions: vec![partition], ..poll.clone() })),

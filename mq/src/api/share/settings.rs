@@ -10,7 +10,7 @@ use triune_member::api::Consistency;
 use super::super::KafkaApi;
 use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
-use super::super::rights::{Need, Rights};
+use super::super::permissions::{Need, Permissions};
 use super::{code_in, coordinator_code};
 use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op};
@@ -20,10 +20,10 @@ use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 impl KafkaApi {
     pub(in crate::api) async fn describe_group_configs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         id: &str,
     ) -> Result<Vec<Described>, Rejection> {
-        check_group(rights, Need::DescribeConfigs, id)?;
+        check_group(permissions, Need::DescribeConfigs, id)?;
         let found = self.share_settings(id, Consistency::Linearizable).await;
         // The second value says whether the share group exists. An id can have settings before that.
         let (settings, _) = found.map_err(|rejection| Rejection::rejected(&rejection, Kind::Metadata))?;
@@ -37,17 +37,17 @@ impl KafkaApi {
     /// Checks a request to change a share group's settings, and returns the change to log.
     pub(in crate::api) fn check_group_configs(
         &self,
-        rights: &Rights,
+        permissions: &Permissions,
         resource: &IncrementalAlterConfigsResource,
         omitted: Omitted,
     ) -> Result<Configure, Rejection> {
-        check_group(rights, Need::AlterConfigs, &resource.resource_name)?;
+        check_group(permissions, Need::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
         let mut edits = BTreeMap::new();
         for config in &resource.configs {
             // As for topics, deleting an unknown setting is allowed.
             if config.config_operation != AlterableConfig::DELETE || GroupSetting::named(&config.name).is_some() {
-                edits.insert(config.name.clone(), edit(rights, config)?);
+                edits.insert(config.name.clone(), edit(permissions, config)?);
             }
         }
         if omitted == Omitted::Reset {
@@ -71,13 +71,13 @@ impl KafkaApi {
     }
 }
 
-fn check_group(rights: &Rights, need: Need, id: &str) -> Result<(), Rejection> {
-    rights.consumer_group(need, id)?;
+fn check_group(permissions: &Permissions, need: Need, id: &str) -> Result<(), Rejection> {
+    permissions.consumer_group(need, id)?;
     check_id(id).map_err(|code| Rejection::new(ErrorCode::INVALID_REQUEST, code))
 }
 
 /// Returns the new value of a setting, or `None` to delete it.
-fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rejection> {
+fn edit(permissions: &Permissions, config: &AlterableConfig) -> Result<Option<String>, Rejection> {
     let name = &config.name;
     let invalid = |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message);
     let setting = GroupSetting::named(name);
@@ -89,7 +89,7 @@ fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rej
     };
     // The share group's consumers will append to the topic with this user's authority.
     if setting == GroupSetting::DeadLetterTopic && !value.is_empty() {
-        rights.topic(Need::Write, &value)?;
+        permissions.topic(Need::Write, &value)?;
     }
     Ok(Some(value))
 }

@@ -54,7 +54,7 @@ impl FromRequestParts<AdminApi> for Root {
         }
         Notes::of(&request.extensions).lock().user = visitor.principal.name.clone();
         let root = Self { api: api.clone(), principal: visitor.principal };
-        root.check_rights()?;
+        root.check_permissions()?;
         Ok(root)
     }
 }
@@ -75,7 +75,7 @@ impl Root {
     pub(super) async fn catch_up(&self) -> Result<(), ApiError> {
         self.read(Call::Health).await?;
         // The first check may have used an old user table, and a client can delay its body until after a revocation.
-        self.check_rights()
+        self.check_permissions()
     }
 
     /// Waits until the member table has the addresses and zones of all founding members. The choice of voters for new
@@ -106,7 +106,7 @@ impl Root {
         self.member_client().ask(call.into().by(self.principal.clone())).await
     }
 
-    fn check_rights(&self) -> Result<(), ApiError> {
+    fn check_permissions(&self) -> Result<(), ApiError> {
         let allows_other_than_root = |_: &_| false;
         Ok(self.api.logins.accounts().authorize(&self.principal, allows_other_than_root)?)
     }

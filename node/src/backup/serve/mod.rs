@@ -107,7 +107,7 @@ impl Backup {
         let (cluster, index) = self.catch_up().await?;
         let (View { groups, disk, .. }, parts) = self.view_from(index).await?;
         // The request may have been admitted before this member had the user table.
-        self.check_rights()?;
+        self.check_permissions()?;
         // Only `send` can succeed. The other two run until they find a reason to cancel the backup.
         tokio::select! {
             result = self.send(responder, groups, &parts, cluster, permit) => result,
@@ -194,7 +194,7 @@ impl Backup {
             return Err(failed("with several groups, a backup needs a quorum in each; see `triune recover`"));
         }
         // A user without the right to a backup must not pause the queue.
-        self.check_rights()?;
+        self.check_permissions()?;
         // `consistent` repeats its attempt while cache slots move between groups, so only this timeout ends it.
         let views = timeout(FLUSH_TIMEOUT, pause::consistent(member_client, &self.shared.relay, &global)).await;
         views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
@@ -206,14 +206,14 @@ impl Backup {
         let free_min = free().unwrap_or(0) / 2;
         while free().is_none_or(|free| free >= free_min) {
             sleep(POLL_INTERVAL).await;
-            self.check_rights()?;
+            self.check_permissions()?;
         }
         // A disk can also fill between two polls. The store then drops the view, and `failed` begins with the same words.
         Err(Status::resource_exhausted("etcdserver: cannot back up this member: its disk is filling up"))
     }
 
     /// Fails unless the client has the role `root`, or authentication is off.
-    fn check_rights(&self) -> Result<(), Status> {
+    fn check_permissions(&self) -> Result<(), Status> {
         let accounts = self.logins.accounts();
         // The closure accepts no ordinary permission, which leaves only `root`.
         accounts.authorize(&self.principal, |_| false).map_err(|error| status_of(&error.into()))

@@ -2,7 +2,7 @@
 //!
 //! Only roles have permissions, so each user gets a role of its own, which is removed with the user.
 
-mod rights;
+mod grants;
 pub(super) mod role;
 
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ use triune_kv::pb::etcdserverpb::{
 use triune_member::api::AuthError;
 use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
-use self::rights::Rights;
+use self::grants::Grants;
 use super::client::{Channel, Target, rejected};
 use super::listing::{Format, Listing};
 use super::output::print_line;
@@ -73,7 +73,7 @@ pub(super) struct User {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    rights: Rights,
+    grants: Grants,
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
@@ -101,7 +101,7 @@ async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     };
     // This comes first because it fails if the name is taken, before that user's rights are touched.
     auth.check(auth.client().user_add(request).await).with_context(|| format!("cannot add user {name}"))?;
-    if let Err(error) = auth.grant(name, user.rights.permissions(user.read_only), &user.rights.roles).await {
+    if let Err(error) = auth.grant(name, user.grants.permissions(user.read_only), &user.grants.roles).await {
         // Undo the addition, so that the command can simply be repeated.
         return Err(match auth.remove(name).await {
             Ok(()) => error.context(format!("cannot add user {name}")),
@@ -125,11 +125,11 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
         return add(auth, user).await;
     }
     let password = (user.no_password || user.new_password_file.is_some()).then(|| user.password()).transpose()?;
-    let before = auth.held_rights(name).await?;
-    let permissions = user.rights.permissions(user.read_only);
-    let rights = auth.set_rights(name, &permissions, &user.rights.roles).await;
-    rights.with_context(|| format!("cannot change the rights of user {name}"))?;
-    let after = describe_rights(&permissions, &user.rights.roles);
+    let before = auth.held_permissions(name).await?;
+    let permissions = user.grants.permissions(user.read_only);
+    let grants = auth.set_grants(name, &permissions, &user.grants.roles).await;
+    grants.with_context(|| format!("cannot change the rights of user {name}"))?;
+    let after = describe_permissions(&permissions, &user.grants.roles);
     print_changes(&before, &after);
     let mut has_changed = before != after;
     if let Some(password) = password {
@@ -140,7 +140,7 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the difference between two results of [`describe_rights`].
+/// Prints the difference between two results of [`describe_permissions`].
 fn print_changes(before: &BTreeSet<String>, after: &BTreeSet<String>) {
     for right in after.difference(before) {
         print_line(&format!("granted {right}"));
@@ -151,9 +151,9 @@ fn print_changes(before: &BTreeSet<String>, after: &BTreeSet<String>) {
 }
 
 /// Returns a line for each of a user's own permissions, and for each of its other roles.
-fn describe_rights(permissions: &[Permission], roles: &[String]) -> BTreeSet<String> {
+fn describe_permissions(permissions: &[Permission], roles: &[String]) -> BTreeSet<String> {
     let own =
-        permissions.iter().map(rights::describe).map(|[access, option, name]| format!("--{option} {name} ({access})"));
+        permissions.iter().map(grants::describe).map(|[access, option, name]| format!("--{option} {name} ({access})"));
     own.chain(roles.iter().map(|role| format!("--role {role}"))).collect()
 }
 
@@ -195,7 +195,7 @@ impl<'a> Auth<'a> {
     async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
         // If another tool deleted an earlier user of this name, its role still exists.
         self.delete_own_role(user).await?;
-        self.set_rights(user, &permissions, roles).await
+        self.set_grants(user, &permissions, roles).await
     }
 
     /// Gives the user a role of its own with the `permissions`, and the existing `roles`. It revokes all else last, so a
@@ -204,7 +204,7 @@ impl<'a> Auth<'a> {
     /// The user's own role is granted only when it is complete, because a SQL source (`--source`) acts as a user, and
     /// begins to apply transactions as soon as that user has a role. With half of its rights, it would reject some of
     /// them.
-    async fn set_rights(&self, user: &str, permissions: &[Permission], roles: &[String]) -> anyhow::Result<()> {
+    async fn set_grants(&self, user: &str, permissions: &[Permission], roles: &[String]) -> anyhow::Result<()> {
         let held = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
         let own = (!permissions.is_empty()).then(|| own_role(user));
         if let Some(role) = &own {
@@ -221,15 +221,15 @@ impl<'a> Auth<'a> {
         Ok(())
     }
 
-    /// Reads what the user may do now, in the form of [`describe_rights`].
-    async fn held_rights(&self, user: &str) -> anyhow::Result<BTreeSet<String>> {
+    /// Reads what the user may do now, in the form of [`describe_permissions`].
+    async fn held_permissions(&self, user: &str) -> anyhow::Result<BTreeSet<String>> {
         let mut roles = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
         let mut permissions = Vec::new();
         if let Some(index) = roles.iter().position(|role| *role == own_role(user)) {
             let role = roles.remove(index);
             permissions = self.check(self.client().role_get(AuthRoleRequest { role }).await)?.perm;
         }
-        Ok(describe_rights(&permissions, &roles))
+        Ok(describe_permissions(&permissions, &roles))
     }
 
     async fn set_permissions(&self, role: &str, wanted: &[Permission]) -> anyhow::Result<()> {
@@ -301,7 +301,7 @@ impl<'a> Auth<'a> {
                 listing.push([user.clone().into(), Value::Null, Value::Null, Value::Null, Value::Null]);
             }
             for role in roles {
-                for [access, kind, name] in self.rights_of(&role).await? {
+                for [access, kind, name] in self.permissions_of(&role).await? {
                     listing.push([user.clone().into(), role.clone().into(), access, kind, name]);
                 }
             }
@@ -309,14 +309,14 @@ impl<'a> Auth<'a> {
         Ok(listing)
     }
 
-    async fn rights_of(&self, role: &str) -> anyhow::Result<Vec<[Value; 3]>> {
+    async fn permissions_of(&self, role: &str) -> anyhow::Result<Vec<[Value; 3]>> {
         // This role need not exist, and etcd's API would describe only its keys.
         if role == ROOT {
             return Ok(vec![["readwrite", "all", "*"].map(Value::from)]);
         }
         let granted = self.check(self.client().role_get(AuthRoleRequest { role: role.into() }).await)?.perm;
-        let rights = Vec::from_iter(granted.iter().map(|permission| rights::describe(permission).map(Value::from)));
-        Ok(if rights.is_empty() { vec![Default::default()] } else { rights })
+        let grants = Vec::from_iter(granted.iter().map(|permission| grants::describe(permission).map(Value::from)));
+        Ok(if grants.is_empty() { vec![Default::default()] } else { grants })
     }
 
     fn client(&self) -> AuthClient<Channel> {

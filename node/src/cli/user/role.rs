@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use triune_kv::pb::etcdserverpb::{AuthNameRequest, AuthRequest, AuthRoleRequest, Permission};
 use triune_member::users::ROOT;
 
-use super::rights::Rights;
-use super::{Auth, describe_rights, print_changes};
+use super::grants::Grants;
+use super::{Auth, describe_permissions, print_changes};
 use crate::cli::client::Target;
 use crate::cli::listing::{Format, Listing};
 use crate::cli::output::print_line;
@@ -38,7 +38,7 @@ pub(in crate::cli) enum Action {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_group("Rights", |rights| rights.required(false)), mut_arg("roles", |roles| roles.hide(true)))]
+#[command(mut_group("Grants", |grants| grants.required(false)), mut_arg("roles", |roles| roles.hide(true)))]
 pub(in crate::cli) struct Role {
     /// Name of the role. "monitor" and "auditor" need no rights
     #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -49,7 +49,7 @@ pub(in crate::cli) struct Role {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    rights: Rights,
+    grants: Grants,
 }
 
 pub(in crate::cli) async fn run(action: Action) -> anyhow::Result<ExitCode> {
@@ -80,8 +80,11 @@ impl Role {
 
     async fn set(&self) -> anyhow::Result<()> {
         let permissions = self.permissions()?;
-        let needs_no_rights = matches!(self.name.as_str(), "monitor" | "auditor");
-        ensure!(needs_no_rights || !permissions.is_empty(), "name all rights that it should have, such as --prefix");
+        let needs_no_permissions = matches!(self.name.as_str(), "monitor" | "auditor");
+        ensure!(
+            needs_no_permissions || !permissions.is_empty(),
+            "name all rights that it should have, such as --prefix"
+        );
 
         let name = &self.name;
         let auth = Auth::connect(&self.target).await?;
@@ -93,8 +96,8 @@ impl Role {
         let held = auth.check(auth.client().role_get(AuthRoleRequest { role: name.clone() }).await)?.perm;
         auth.set_permissions(name, &permissions).await?;
 
-        let before = describe_rights(&held, &[]);
-        let after = describe_rights(&permissions, &[]);
+        let before = describe_permissions(&held, &[]);
+        let after = describe_permissions(&permissions, &[]);
         print_changes(&before, &after);
         print_line(&if before == after {
             format!("role {name} is up to date")
@@ -106,15 +109,15 @@ impl Role {
 
     fn permissions(&self) -> anyhow::Result<Vec<Permission>> {
         ensure!(self.name != ROOT, "it always has all rights");
-        ensure!(self.rights.roles.is_empty(), "a role cannot include another role");
-        Ok(self.rights.permissions(self.read_only))
+        ensure!(self.grants.roles.is_empty(), "a role cannot include another role");
+        Ok(self.grants.permissions(self.read_only))
     }
 }
 
 async fn list(auth: &Auth<'_>) -> anyhow::Result<Listing<4>> {
     let mut listing = Listing::new(["ROLE", "ACCESS", "KIND", "NAME"]);
     for role in auth.check(auth.client().role_list(AuthRequest {}).await)?.roles {
-        for [access, kind, name] in auth.rights_of(&role).await? {
+        for [access, kind, name] in auth.permissions_of(&role).await? {
             listing.push([role.clone().into(), access, kind, name]);
         }
     }

@@ -78,7 +78,7 @@ impl Operator {
 }
 
 #[test]
-fn logins_and_rights_are_enforced() {
+fn logins_and_permissions_are_enforced() {
     let (cluster, leader) = super::start();
     let addr = &cluster.kafka_addrs()[leader];
     let mut anonymous = Client::connect(addr);
@@ -95,11 +95,11 @@ fn logins_and_rights_are_enforced() {
     a_failed_login_does_not_tell_whether_the_user_exists(&cluster.kafka_addrs());
     a_version_0_handshake_is_followed_by_raw_tokens(addr);
     let (root, alice) = (&mut log_in(addr, "root", "secret"), &mut log_in(addr, "alice", "secret"));
-    topics_need_rights(alice, root);
-    ids_patterns_and_tools_need_rights(alice, root);
-    groups_need_rights(alice, root);
-    share_groups_need_rights(addr, alice, root);
-    transactions_need_rights(alice, root);
+    topics_need_permissions(alice, root);
+    ids_patterns_and_tools_need_permissions(alice, root);
+    groups_need_permissions(alice, root);
+    share_groups_need_permissions(addr, alice, root);
+    transactions_need_permissions(alice, root);
     only_root_manages_credentials(alice, root, addr);
     an_acl_allows_its_operation_and_no_other(alice, root, addr);
     the_offsets_topic_shows_what_the_reader_may_describe(alice, root, operator);
@@ -181,7 +181,7 @@ fn a_version_0_handshake_is_followed_by_raw_tokens(addr: &str) {
     );
 }
 
-fn topics_need_rights(alice: &mut Client, root: &mut Client) {
+fn topics_need_permissions(alice: &mut Client, root: &mut Client) {
     alice.create("own");
     alice.create("out");
     let listed = alice.call(&MetadataRequest::default()).topics;
@@ -244,7 +244,7 @@ fn change_topic(client: &mut Client, name: &str) -> [ErrorCode; 4] {
     [replaced, altered, grown, trimmed]
 }
 
-fn ids_patterns_and_tools_need_rights(alice: &mut Client, root: &mut Client) {
+fn ids_patterns_and_tools_need_permissions(alice: &mut Client, root: &mut Client) {
     assert_eq!(use_by_id(alice, root.metadata("t", false).topics[0].topic_id), [DENIED; 5]);
     assert_eq!(alice.call(&subscribe("in|t")).assignment.unwrap().topic_partitions.len(), 1);
     alice.call(&ConsumerGroupHeartbeatRequest { member_epoch: -1, ..subscribe("") });
@@ -263,7 +263,7 @@ fn ids_patterns_and_tools_need_rights(alice: &mut Client, root: &mut Client) {
     assert_eq!(codes, [CLUSTER_DENIED; 7]);
 }
 
-fn groups_need_rights(alice: &mut Client, root: &mut Client) {
+fn groups_need_permissions(alice: &mut Client, root: &mut Client) {
     for (name, allowed) in [("g", false), ("mine", true)] {
         let id = || name.to_owned();
         let codes = [
@@ -299,7 +299,7 @@ fn groups_need_rights(alice: &mut Client, root: &mut Client) {
     assert_eq!([alice, root].map(|client| client.call(&describe).groups[0].members.len()), [0, 1]);
 }
 
-fn share_groups_need_rights(addr: &str, alice: &mut Client, root: &mut Client) {
+fn share_groups_need_permissions(addr: &str, alice: &mut Client, root: &mut Client) {
     let (id, named) = (|| "g".to_owned(), || Some("g".to_owned()));
     let groups = vec![ShareOffsetsOfGroup { group_id: id(), topics: None }];
     let codes = [
@@ -324,7 +324,7 @@ fn share_groups_need_rights(addr: &str, alice: &mut Client, root: &mut Client) {
     }
 }
 
-fn transactions_need_rights(alice: &mut Client, root: &mut Client) {
+fn transactions_need_permissions(alice: &mut Client, root: &mut Client) {
     let add_partition = |client: &mut Client, id: &str, topic: &str| {
         let topics = vec![TopicPartitions { name: topic.into(), partitions: vec![0] }];
         client.call(&AddPartitionsToTxnRequest { transactional_id: id.into(), topics, ..Default::default() }).topics[0]

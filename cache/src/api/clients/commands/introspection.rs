@@ -62,12 +62,12 @@ fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), St
         }
         count => out.array(count),
     }
-    for (index, (key, rights)) in command.keys_with_rights(args).enumerate() {
+    for (index, (key, permissions)) in command.keys_with_permissions(args).enumerate() {
         if !with_flags {
             out.bulk(key);
             continue;
         }
-        let flags = command.key_flags(index, rights);
+        let flags = command.key_flags(index, permissions);
         out.array(2);
         out.bulk(key);
         out.set(flags.len());

@@ -215,7 +215,7 @@ impl Clients {
     fn authorize_queued(&mut self, conn: &mut Connection) {
         let (Some(multi), Some(login)) = (&conn.multi, &conn.login) else { return };
         // The plan must stay the same once a part of it has run.
-        if conn.pending.has_run() || !multi.rights_changed {
+        if conn.pending.has_run() || !multi.permissions_changed {
             return;
         }
 

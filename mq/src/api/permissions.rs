@@ -3,27 +3,27 @@
 //! Each handler checks a name before it looks the name up, so a refusal does not tell whether the resource exists.
 //!
 //! A `Need` is one of Kafka's operations, and a `Target` one of its resource types. A user has a right through an ACL,
-//! or through a permission on a key in the target's *namespace*, such as `.triune/mq/<topic>`. `store/rights.rs`
+//! or through a permission on a key in the target's *namespace*, such as `.triune/mq/<topic>`. `store/permissions.rs`
 //! evaluates both.
 
 use std::sync::Arc;
 
 use triune_member::users::{Access, Account};
 
-pub(super) use crate::store::rights::Need;
-use crate::store::rights::{self, Target};
+pub(super) use crate::store::permissions::Need;
+use crate::store::permissions::{self, Target};
 use crate::wire::{ApiKey, ErrorCode};
 
 /// The rights of one request. Each check fails with the code that Kafka uses for its kind of resource.
 #[derive(Clone, Debug)]
-pub(super) enum Rights {
+pub(super) enum Permissions {
     /// Authentication is off, or the user has the role `root`.
     All,
     /// The rights of this user's roles.
     Of(Arc<Account>),
 }
 
-impl Rights {
+impl Permissions {
     /// Whether the user may send `api`. An API is listed once its handler checks rights. Until then it needs `root`.
     pub(super) const fn may_call(&self, api: ApiKey) -> bool {
         use ApiKey::*;
@@ -73,7 +73,7 @@ impl Rights {
         let Self::Of(account) = self else { return Ok(()) };
         let has_topic_permission =
             Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
-        if has_topic_permission || rights::acls(account, Need::Write, Target::Topic).next().is_some() {
+        if has_topic_permission || permissions::acls(account, Need::Write, Target::Topic).next().is_some() {
             return Ok(());
         }
         self.cluster(Need::IdempotentWrite)
@@ -99,7 +99,7 @@ impl Rights {
     fn allows(&self, need: Need, target: Target, name: &str) -> bool {
         match self {
             Self::All => true,
-            Self::Of(account) => rights::allows(account, need, target, name),
+            Self::Of(account) => permissions::allows(account, need, target, name),
         }
     }
 }

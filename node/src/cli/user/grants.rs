@@ -13,7 +13,7 @@ use triune_mq::check_topic_name;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Rights (each option can be repeated; a final * in a NAME matches any rest)")]
 #[group(required = true, multiple = true)]
-pub(super) struct Rights {
+pub(super) struct Grants {
     /// All data in all stores, including the right to change and delete topics
     #[arg(long)]
     all: bool,
@@ -55,7 +55,7 @@ pub(super) struct Rights {
     pub(super) roles: Vec<String>,
 }
 
-impl Rights {
+impl Grants {
     pub(super) fn permissions(&self, is_read_only: bool) -> Vec<Permission> {
         let perm_type = if is_read_only { Kind::READ } else { Kind::READ_WRITE };
         let prefixes = Vec::from_iter(self.prefix.iter().map(String::as_str).chain(self.all.then_some("")));

@@ -45,7 +45,7 @@ fn put_op(key: &'static str, lease: i64) -> mvcc::PutOp {
 }
 
 #[test]
-fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
+fn a_transaction_needs_the_permissions_in_each_store_and_each_branch() {
     let nested = mvcc::TxnOp { failure: vec![mvcc::Request::Put(put_op("nested", 0)).into()], ..Default::default() };
     let row = mvcc::TxnOp {
         compares: vec![mvcc::Compare { key: "compared".into(), ..Default::default() }],
@@ -64,11 +64,11 @@ fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
     let reads = ["compared", ".triune/cache/*/got", ".triune/group/billing", ".triune/mq/input"]
         .map(|key| right(Permission::READ, key));
     let writes = ["row", "nested", ".triune/cache/*/set", ".triune/mq/t"].map(|key| right(Permission::WRITE, key));
-    let (mut c, rights) = (secured(), [&reads[..], &writes].concat());
-    for right in &rights {
+    let (mut c, permissions) = (secured(), [&reads[..], &writes].concat());
+    for right in &permissions {
         c.call(0, Call::write(Op::Grant(right.clone()))).unwrap();
     }
-    for right in rights {
+    for right in permissions {
         c.call(0, Call::write(Op::Revoke(right.clone()))).unwrap();
         let key = str::from_utf8(&right.permissions[0].key).unwrap();
         let name = format!("\"{}\"", key.trim_start_matches(".triune/cache/*/"));

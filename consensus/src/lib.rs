@@ -45,6 +45,7 @@
 
 #![forbid(unsafe_code)]
 
+mod buffered_replica;
 mod config;
 #[cfg(feature = "driver")]
 pub mod driver;
@@ -62,7 +63,6 @@ mod quorum;
 #[cfg(feature = "raft")]
 pub mod raft;
 pub mod replica;
-mod seat;
 pub mod session;
 mod types;
 mod wire;
@@ -76,6 +76,7 @@ mod mutants;
 #[cfg(feature = "mutants")]
 pub use mutants::{Mutant, MutantSpec};
 
+pub use buffered_replica::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
 pub use config::{Config, ConfigError, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};
@@ -85,7 +86,6 @@ pub use parts::{Forced, PullKind, RoundId};
 pub use parts::{Hashed, StateHash};
 pub use protocol::Protocol;
 pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSystem, Quorums, Zone};
-pub use seat::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
 pub use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, StreamBatch};
 pub use types::{
     AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LeaseNeed, Proposal, ProposalId,

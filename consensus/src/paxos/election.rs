@@ -70,7 +70,7 @@ pub(super) struct Connectivity {
     /// The last reply of each voter.
     heard: BTreeMap<NodeId, LastReply>,
     /// The peers that are known to have the active configuration. A non-voter without a leader keeps announcing it to
-    /// the other voters (see `handover`).
+    /// the other voters (see `migration`).
     knows: BTreeSet<NodeId>,
     /// When the next round begins.
     at: Nanos,

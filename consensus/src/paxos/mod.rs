@@ -10,7 +10,7 @@
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
 //! | `stop_sign` | all | membership changes | Omni-Paxos 6 |
-//! | `handover` | all | catching up after a missed configuration change | Omni-Paxos 6.1 |
+//! | `migration` | all | catching up after a missed configuration change | Omni-Paxos 6.1 |
 //! | `repair` | all | recovery from a damaged log | |
 //! | `reads`, `snapshot` | | linearizable reads; snapshot transfer | |
 //! | `force` | | a new cluster of one when the quorum is lost | – |
@@ -66,9 +66,9 @@ mod election;
 mod fingerprint;
 mod follower;
 mod force;
-mod handover;
 mod hard_state;
 mod leader;
+mod migration;
 mod prepare;
 mod reads;
 mod repair;
@@ -90,11 +90,11 @@ use self::election::Connectivity;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
 pub use self::force::force_sole_voter;
-use self::handover::SnapshotHandover;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::leader::{Leader, PendingProposals};
+use self::migration::SnapshotHandover;
 use self::prepare::{Preparing, SuffixFetch};
 pub use self::status::PaxosDetail;
 pub use self::wire::{Accept, PaxosMsg};

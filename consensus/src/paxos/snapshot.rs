@@ -1,5 +1,5 @@
 //! The Paxos side of snapshot transfer. `parts::snapshots` shows the message flow. A leader sends with its ballot. Any
-//! other replica sends with ballot zero, as part of a handover (see `handover`).
+//! other replica sends with ballot zero, as part of a handover (see `migration`).
 //!
 //! 1. A snapshot is never installed at or below what is decided here, nor while entries are being applied.
 //!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
@@ -192,7 +192,7 @@ impl Paxos {
         let position = mark.position;
         if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
             // A handover shortens the log. A leader that counted the removed entries must be rejected, or its messages
-            // would look like proof of a lost disk (`handover`, invariant 3).
+            // would look like proof of a lost disk (`migration`, invariant 3).
             self.promise(ballot::ceiling(self.promised));
         }
         if mark.config_index > self.configuration().0 {

@@ -11,7 +11,7 @@
 //! | `repair` | how a damaged log is repaired | - |
 //! | `transfer` | leadership transfer | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
-//! | `sleep` | when an idle group is silent | |
+//! | `quiescence` | when an idle group is silent | |
 //! | `hard_state`, `wire` | durable state and messages | figure 2 |
 //! | `status`, `check` | reports to the embedder; to the checkers | |
 //! | `fingerprint` | state hashing for exhaustive search | |
@@ -39,10 +39,10 @@ mod force;
 mod hard_state;
 mod membership;
 mod pull;
+mod quiescence;
 mod reads;
 mod repair;
 mod replication;
-mod sleep;
 mod snapshot;
 mod status;
 mod transfer;
@@ -94,7 +94,7 @@ pub struct Raft {
     election: ElectionTimer,
     /// Leader stickiness, the promises behind a lease, and the turns to campaign after a crash hint.
     failover: Failover,
-    /// Whether the group is idle and this replica's timer is stopped (see `sleep`).
+    /// Whether the group is idle and this replica's timer is stopped (see `quiescence`).
     asleep: bool,
     /// The answers to this replica's pre-vote or vote: whether each voter granted it.
     votes: BTreeMap<NodeId, bool>,

@@ -13,9 +13,9 @@
 //! | `step` | one step of one replica, and the checks of its outputs |
 //! | `clients` | the workload, and the check of its history |
 //! | `faults` | crashes, pauses, partitions, drift |
-//! | `sleep` | node heartbeats for sleeping groups |
-//! | `settle` | the end of a run: progress without faults |
-//! | `lab` | recovery time under partial partitions |
+//! | `quiescence` | node heartbeats for sleeping groups |
+//! | `liveness` | the end of a run: progress without faults |
+//! | `partitions` | recovery time under partial partitions |
 //! | `trace` | a readable trace |
 //!
 //! 1. A run is a function of its seed and its [`Plan`]: equal ones give equal traces, on any machine.
@@ -25,12 +25,12 @@
 
 mod clients;
 mod faults;
-mod lab;
+mod liveness;
 mod node;
+mod partitions;
+mod quiescence;
 mod registers;
-mod settle;
 mod setup;
-mod sleep;
 mod step;
 mod trace;
 
@@ -43,8 +43,8 @@ use triune_sim::{
 };
 use triune_transport::{Lane, Nanos, NodeId};
 
-pub use lab::{Outage, Shape, outage};
 pub use node::{Node, Notification, Output};
+pub use partitions::{Outage, Shape, outage};
 use registers::KEYS;
 pub use registers::{Registers, put, value_of};
 use setup::Setup;

@@ -1,4 +1,4 @@
-//! Idle groups asleep (`raft/sleep.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas wired by a loop.
+//! Idle groups asleep (`raft/quiescence.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas wired by a loop.
 #![cfg(all(feature = "raft", feature = "check"))]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use triune_member::host::Timings;
 
 /// What a member knows about the transactions across stores that it has coordinated since its start.
-pub trait CommitFigures: Debug + Send + Sync {
+pub trait CommitStats: Debug + Send + Sync {
     /// Returns how they have ended, for each origin.
     fn counts(&self) -> Vec<CommitCounts>;
 

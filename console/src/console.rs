@@ -15,7 +15,7 @@ use triune_txn::source::Sources;
 
 use crate::audit::{AuditEntries, AuditFilter};
 use crate::cluster::Cluster;
-use crate::commits::CommitFigures;
+use crate::commits::CommitStats;
 use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
@@ -34,7 +34,7 @@ impl Console {
         listeners: &Listeners,
         cache: CacheService,
         sources: Sources,
-        commits: Arc<dyn CommitFigures>,
+        commits: Arc<dyn CommitStats>,
     ) -> Self {
         let recorder = Recorder::new(host, listeners, cache.clone(), commits);
         let queue = Arc::new(Inspector::add(host));

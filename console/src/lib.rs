@@ -40,7 +40,7 @@ mod text;
 pub use archive::{Archive, StandbyMember};
 pub use audit::{AuditEntries, AuditEntry, AuditFilter};
 pub use cluster::{Cluster, Member};
-pub use commits::{CommitCounts, CommitFigures};
+pub use commits::{CommitCounts, CommitStats};
 pub use console::Console;
 pub use groups::{Group, Groups, Share};
 pub use overview::overview_html;

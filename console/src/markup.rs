@@ -66,8 +66,8 @@ pub(crate) fn table<const N: usize>(
 }
 
 /// Renders the main figures of a page side by side, each with its label.
-pub(crate) fn figures<'a>(figures: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
-    html! { dl.figures { @for (label, figure) in figures { div { dt { (label) } dd { (figure) } } } } }
+pub(crate) fn stats<'a>(stats: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
+    html! { dl.figures { @for (label, stat) in stats { div { dt { (label) } dd { (stat) } } } } }
 }
 
 /// Renders a cell that may have nothing to show.

@@ -175,9 +175,9 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
 
     let Some(backlog) = &report.backlog else { return problems };
     if backlog.oldest_ms > SOURCE_DELAY_MS_MAX {
-        let figures =
+        let stats =
             format!("Backlog: {}. The oldest has waited {}.", count(backlog.transactions), duration(backlog.oldest_ms));
-        add("is late", &format!("Its transactions have not taken effect yet. {figures} Check the leader's log."));
+        add("is late", &format!("Its transactions have not taken effect yet. {stats} Check the leader's log."));
     }
     if backlog.rejected > 0 {
         let advice = format!(

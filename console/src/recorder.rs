@@ -25,7 +25,7 @@ use triune_mq::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
-use crate::commits::CommitFigures;
+use crate::commits::CommitStats;
 use crate::groups::Groups;
 use crate::history::{History, Reading};
 use crate::problems;
@@ -39,7 +39,7 @@ pub(crate) struct Recorder {
     disk: Arc<Metrics>,
     requests: Requests,
     cache: CacheService,
-    commits: Arc<dyn CommitFigures>,
+    commits: Arc<dyn CommitStats>,
     history: Mutex<History>,
     events: Mutex<VecDeque<Event>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
@@ -56,12 +56,7 @@ struct Facts {
 }
 
 impl Recorder {
-    pub(crate) fn new(
-        host: &Host,
-        listeners: &Listeners,
-        cache: CacheService,
-        commits: Arc<dyn CommitFigures>,
-    ) -> Self {
+    pub(crate) fn new(host: &Host, listeners: &Listeners, cache: CacheService, commits: Arc<dyn CommitStats>) -> Self {
         Self {
             name: host.settings().name.clone(),
             member_client: Arc::clone(host.member_client()),

@@ -17,14 +17,14 @@ pub(crate) enum Unit {
 
 /// Shows a bar, or a spinner if the total is unknown.
 pub(crate) fn bar(label: &'static str, unit: Unit, total: Option<u64>) -> ProgressBar {
-    let figures = match (unit, total) {
+    let stats = match (unit, total) {
         (Unit::None, _) => "{spinner} {elapsed}".to_owned(),
         (Unit::Bytes, None) => "{spinner} {bytes}, {bytes_per_sec}".to_owned(),
         (Unit::Bytes, Some(_)) => "[{bar:20}] {bytes} of {total_bytes}, {eta} left".to_owned(),
         (Unit::Count(noun), None) => format!("{{spinner}} {{human_pos}} {noun}"),
         (Unit::Count(noun), Some(_)) => format!("[{{bar:20}}] {{human_pos}} of {{human_len}} {noun}, {{elapsed}}"),
     };
-    let style = ProgressStyle::with_template(&format!("{label} {figures}  {{msg}}")).expect("the templates are valid");
+    let style = ProgressStyle::with_template(&format!("{label} {stats}  {{msg}}")).expect("the templates are valid");
     let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden());
     let bar = BARS.add(bar.with_style(style.progress_chars("=> ").tick_chars(r"-\|/ ")));
     if is_visible() {

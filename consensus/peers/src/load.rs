@@ -20,7 +20,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
 /// What one run of one cell measured.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct Stats {
     pub ops_per_s: f64,
     pub p50_us: f64,
     pub p99_us: f64,
@@ -29,7 +29,7 @@ pub struct Figures {
     pub cpu_us_per_op: f64,
 }
 
-impl Figures {
+impl Stats {
     pub fn of(latencies: &Histogram<u64>, wall: Duration, cpu: Duration) -> Self {
         let ops = latencies.len().max(1) as f64;
         let at = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
@@ -59,7 +59,7 @@ pub fn payload() -> Bytes {
 }
 
 /// `proposers` tasks propose one command each, wait, and propose again, for `warm_up` and then `time`.
-pub async fn closed_loop<C: Cluster>(cluster: C, proposers: usize, warm_up: Duration, time: Duration) -> Figures {
+pub async fn closed_loop<C: Cluster>(cluster: C, proposers: usize, warm_up: Duration, time: Duration) -> Stats {
     let begin = Instant::now() + warm_up;
     let end = begin + time;
     let mut tasks = Vec::with_capacity(proposers);
@@ -90,7 +90,7 @@ pub async fn closed_loop<C: Cluster>(cluster: C, proposers: usize, warm_up: Dura
             latencies.saturating_record(u64::from(nanos));
         }
     }
-    Figures::of(&latencies, time, cpu)
+    Stats::of(&latencies, time, cpu)
 }
 
 /// User and system time of this process so far.

@@ -10,7 +10,7 @@ mod triune;
 
 use std::time::Duration;
 
-use load::Figures;
+use load::Stats;
 use serde_json::json;
 use triune_consensus::paxos::Paxos;
 use triune_consensus::raft::Raft;
@@ -58,7 +58,7 @@ impl Options {
 const OURS: &str = "triune ";
 
 /// Runs one cell once.
-type Run = fn(usize, Duration) -> Figures;
+type Run = fn(usize, Duration) -> Stats;
 
 struct Table {
     name: &'static str,
@@ -96,7 +96,7 @@ const TABLES: [Table; 2] = [
 ];
 
 /// A cell's proposers, its peer and the median of its runs.
-type Row = (usize, &'static str, Figures);
+type Row = (usize, &'static str, Stats);
 
 fn main() {
     let options = Options::parse().unwrap_or_else(|problem| {
@@ -124,11 +124,11 @@ fn measure(table: &Table, options: &Options) -> Vec<Row> {
         let peers = table.peers.iter().filter(|(name, _)| options.only.as_ref().is_none_or(|only| only == name));
         let mut cells = peers.map(|(name, run)| (*name, *run, Vec::new())).collect::<Vec<_>>();
         for _ in 0..options.runs {
-            for (_, run, figures) in &mut cells {
-                figures.push(run(proposers, options.time));
+            for (_, run, stats) in &mut cells {
+                stats.push(run(proposers, options.time));
             }
         }
-        rows.extend(cells.into_iter().map(|(name, _, figures)| (proposers, name, Figures::median(figures))));
+        rows.extend(cells.into_iter().map(|(name, _, stats)| (proposers, name, Stats::median(stats))));
     }
     rows
 }
@@ -140,15 +140,15 @@ fn print_markdown(table: &Table, rows: &[Row]) {
     ours.iter().for_each(|name| print!(" our {name} is |"));
     println!(" p50 µs | p99 µs | p99.9 µs | CPU µs/command |");
     println!("|--:|--|--:|{}--:|--:|--:|--:|", "--:|".repeat(ours.len()));
-    for (proposers, name, figures) in rows {
+    for (proposers, name, stats) in rows {
         let ratio = |protocol: &&str| {
             let is = |name: &str| name.strip_prefix(OURS) == Some(protocol);
             let ours = rows.iter().find(|(n, name, _)| n == proposers && is(name));
-            let ratio = ours.map_or(f64::NAN, |(_, _, ours)| ours.ops_per_s / figures.ops_per_s);
+            let ratio = ours.map_or(f64::NAN, |(_, _, ours)| ours.ops_per_s / stats.ops_per_s);
             format!("{ratio:.2} × | ")
         };
         let ratios: String = ours.iter().map(ratio).collect();
-        let Figures { ops_per_s, p50_us, p99_us, p999_us, cpu_us_per_op } = figures;
+        let Stats { ops_per_s, p50_us, p99_us, p999_us, cpu_us_per_op } = stats;
         println!(
             "| {proposers} | {name} | {ops_per_s:.0} | {ratios}{p50_us:.1} | {p99_us:.1} | {p999_us:.1} | {cpu_us_per_op:.2} |"
         );
@@ -158,15 +158,15 @@ fn print_markdown(table: &Table, rows: &[Row]) {
 
 fn as_json(tables: &[(&str, Vec<Row>)]) -> serde_json::Value {
     let tables = tables.iter().map(|(name, rows)| {
-        let rows = rows.iter().map(|(proposers, peer, figures)| {
+        let rows = rows.iter().map(|(proposers, peer, stats)| {
             json!({
                 "proposers": proposers,
                 "peer": peer,
-                "commands_per_s": figures.ops_per_s,
-                "p50_us": figures.p50_us,
-                "p99_us": figures.p99_us,
-                "p999_us": figures.p999_us,
-                "cpu_us_per_command": figures.cpu_us_per_op,
+                "commands_per_s": stats.ops_per_s,
+                "p50_us": stats.p50_us,
+                "p99_us": stats.p99_us,
+                "p999_us": stats.p999_us,
+                "cpu_us_per_command": stats.cpu_us_per_op,
             })
         });
         json!({ "table": name, "rows": rows.collect::<Vec<_>>() })

@@ -17,7 +17,7 @@ use omnipaxos::{ClusterConfig, OmniPaxos, ServerConfig};
 use omnipaxos_storage::memory_storage::MemoryStorage;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::load::{COMPACT_EVERY, Cluster, Figures, closed_loop, cpu_time, histogram, payload};
+use crate::load::{COMPACT_EVERY, Cluster, Stats, closed_loop, cpu_time, histogram, payload};
 use crate::{WARM_UP, two_workers};
 
 const NODES: usize = 3;
@@ -85,7 +85,7 @@ impl Node {
 }
 
 /// Three nodes on one thread, exchanging messages until none remain.
-pub fn cores(proposers: usize, time: Duration) -> Figures {
+pub fn cores(proposers: usize, time: Duration) -> Stats {
     let mut nodes = [1, 2, 3].map(Node::new);
     let mut mail = Vec::new();
     nodes[0].paxos.try_become_leader();
@@ -124,7 +124,7 @@ pub fn cores(proposers: usize, time: Duration) -> Figures {
         });
     }
     assert!(nodes[0].leads(), "one leader from the first to the last command");
-    Figures::of(&latencies, time, cpu_time() - before.unwrap_or_default())
+    Stats::of(&latencies, time, cpu_time() - before.unwrap_or_default())
 }
 
 fn settle(nodes: &mut [Node; NODES], mail: &mut Vec<Message<Command>>, applied: &mut impl FnMut(usize)) {
@@ -162,7 +162,7 @@ impl Cluster for Leader {
     }
 }
 
-pub fn driver(proposers: usize, time: Duration) -> Figures {
+pub fn driver(proposers: usize, time: Duration) -> Stats {
     let runtime = two_workers();
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..NODES).map(|_| mpsc::unbounded_channel()).unzip();
     let (leads, mut led) = mpsc::channel(1);

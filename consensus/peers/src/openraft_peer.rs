@@ -23,7 +23,7 @@ use openraft::{
     Snapshot, SnapshotMeta, SnapshotPolicy, StorageError, StoredMembership, Vote,
 };
 
-use crate::load::{COMPACT_EVERY, Cluster, Figures, closed_loop};
+use crate::load::{COMPACT_EVERY, Cluster, Stats, closed_loop};
 use crate::{WARM_UP, two_workers};
 
 openraft::declare_raft_types!(
@@ -35,18 +35,18 @@ openraft::declare_raft_types!(
 
 type Node = Raft<Types>;
 
-pub fn driver(proposers: usize, time: Duration) -> Figures {
+pub fn driver(proposers: usize, time: Duration) -> Stats {
     let runtime = two_workers();
     runtime.block_on(run(proposers, time))
 }
 
 /// The nearest there is to its core in a loop: everything on one thread, so that no wake-up leaves it.
-pub fn one_thread(proposers: usize, time: Duration) -> Figures {
+pub fn one_thread(proposers: usize, time: Duration) -> Stats {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime of one thread");
     runtime.block_on(run(proposers, time))
 }
 
-async fn run(proposers: usize, time: Duration) -> Figures {
+async fn run(proposers: usize, time: Duration) -> Stats {
     let config = Config {
         heartbeat_interval: 100,
         election_timeout_min: 1000,
@@ -69,12 +69,12 @@ async fn run(proposers: usize, time: Duration) -> Figures {
     first.initialize(members).await.expect("the cluster forms");
     let elected = first.wait(Some(Duration::from_secs(10))).current_leader(1, "the first leads").await;
     elected.expect("a leader is elected");
-    let figures = closed_loop(Leader(first), proposers, WARM_UP, time).await;
+    let stats = closed_loop(Leader(first), proposers, WARM_UP, time).await;
     let nodes = std::mem::take(&mut *router.nodes());
     for node in nodes.into_values() {
         node.shutdown().await.expect("a node stops");
     }
-    figures
+    stats
 }
 
 #[derive(Clone)]

@@ -15,7 +15,7 @@ use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::load::{COMPACT_EVERY, Cluster, Figures, PAYLOAD, closed_loop, cpu_time, histogram};
+use crate::load::{COMPACT_EVERY, Cluster, PAYLOAD, Stats, closed_loop, cpu_time, histogram};
 use crate::{WARM_UP, two_workers};
 
 const NODES: usize = 3;
@@ -95,15 +95,15 @@ impl Node {
 }
 
 /// Three nodes on one thread, exchanging messages until none remain.
-pub fn cores(proposers: usize, time: Duration) -> Figures {
+pub fn cores(proposers: usize, time: Duration) -> Stats {
     cores_of([1, 2, 3].map(|id| Node::new(id, true)), proposers, time)
 }
 
-pub fn lazy_cores(proposers: usize, time: Duration) -> Figures {
+pub fn lazy_cores(proposers: usize, time: Duration) -> Stats {
     cores_of([1, 2, 3].map(|id| Node::new(id, false)), proposers, time)
 }
 
-fn cores_of(mut nodes: [Node; NODES], proposers: usize, time: Duration) -> Figures {
+fn cores_of(mut nodes: [Node; NODES], proposers: usize, time: Duration) -> Stats {
     let mut mail = VecDeque::new();
     nodes[0].raw.campaign().expect("a voter campaigns");
     settle(&mut nodes, &mut mail, &mut |_| {});
@@ -136,7 +136,7 @@ fn cores_of(mut nodes: [Node; NODES], proposers: usize, time: Duration) -> Figur
             }
         });
     }
-    Figures::of(&latencies, time, cpu_time() - before.unwrap_or_default())
+    Stats::of(&latencies, time, cpu_time() - before.unwrap_or_default())
 }
 
 fn settle(nodes: &mut [Node; NODES], mail: &mut VecDeque<Message>, applied: &mut impl FnMut(u64)) {
@@ -181,15 +181,15 @@ impl Cluster for Leader {
     }
 }
 
-pub fn driver(proposers: usize, time: Duration) -> Figures {
+pub fn driver(proposers: usize, time: Duration) -> Stats {
     drive(true, proposers, time)
 }
 
-pub fn lazy_driver(proposers: usize, time: Duration) -> Figures {
+pub fn lazy_driver(proposers: usize, time: Duration) -> Stats {
     drive(false, proposers, time)
 }
 
-fn drive(prompt: bool, proposers: usize, time: Duration) -> Figures {
+fn drive(prompt: bool, proposers: usize, time: Duration) -> Stats {
     let runtime = two_workers();
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..NODES).map(|_| mpsc::unbounded_channel()).unzip();
     let (leads, mut led) = mpsc::channel(1);

@@ -17,7 +17,7 @@ use triune_consensus::{
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
-use crate::load::{COMPACT_EVERY, Cluster, Figures, closed_loop, cpu_time, histogram, payload};
+use crate::load::{COMPACT_EVERY, Cluster, Stats, closed_loop, cpu_time, histogram, payload};
 use crate::{WARM_UP, two_workers};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -109,7 +109,7 @@ impl<P: Protocol> Node<P> {
 type Mail<M> = VecDeque<(NodeId, NodeId, M)>;
 
 /// Three nodes on one thread, exchanging messages until none remain.
-pub fn cores<P: Protocol>(proposers: usize, time: Duration) -> Figures {
+pub fn cores<P: Protocol>(proposers: usize, time: Duration) -> Stats {
     let mut nodes = NODES.map(Node::<P>::new);
     let mut mail = Mail::new();
     let led_at = lead(&mut nodes, &mut mail);
@@ -156,7 +156,7 @@ pub fn cores<P: Protocol>(proposers: usize, time: Duration) -> Figures {
         }
         settle(&mut nodes, now, &mut mail, &mut applied);
     }
-    Figures::of(&latencies, time, cpu_time() - before.unwrap_or_default())
+    Stats::of(&latencies, time, cpu_time() - before.unwrap_or_default())
 }
 
 /// Lets the first node's timer fire until it leads; when that was.
@@ -299,7 +299,7 @@ impl Cluster for Leader {
     }
 }
 
-pub fn driver<P>(proposers: usize, time: Duration) -> Figures
+pub fn driver<P>(proposers: usize, time: Duration) -> Stats
 where
     P: Protocol + Send + 'static,
     P::Msg: Send,
@@ -332,11 +332,11 @@ where
     runtime.block_on(async {
         let at = led.recv().await.expect("a leader is elected");
         let leader = Leader { handle: handles[at].clone(), waiters: Arc::clone(&waiters[at]) };
-        let figures = closed_loop(leader, proposers, WARM_UP, time).await;
+        let stats = closed_loop(leader, proposers, WARM_UP, time).await;
         for handle in &handles {
             handle.abort();
             handle.exited().await;
         }
-        figures
+        stats
     })
 }

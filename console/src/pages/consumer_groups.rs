@@ -11,7 +11,7 @@ use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEn
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
 use super::visit::{Failure, Page, ROWS_MAX, Visit, text_field};
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{figures, key, optional, table};
+use crate::markup::{key, optional, stats, table};
 use crate::text::{count, preview};
 
 pub(super) async fn list(visit: Visit) -> Response {
@@ -60,7 +60,7 @@ async fn content(visit: &Visit, id: &str) -> Result<Markup, Failure> {
         summary.extend((!assignor.is_empty()).then(|| ("Assignor", preview(assignor.as_bytes()))));
     }
     Ok(html! {
-        (figures(summary))
+        (stats(summary))
         h2 { "Members" }
         @match &roster {
             Ok(roster) => (members(&roster.members)),

@@ -17,7 +17,7 @@ use super::search;
 use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number};
-use crate::markup::{Details, figures, key, optional, table};
+use crate::markup::{Details, key, optional, stats, table};
 use crate::text::{count, decimal, preview, size};
 
 pub(super) async fn topic(visit: Visit) -> Response {
@@ -82,7 +82,7 @@ async fn activity_of(visit: &Visit, name: &str, sizes: &[u64]) -> Result<Markup,
     let rate = inspector.rate(&visit.visitor, name).await;
     let consumers = consumers(&report, name);
     Ok(html! {
-        (figures([
+        (stats([
             ("Size", size(sizes.iter().sum())),
             ("Records per second", rate.map_or("…".into(), decimal)),
             ("Partitions", count(sizes.len() as u64)),

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use triune_console::{CommitCounts, CommitFigures};
+use triune_console::{CommitCounts, CommitStats};
 use triune_listener::metrics::{Collector, MemberStatus, Page};
 use triune_member::host::{Timer, Timings};
 
@@ -88,7 +88,7 @@ impl CommitMetrics {
     }
 }
 
-impl CommitFigures for CommitMetrics {
+impl CommitStats for CommitMetrics {
     fn counts(&self) -> Vec<CommitCounts> {
         let counts = |(origin, series): (&str, &Series)| {
             let [committed, guard_failed, rejected, unknown] = series.outcomes.each_ref().map(Counter::get);

@@ -48,7 +48,7 @@ fn the_default_is_one_member_on_loopback() {
 
 #[test]
 fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
-    let figures = |written: &[(&str, &str)]| {
+    let stats = |written: &[(&str, &str)]| {
         let Resolved { kv, limits, .. } = start(written).unwrap();
         [
             kv.quota_bytes,
@@ -56,9 +56,9 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
             limits.get(triune_mq::store::limits::PARTITIONS),
         ]
     };
-    assert_eq!(figures(&[("node.memory_budget", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
-    assert_eq!(figures(&[("node.memory_budget", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
-    assert_eq!(figures(&[("node.memory_budget", "2GiB"), ("etcd.quota", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
+    assert_eq!(stats(&[("node.memory_budget", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
+    assert_eq!(stats(&[("node.memory_budget", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
+    assert_eq!(stats(&[("node.memory_budget", "2GiB"), ("etcd.quota", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
     rejected(&[("node.memory_budget", "2MiB")], "node.memory_budget", "at least 256MiB");
     rejected(&[("node.memory_budget", "4G")], "node.memory_budget", "no unit but KiB, MiB or GiB");
 }

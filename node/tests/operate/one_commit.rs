@@ -303,8 +303,8 @@ fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
     let in_three = run_commands_with_several_keys(&addr);
     in_one.iter().zip(&in_three).for_each(|(in_one, in_three)| assert_eq!(in_three, in_one));
     assert_eq!(in_one.len(), in_three.len());
-    let figure = |name| runtime().block_on(metric(&cluster.endpoints()[0], name)).unwrap();
-    assert!(figure("triune_cache_votes_total") > 30.0 && figure("triune_cache_holds") == 0.0);
+    let stat = |name| runtime().block_on(metric(&cluster.endpoints()[0], name)).unwrap();
+    assert!(stat("triune_cache_votes_total") > 30.0 && stat("triune_cache_holds") == 0.0);
 
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
     assert_eq!([redis.call("SELECT 8"), other.call("SELECT 8")], ["+OK"; 2]);

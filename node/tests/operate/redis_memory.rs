@@ -11,7 +11,7 @@ fn megabytes(cluster: &Cluster, field: &str) -> u64 {
     status.split(field).nth(1).unwrap().split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
 }
 
-fn figure(redis: &mut Redis, name: &str) -> u64 {
+fn stat(redis: &mut Redis, name: &str) -> u64 {
     redis.call("INFO").split(&format!("\n{name}:")).nth(1).unwrap().lines().next().unwrap().parse().unwrap()
 }
 
@@ -36,13 +36,13 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
         (0..8).for_each(|_| redis.send(more));
         greedy.push(redis);
         assert_eq!(small.call("SET a 1;STRLEN big"), "+OK :1000000");
-        assert!(figure(&mut small, "triune_used_memory_limited") <= 64 << 20);
+        assert!(stat(&mut small, "triune_used_memory_limited") <= 64 << 20);
     }
-    until("most are closed", || (figure(&mut small, "evicted_clients") >= 48).then_some(()));
+    until("most are closed", || (stat(&mut small, "evicted_clients") >= 48).then_some(()));
     let grown = megabytes(&cluster, "VmHWM:") - before;
     assert!(grown < 4 * 64, "the process has grown by {grown} MiB");
     drop(greedy);
-    until("the buffers are freed", || (figure(&mut small, "mem_clients_normal") < 100_000).then_some(()));
+    until("the buffers are freed", || (stat(&mut small, "mem_clients_normal") < 100_000).then_some(()));
 }
 
 /// Every tenth key is read, so it survives among keys that are evicted.

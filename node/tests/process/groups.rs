@@ -141,7 +141,7 @@ impl Groups {
         body.map(|body| serde_json::from_str(&body).expect("a list of groups")).unwrap_or_default()
     }
 
-    async fn figures(&self, at: usize) -> BTreeMap<String, f64> {
+    async fn stats(&self, at: usize) -> BTreeMap<String, f64> {
         let text = http(&self.admin[at], "GET", "/metrics").await.expect("metrics");
         let line =
             |line: &str| line.rsplit_once(' ').map(|(name, value)| (name.to_owned(), value.parse().unwrap_or(0.0)));
@@ -149,7 +149,7 @@ impl Groups {
     }
 
     async fn syncs(&self, at: usize) -> f64 {
-        self.figures(at).await["triune_log_syncs_total"]
+        self.stats(at).await["triune_log_syncs_total"]
     }
 
     /// The groups whose replica at this member sleeps.
@@ -209,14 +209,14 @@ impl Groups {
         tokio::time::sleep(2 * REST).await;
         let mut before = Vec::new();
         for at in 0..MEMBERS {
-            before.push((self.figures(at).await, cpu_ticks(self.cluster.pid(at)), Instant::now()));
+            before.push((self.stats(at).await, cpu_ticks(self.cluster.pid(at)), Instant::now()));
         }
         tokio::time::sleep(REST).await;
         for (at, (was, ticks, began)) in before.into_iter().enumerate() {
             let pid = self.cluster.pid(at);
             let spent = (cpu_ticks(pid) - ticks) as f64 / TICKS_PER_S;
             let cpu = spent / began.elapsed().as_secs_f64();
-            let now = self.figures(at).await;
+            let now = self.stats(at).await;
             let grown = |name: &str| (now[name] - was[name]) as u64;
             let (syncs, frames) = (grown("triune_log_syncs_total"), grown("triune_peer_frames_sent_total"));
             eprintln!("m{at} idle for {REST:?}: {cpu:.3} cores, {syncs} syncs, {frames} frames");

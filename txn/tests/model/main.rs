@@ -106,16 +106,16 @@ fn search<P: Protocol>(
     let began = Instant::now();
     let is_plain = scope.is_plain;
     let roots = roots(scope);
-    let watch = |figures: &triune_sim::explore::Explored| {
+    let watch = |stats: &triune_sim::explore::Explored| {
         if std::env::var_os("TRIUNE_MODEL_PROGRESS").is_some() {
-            println!("  depth {}: {} states, {:?}", figures.depth, figures.states, roots[0].figures());
+            println!("  depth {}: {} states, {:?}", stats.depth, stats.states, roots[0].stats());
         }
     };
     let explored = explorer(is_plain).run_watched(roots.clone(), watch);
     let Bounds { participants, crashes, recoveries, attempts } = bounds;
     println!("{name}: {participants} participants, {crashes} crashes, {recoveries} recoveries, {attempts} attempts");
     println!("  {}", explored.line(began.elapsed()));
-    let (sites, steps, letters, fair) = roots[0].figures();
+    let (sites, steps, letters, fair) = roots[0].stats();
     let seen = roots[0].seen();
     println!("  {sites} different sites, {steps} different steps, {letters} messages, {fair} steps without failures");
     println!(

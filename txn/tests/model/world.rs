@@ -576,7 +576,7 @@ impl<P: Protocol> World<P> {
     }
 
     /// Different sites, steps computed, messages, steps of runs without failures.
-    pub fn figures(&self) -> (usize, usize, usize, u64) {
+    pub fn stats(&self) -> (usize, usize, usize, u64) {
         let shared = &*self.shared;
         let letters = shared.letters.borrow().len();
         (shared.sites.borrow().len(), shared.steps.borrow().len(), letters, shared.fair_steps.get())

@@ -46,7 +46,7 @@ use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
 pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
-use self::commands::{AclLog, Assignments, Figures, Pause};
+use self::commands::{AclLog, Assignments, Pause, ServerStats};
 use self::connection::{Connection, Subscriptions};
 use self::group_commit::GroupCommit;
 use self::login::Login;
@@ -107,7 +107,7 @@ pub(crate) struct Clients {
     /// The values of `CONFIG SET`.
     assignments: Assignments,
     activity: Activity,
-    figures: Figures,
+    stats: ServerStats,
 }
 
 impl Clients {
@@ -137,7 +137,7 @@ impl Clients {
             acl_log: AclLog::default(),
             assignments: Assignments::default(),
             activity: Activity::default(),
-            figures: Figures::new(now),
+            stats: ServerStats::new(now),
         }
     }
 
@@ -305,7 +305,7 @@ impl Clients {
     /// Does the periodic work: expiry of near copies and trackers, figures, and the time limits of calls.
     pub(crate) fn tick(&mut self) {
         self.copies.tick(self.router.time.now);
-        self.figures.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
+        self.stats.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
         self.check_following();
         self.tick_trackers();
         self.announce_master();

@@ -28,7 +28,7 @@ use triune_transport::Nanos;
 
 use super::commits::{self, Commits};
 use super::connection::{self, Redis};
-use super::handle::{Figures, Inbox, Message, Port};
+use super::handle::{Inbox, Message, Port, ServiceStats};
 use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved};
@@ -123,7 +123,7 @@ impl EventLoop {
                 () = &mut timer => {
                     armed_for = Nanos::MAX;
                     messages.push(Message::Input(Input::Wake));
-                    self.publish_figures();
+                    self.publish_stats();
                     pulse.renew();
                 }
             }
@@ -284,16 +284,16 @@ impl EventLoop {
         });
     }
 
-    fn publish_figures(&self) {
+    fn publish_stats(&self) {
         let mut server = self.redis.server.borrow_mut();
         server.set_rejected_connections(self.limit.as_ref().map_or(0, ConnectionLimit::rejected));
-        let figures = Figures {
+        let stats = ServiceStats {
             counters: server.counters(),
             clients: self.redis.clients(),
             used: server.capacities_used(),
             memory: server.stats(),
         };
-        *self.inbox.shared.figures.lock() = figures;
+        *self.inbox.shared.stats.lock() = stats;
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) struct Shared {
     /// This member's lease in each group. It is not sent as a message, because a revocation must take effect before the
     /// member tells a successor to campaign.
     leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
-    pub(super) figures: Mutex<Figures>,
+    pub(super) stats: Mutex<ServiceStats>,
     /// Whether the server needs the names of changed replicated keys, for tracking clients or notifications. While this
     /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
@@ -88,7 +88,7 @@ pub(crate) struct Port {
 
 /// The service's metrics, refreshed ten times a second.
 #[derive(Clone, Debug, Default, serde::Serialize)]
-pub(crate) struct Figures {
+pub(crate) struct ServiceStats {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
     pub(crate) used: Capacities,
@@ -96,7 +96,7 @@ pub(crate) struct Figures {
     pub(crate) memory: Option<Stats>,
 }
 
-impl Figures {
+impl ServiceStats {
     fn export(&self, page: &mut Page) {
         let Self { counters, clients, memory, .. } = self;
         page.gauge("triune_redis_clients", "Open Redis connections", *clients);
@@ -151,7 +151,7 @@ impl CacheService {
     pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
-            figures: Mutex::default(),
+            stats: Mutex::default(),
             wants_durable_changes: AtomicBool::new(false),
             txn_bytes_max: AtomicU64::new(0),
             synced_revision: watch::Sender::new(0),
@@ -184,13 +184,13 @@ impl CacheService {
     /// Returns the hits and the misses of the reads that this member has run, in all databases. `status` is its own.
     pub fn hits_and_misses(&self, status: &Status) -> (u64, u64) {
         let durable: crate::store::Report = status.reports.get();
-        let (hits, misses) = self.figures().memory.map_or((0, 0), |stats| (stats.hits, stats.misses));
+        let (hits, misses) = self.stats().memory.map_or((0, 0), |stats| (stats.hits, stats.misses));
         (durable.hits + hits, durable.misses + misses)
     }
 
     /// Returns the last figures.
-    pub(crate) fn figures(&self) -> Figures {
-        self.shared.figures.lock().clone()
+    pub(crate) fn stats(&self) -> ServiceStats {
+        self.shared.stats.lock().clone()
     }
 
     /// The limit for transactions across stores: the current `maxmemory`, or 0 for no limit.
@@ -304,7 +304,7 @@ impl Service for CacheService {
 #[async_trait::async_trait]
 impl Collector for CacheService {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
-        self.figures().export(page);
+        self.stats().export(page);
         let Some(crate::store::Report { prepared, votes, hits, misses }) =
             member.map(|member| member.status.reports.get())
         else {

@@ -117,7 +117,7 @@ pub fn add_store(
 
     let measure = |limit, used: fn(Capacities) -> usize| {
         let cache = cache.clone();
-        host.member_client().gauges().measure(limit, move || used(cache.figures().used) as u64);
+        host.member_client().gauges().measure(limit, move || used(cache.stats().used) as u64);
     };
     measure(limits::SCRIPT_BYTES, |used| used.script_bytes);
     measure(limits::TRACKING_BYTES, |used| used.tracking_bytes);

@@ -64,7 +64,7 @@ use notifications::Notifications;
 pub(crate) use notifications::{Event, Notification};
 use outflow::Outflow;
 pub(crate) use record::is_long;
-pub(crate) use saved::{Figures, RowLoader};
+pub(crate) use saved::{RowLoader, Totals};
 pub(crate) use share::Intake;
 use share::Share;
 pub(crate) use speculation::Speculation;

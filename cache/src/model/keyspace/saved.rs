@@ -65,7 +65,7 @@ struct Header {
 /// The sizes and settings of a keyspace. A long read runs on another thread, in a temporary keyspace that is loaded
 /// from only the rows that it needs. With these figures, that keyspace answers as the whole one would.
 #[derive(Clone, Debug)]
-pub(crate) struct Figures {
+pub(crate) struct Totals {
     database_bytes: PerDatabase<u64>,
     volatile: PerDatabase<u64>,
     /// The limit on a write's *work*, an estimate of the time for which it holds up the log.
@@ -187,20 +187,20 @@ impl Keyspace {
         matches!(row, [KEY, db, key @ ..] if self.stored(*db, key).is_some())
     }
 
-    pub(crate) fn figures(&self) -> Figures {
+    pub(crate) fn totals(&self) -> Totals {
         let database_bytes = self.accounting.database_bytes.clone();
         let volatile = self.accounting.volatile.clone();
-        Figures { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
+        Totals { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
     }
 
     /// Makes a partly loaded keyspace report the sizes of the whole one. No write may follow.
-    pub(crate) fn adopt_figures(&mut self, figures: &Figures) {
-        self.accounting.database_bytes = figures.database_bytes.clone();
-        self.accounting.bytes = figures.database_bytes.0.iter().sum();
-        self.accounting.volatile = figures.volatile.clone();
-        self.accounting.deadlines.day_offset_ms = figures.day_offset_ms;
-        self.accounting.field_deadlines.day_offset_ms = figures.day_offset_ms;
-        self.work_max = figures.work_max;
+    pub(crate) fn adopt_totals(&mut self, totals: &Totals) {
+        self.accounting.database_bytes = totals.database_bytes.clone();
+        self.accounting.bytes = totals.database_bytes.0.iter().sum();
+        self.accounting.volatile = totals.volatile.clone();
+        self.accounting.deadlines.day_offset_ms = totals.day_offset_ms;
+        self.accounting.field_deadlines.day_offset_ms = totals.day_offset_ms;
+        self.work_max = totals.work_max;
     }
 
     /// Inserts an entry with its saved version, and without a trace in the journal.

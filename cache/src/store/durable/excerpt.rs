@@ -17,13 +17,13 @@ use super::steps::STATE;
 use super::{Batch, BatchExecution, Budget, Durable, Loader, LockedKeys, Replies, ReplyPolicy, Stamp};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
-use crate::model::keyspace::{Figures, Watch, key_row};
+use crate::model::keyspace::{Totals, Watch, key_row};
 
 /// What a read must know about a replica besides its rows. It is valid for the rows taken at the same time.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     digest: u64,
-    figures: Box<Figures>,
+    totals: Box<Totals>,
     locked_keys: LockedKeys,
 }
 
@@ -48,7 +48,7 @@ impl Durable {
     pub fn checkpoint(&self) -> Checkpoint {
         Checkpoint {
             digest: self.digest(),
-            figures: Box::new(self.keyspace.figures()),
+            totals: Box::new(self.keyspace.totals()),
             locked_keys: self.locked_keys.clone(),
         }
     }
@@ -69,7 +69,7 @@ impl Checkpoint {
             return Err(FormatError("digest"));
         }
         // The temporary replica has only some keys, so it takes the totals of the real one.
-        replica.keyspace.adopt_figures(&self.figures);
+        replica.keyspace.adopt_totals(&self.totals);
         let now_ms = replica.clock_ms();
         let mut execution = BatchExecution::new(batch, Stamp { now_ms, seed }, ReplyPolicy::Collect);
         execution.begin(&mut replica.keyspace, &self.locked_keys, now_ms);

@@ -5,7 +5,7 @@ use maud::{Markup, Render as _, html};
 use super::connection::{Connection, Reply};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Details, figures, key, table, value};
+use crate::markup::{Details, key, stats, table, value};
 use crate::pages::visit::{Failure, ROWS_MAX, Visit};
 use crate::text::{count, duration, preview, size};
 
@@ -47,7 +47,7 @@ pub(super) async fn show(visit: &Visit, cache: &mut Connection) -> Result<Markup
     let content = blocking(move || part.render(&reply)).await;
     Ok(html! {
         h2 { (key(name)) }
-        (figures([
+        (stats([
             ("Type", kind_name),
             (if matches!(kind, Kind::String) { "Bytes" } else { "Elements" }, count(length)),
             ("Memory", memory(&bytes)),

@@ -17,7 +17,7 @@ use triune_cache::DATABASES;
 use self::connection::Connection;
 use super::visit::{Failure, Page, Visit, link, text_field};
 use crate::cluster::Cluster;
-use crate::markup::figures;
+use crate::markup::stats;
 use crate::text::{count, size};
 
 pub(super) async fn cache(visit: Visit) -> Response {
@@ -68,7 +68,7 @@ fn summary(info: &str, cluster: &Cluster) -> Markup {
     let reads = hits + cluster.cache_misses;
     let hit_rate = if reads == 0 { "no reads".into() } else { format!("{:.1} %", 100.0 * hits as f64 / reads as f64) };
     html! {
-        (figures([
+        (stats([
             ("Keys", count(databases.iter().map(|(_, keys)| keys).sum::<u64>())),
             ("Memory", size(number("used_memory_dataset"))),
             ("Limit", Some(number("maxmemory")).filter(|limit| *limit > 0).map_or("none".into(), size)),

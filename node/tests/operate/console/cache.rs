@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ESCAPED, add_user, column, figure, link, page, page_of, status};
+use super::{ESCAPED, add_user, column, link, page, page_of, stat, status};
 use crate::harness::{Cluster, Server, until};
 use crate::records::secured_member;
 use crate::redis::{Redis, one_member};
@@ -12,11 +12,11 @@ fn each_type_shows_its_value_and_the_list_has_every_key() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
     redis.call(r#"SET string '{"a":["<b>"]}' EX 36000;GET string;GET string;GET string;GET missing"#);
-    until("the reads are counted", || (figure(&page(&cluster, "/cache"), "Hit rate") == "75.0 %").then_some(()));
-    assert_eq!(figure(&page(&cluster, "/cache"), "Keys"), "1");
+    until("the reads are counted", || (stat(&page(&cluster, "/cache"), "Hit rate") == "75.0 %").then_some(()));
+    assert_eq!(stat(&page(&cluster, "/cache"), "Keys"), "1");
     let string = page(&cluster, "/cache?key=string");
     assert!(string.contains("<pre>{\n  &quot;a&quot;: [\n    &quot;&lt;b&gt;&quot;\n  ]\n}</pre>"), "{string}");
-    assert!(figure(&string, "Expires").ends_with(" h"));
+    assert!(stat(&string, "Expires").ends_with(" h"));
 
     redis.call("HSET hash <b> <b>;SADD set <b>;ZADD zset 1.5 <b>;XADD stream 7-1 <b> <b>");
     let twice = ESCAPED.repeat(2);
@@ -74,6 +74,6 @@ fn the_hit_rate_is_that_of_the_cluster_and_looking_does_not_change_it() {
     assert_eq!(redis.call("SELECT 8;SET a 1"), "+OK +OK");
     for (reads, rate) in [("GET a;GET b", "50.0 %"), ("GET b;GET b", "25.0 %")] {
         redis.call(reads);
-        until(rate, || (figure(&page(&cluster, "/cache?database=8"), "Hit rate") == rate).then_some(()));
+        until(rate, || (stat(&page(&cluster, "/cache?database=8"), "Hit rate") == rate).then_some(()));
     }
 }

@@ -47,7 +47,7 @@ fn column(page: &str, heading: &str) -> Vec<String> {
 }
 
 /// Returns one of the figures at the top of a page.
-fn figure<'a>(page: &'a str, label: &str) -> &'a str {
+fn stat<'a>(page: &'a str, label: &str) -> &'a str {
     let (_, rest) = page.split_once(&format!("<dt>{label}</dt><dd>")).unwrap_or_else(|| panic!("{page}"));
     rest.split_once('<').unwrap().0
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use triune_mq::wire::{ErrorCode, JoinGroupRequest, SyncGroupRequest, SyncGroupRequestAssignment};
 use triune_mq::{Batch, Record};
 
-use super::{ESCAPED, MARKUP, add_user, column, figure, link, page, page_of, status};
+use super::{ESCAPED, MARKUP, add_user, column, link, page, page_of, stat, status};
 use crate::harness::{Cluster, triune, until};
 use crate::kafka::client::{Client, batch, produce, record};
 use crate::kafka::transactions::Producer;
@@ -120,7 +120,7 @@ fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments(
     assert_eq!(kafka.call(&sync).error_code, ErrorCode::NONE);
 
     let group = page(&cluster, "/consumer-group?id=g");
-    assert_eq!([figure(&group, "State"), figure(&group, "Lag")], ["Stable", "1"]);
+    assert_eq!([stat(&group, "State"), stat(&group, "Lag")], ["Stable", "1"]);
     assert_eq!(column(&group, "Assigned partitions"), ["t 0-1, 7"]);
     assert_eq!(column(&group, "Read by"), ["test", "test", ""]);
     let topic = page(&cluster, "/topic?name=t");
@@ -129,10 +129,7 @@ fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments(
     assert!(topic.contains("cleanup.policy=delete"));
     until("the rate shows", || {
         kafka.produce(&produce("t", batch("more"))).unwrap();
-        figure(&page(&cluster, "/topic-activity?name=t"), "Records per second")
-            .parse()
-            .ok()
-            .filter(|it: &f64| *it > 0.0)
+        stat(&page(&cluster, "/topic-activity?name=t"), "Records per second").parse().ok().filter(|it: &f64| *it > 0.0)
     });
 }
 

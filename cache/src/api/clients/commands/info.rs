@@ -18,7 +18,7 @@ use crate::{Batch, Class, DATABASES};
 
 /// What `INFO` remembers between its calls.
 #[derive(Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct ServerStats {
     started: Nanos,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
     reset_totals: [u64; 10],
@@ -32,7 +32,7 @@ pub(crate) struct Figures {
     commands_per_s: u64,
 }
 
-impl Figures {
+impl ServerStats {
     pub(crate) fn new(started: Nanos) -> Self {
         Self { started, rate_base: (started, 0), ..Self::default() }
     }
@@ -49,8 +49,8 @@ impl Figures {
     }
 
     /// The sum of a figure over both classes.
-    fn total(&self, figure: impl Fn(&Usage) -> u64) -> u64 {
-        figure(&self.memory_usage).saturating_add(figure(&self.durable_usage))
+    fn total(&self, stat: impl Fn(&Usage) -> u64) -> u64 {
+        stat(&self.memory_usage).saturating_add(stat(&self.durable_usage))
     }
 }
 
@@ -61,7 +61,7 @@ impl Clients {
         if all || ["memory", "stats", "keyspace"].into_iter().any(asks_for) {
             self.refresh_usage(conn)?;
         }
-        self.figures.peak_bytes = self.figures.peak_bytes.max(self.used_memory());
+        self.stats.peak_bytes = self.stats.peak_bytes.max(self.used_memory());
         let long = LONG_SECTIONS.into_iter().filter(|name| [name, "all", "everything"].into_iter().any(asks_for));
         let names = SECTIONS.into_iter().filter(|name| all || asks_for(name)).chain(long);
         let sections: Vec<_> = names.map(|name| format!("# {name}\r\n{}", self.info_section(conn, name))).collect();
@@ -72,15 +72,15 @@ impl Clients {
     /// Runs the subcommands of `MEMORY` that have no key.
     pub(super) fn describe_memory(&mut self, conn: &mut Connection, subcommand: &str) -> Result<(), Stop> {
         self.refresh_usage(conn)?;
-        let memory = self.figures.memory_usage.used_bytes;
-        let durable = self.figures.durable_usage.used_bytes;
-        let keys = self.figures.total(|usage| usage.keys.iter().sum());
+        let memory = self.stats.memory_usage.used_bytes;
+        let durable = self.stats.durable_usage.used_bytes;
+        let keys = self.stats.total(|usage| usage.keys.iter().sum());
         let total = self.used_memory();
         let out = &mut conn.reply();
         match subcommand {
             "stats" => {
                 let fields = [
-                    ("peak.allocated", self.figures.peak_bytes.max(total)),
+                    ("peak.allocated", self.stats.peak_bytes.max(total)),
                     ("total.allocated", total),
                     ("clients.normal", self.client_bytes),
                     ("cluster.links", self.router.link_bytes),
@@ -109,7 +109,7 @@ impl Clients {
     /// `CONFIG RESETSTAT`.
     pub(super) fn reset_statistics(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         self.refresh_usage(conn)?;
-        self.figures.reset_totals = self.totals().map(|(_, total)| total);
+        self.stats.reset_totals = self.totals().map(|(_, total)| total);
         self.activity.statistics = Default::default();
         conn.reply().ok();
         Ok(())
@@ -122,21 +122,21 @@ impl Clients {
             ("total_net_input_bytes", self.counters.input_bytes),
             ("total_net_output_bytes", self.counters.output_bytes),
             ("rejected_connections", self.rejected_connections),
-            ("expired_keys", self.figures.total(|usage| usage.expired)),
-            ("evicted_keys", self.figures.total(|usage| usage.evicted)),
+            ("expired_keys", self.stats.total(|usage| usage.expired)),
+            ("evicted_keys", self.stats.total(|usage| usage.evicted)),
             ("evicted_clients", self.counters.evicted_clients),
-            ("keyspace_hits", self.figures.total(|usage| usage.hits)),
-            ("keyspace_misses", self.figures.total(|usage| usage.misses)),
+            ("keyspace_hits", self.stats.total(|usage| usage.hits)),
+            ("keyspace_misses", self.stats.total(|usage| usage.misses)),
         ]
     }
 
     fn totals_since_reset(&self) -> String {
-        let totals = self.totals().into_iter().zip(self.figures.reset_totals);
+        let totals = self.totals().into_iter().zip(self.stats.reset_totals);
         totals.map(|((name, total), before)| lines(&[(name, &total.saturating_sub(before))])).collect()
     }
 
     fn used_memory(&self) -> u64 {
-        self.figures.total(|usage| usage.used_bytes) + self.client_bytes + self.router.link_bytes
+        self.stats.total(|usage| usage.used_bytes) + self.client_bytes + self.router.link_bytes
     }
 
     /// Asks the groups for their figures. Clients need `INFO` to connect, so the last known figures stay if that fails.
@@ -152,18 +152,18 @@ impl Clients {
         let durable = self.ask_each(conn, Class::Durable, groups.clone(), |clients, conn| {
             clients.ask_log(conn, DurableRequest::Stats)
         });
-        update_usage(&mut self.figures.durable_usage, durable)?;
+        update_usage(&mut self.stats.durable_usage, durable)?;
 
         let memory = self.ask_each(conn, Class::Memory, groups, |clients, conn| {
             clients.ask_owner(conn, Action::Usage, Batch::default())
         });
-        update_usage(&mut self.figures.memory_usage, memory)
+        update_usage(&mut self.stats.memory_usage, memory)
     }
 
     /// The lines of one section of `INFO`.
     fn info_section(&self, conn: &Connection, name: &str) -> String {
         let cluster = conn.client.mode == Mode::Cluster;
-        let uptime_s = self.router.time.now.since(self.figures.started).as_millis() / 1000;
+        let uptime_s = self.router.time.now.since(self.stats.started).as_millis() / 1000;
         let [trackers, tracked_keys, tracked_items, prefixes] = self.tracking.counts();
         let process = LazyCell::new(|| self.router.settings.process_usage.map(|read| read()).unwrap_or_default());
         let topics = |wanted| self.subscribers.keys().filter(|(kind, _)| *kind == wanted).count();
@@ -175,7 +175,7 @@ impl Clients {
                 ("redis_mode", if cluster { &"cluster" } else { &"standalone" }),
                 ("arch_bits", &usize::BITS),
                 ("process_id", &self.router.settings.process_id),
-                ("run_id", &format!("{:016x}{:024x}", self.router.settings.node.0, self.figures.started.0)),
+                ("run_id", &format!("{:016x}{:024x}", self.router.settings.node.0, self.stats.started.0)),
                 ("tcp_port", &conn.port()),
                 ("uptime_in_seconds", &uptime_s),
                 ("uptime_in_days", &(uptime_s / 86_400)),
@@ -189,10 +189,10 @@ impl Clients {
             "Memory" => lines(&[
                 ("used_memory", &self.used_memory()),
                 ("used_memory_human", &megabytes(self.used_memory())),
-                ("used_memory_dataset", &self.figures.total(|usage| usage.used_bytes)),
+                ("used_memory_dataset", &self.stats.total(|usage| usage.used_bytes)),
                 ("used_memory_rss", &process.resident_bytes),
-                ("used_memory_peak", &self.figures.peak_bytes),
-                ("used_memory_peak_human", &megabytes(self.figures.peak_bytes)),
+                ("used_memory_peak", &self.stats.peak_bytes),
+                ("used_memory_peak_human", &megabytes(self.stats.peak_bytes)),
                 ("total_system_memory", &process.machine_bytes),
                 ("total_system_memory_human", &megabytes(process.machine_bytes)),
                 (
@@ -203,7 +203,7 @@ impl Clients {
                 ("mem_cluster_links", &self.router.link_bytes),
                 ("lazyfree_pending_objects", &0),
                 ("triune_used_memory_limited", &self.memory_usage().total()),
-                ("triune_used_memory_durable", &self.figures.durable_usage.used_bytes),
+                ("triune_used_memory_durable", &self.stats.durable_usage.used_bytes),
                 ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.router.settings.maxmemory),
                 ("maxmemory_human", &megabytes(self.router.settings.maxmemory)),
@@ -226,7 +226,7 @@ impl Clients {
             "Stats" => {
                 self.totals_since_reset()
                     + &lines(&[
-                        ("instantaneous_ops_per_sec", &self.figures.commands_per_s),
+                        ("instantaneous_ops_per_sec", &self.stats.commands_per_s),
                         ("pubsub_channels", &topics(Kind::Channel)),
                         ("pubsub_patterns", &topics(Kind::Pattern)),
                         ("pubsubshard_channels", &topics(Kind::Shard)),
@@ -249,8 +249,8 @@ impl Clients {
     }
 
     fn database_line(&self, db: usize) -> Option<String> {
-        let keys = self.figures.total(|usage| usage.keys.get(db).copied().unwrap_or(0));
-        let expires = self.figures.total(|usage| usage.expires.get(db).copied().unwrap_or(0));
+        let keys = self.stats.total(|usage| usage.keys.get(db).copied().unwrap_or(0));
+        let expires = self.stats.total(|usage| usage.expires.get(db).copied().unwrap_or(0));
         (keys > 0).then(|| format!("db{db}:keys={keys},expires={expires},avg_ttl=0\r\n"))
     }
 }

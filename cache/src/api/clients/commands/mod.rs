@@ -22,7 +22,7 @@ mod spanning;
 pub(crate) use self::acl_log::{AclLog, Violation};
 pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
-pub(crate) use self::info::Figures;
+pub(crate) use self::info::ServerStats;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;

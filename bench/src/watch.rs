@@ -66,8 +66,8 @@ impl Watchers {
     /// Waits until every watcher has received all `puts`, for at most [`DRAIN_MAX`].
     pub(super) async fn finish(mut self, puts: u64) -> Deliveries {
         let expected = self.count * puts;
-        let patience = Instant::now() + DRAIN_MAX;
-        while self.seen.borrow().latency.len() < expected && Instant::now() < patience {
+        let deadline = Instant::now() + DRAIN_MAX;
+        while self.seen.borrow().latency.len() < expected && Instant::now() < deadline {
             tokio::time::sleep(DRAIN_POLL).await;
         }
         self.tasks.shutdown().await;

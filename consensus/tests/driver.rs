@@ -20,7 +20,7 @@ use triune_transport::mem::{MemConfig, MemNetwork, MemTransport};
 use triune_transport::{Channel, Event, GroupId, Lane, LinkSession, Nanos, NodeId, Transport};
 
 /// Long enough for any machine the tests run on; only a failure waits so long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const GROUP: GroupId = GroupId(3);
 
@@ -197,7 +197,7 @@ impl MoodyLog {
     fn await_calls(&self, calls: usize) {
         let guard = self.shared.0.lock().unwrap();
         let (_guard, timeout) =
-            self.shared.1.wait_timeout_while(guard, PATIENCE, |_| self.calls.load(SeqCst) < calls).unwrap();
+            self.shared.1.wait_timeout_while(guard, TIMEOUT, |_| self.calls.load(SeqCst) < calls).unwrap();
         assert!(!timeout.timed_out(), "the log was called {} times, not {calls}", self.calls.load(SeqCst));
     }
 
@@ -264,12 +264,12 @@ impl Bench {
     }
 
     fn expect(&self, expected: Output) {
-        assert_eq!(self.said.recv_timeout(PATIENCE).unwrap(), expected);
+        assert_eq!(self.said.recv_timeout(TIMEOUT).unwrap(), expected);
     }
 
     fn exit(&self) -> DriverExit {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let exit = runtime.block_on(async { tokio::time::timeout(PATIENCE, self.handle.exited()).await });
+        let exit = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.handle.exited()).await });
         exit.expect("the driver ends")
     }
 
@@ -516,7 +516,7 @@ fn a_pushing_transport_is_rejected_when_full_and_notified_of_room() {
     driver.on_room(move || room.lock().unwrap().send(()).unwrap_or_default());
     let handle = driver.start(ScriptedMachine::default(), MemLog::new().open(), transport(), sink).unwrap();
     handle.request(Ask::Say(0)).unwrap();
-    assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Output::Echo(0));
+    assert_eq!(said.recv_timeout(TIMEOUT).unwrap(), Output::Echo(0));
     let mut three = (0..3).map(frame).collect::<Vec<_>>();
     assert!(events.push_all(&mut three), "an empty queue takes any batch");
     assert!(three.is_empty());
@@ -525,10 +525,10 @@ fn a_pushing_transport_is_rejected_when_full_and_notified_of_room() {
     assert_eq!(more.len(), 1);
     assert!(has_room.try_recv().is_err());
     drop(go);
-    has_room.recv_timeout(PATIENCE).unwrap();
+    has_room.recv_timeout(TIMEOUT).unwrap();
     assert!(events.push_all(&mut more));
     for n in 0..4 {
-        assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Output::Frame(format!("frame {n}")));
+        assert_eq!(said.recv_timeout(TIMEOUT).unwrap(), Output::Frame(format!("frame {n}")));
     }
     handle.stop();
 }
@@ -549,7 +549,7 @@ fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     assert!(bench.said.try_recv().is_err(), "a request was heard while the disk was behind");
     bench.log.set(Mood::Well);
     // Which of the two it hears first is open once the disk has caught up.
-    let mut said = [bench.said.recv_timeout(PATIENCE).unwrap(), bench.said.recv_timeout(PATIENCE).unwrap()];
+    let mut said = [bench.said.recv_timeout(TIMEOUT).unwrap(), bench.said.recv_timeout(TIMEOUT).unwrap()];
     said.sort_by_key(|said| matches!(said, Output::Echo(_)));
     assert_eq!(said, [Output::Durable(1), Output::Echo(1)]);
     bench.stop();

@@ -17,7 +17,7 @@ use triune_storage::{Fate, MemDisk, StreamId, Wal, WalConfig};
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, Nanos, NodeId, Transport};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// Every command applied, in order.
@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     async fn next(&mut self) -> (NodeId, Output) {
-        let (node, output) = tokio::time::timeout(PATIENCE, self.outputs.recv()).await.unwrap().unwrap();
+        let (node, output) = tokio::time::timeout(TIMEOUT, self.outputs.recv()).await.unwrap().unwrap();
         match &output {
             ReplicaOutput::Role(change) if change.role == Role::Leader => self.leader = Some(node),
             ReplicaOutput::Role(_) if self.leader == Some(node) => self.leader = None,
@@ -382,7 +382,7 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
 
 async fn applied_or_rejected(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Output {
     loop {
-        let output = tokio::time::timeout(PATIENCE, outputs.recv()).await.unwrap().unwrap();
+        let output = tokio::time::timeout(TIMEOUT, outputs.recv()).await.unwrap().unwrap();
         if matches!(output, ReplicaOutput::Applied { .. } | ReplicaOutput::Rejected { .. }) {
             return output;
         }
@@ -391,7 +391,7 @@ async fn applied_or_rejected(outputs: &mut mpsc::UnboundedReceiver<Output>) -> O
 
 async fn next_answer(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Option<Output> {
     loop {
-        let output = tokio::time::timeout(PATIENCE, outputs.recv()).await.unwrap()?;
+        let output = tokio::time::timeout(TIMEOUT, outputs.recv()).await.unwrap()?;
         if matches!(output, ReplicaOutput::Answer { .. }) {
             return Some(output);
         }

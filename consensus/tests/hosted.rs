@@ -12,7 +12,7 @@ use triune_consensus::{AdminOp, Config, Configuration, Entry, ProposeError, Reco
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 struct Sum(u64);
@@ -73,7 +73,7 @@ async fn a_command_is_answered_by_the_leader_and_read_everywhere() {
         let to = Some(NODES[other]);
         assert_eq!(replicas[at].admin(AdminOp::Transfer { to }).await, Ok(()));
     };
-    tokio::time::timeout(PATIENCE, worked).await.unwrap();
+    tokio::time::timeout(TIMEOUT, worked).await.unwrap();
 }
 
 #[tokio::test]
@@ -88,5 +88,5 @@ async fn waiting_calls_fail_when_the_replica_stops() {
         assert_eq!(alone.propose(add(1)).await, Err(CallError::Stopped));
         assert_eq!(alone.leader().await, Err(CallError::Stopped));
     };
-    tokio::time::timeout(PATIENCE, stopped).await.unwrap();
+    tokio::time::timeout(TIMEOUT, stopped).await.unwrap();
 }

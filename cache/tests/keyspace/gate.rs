@@ -130,7 +130,7 @@ fn plain_writes_come_before_the_loan_or_after_the_commit() {
 }
 
 #[test]
-fn a_first_attempt_delays_others_only_for_the_patience_of_its_loan() {
+fn a_first_attempt_delays_others_only_for_the_timeout_of_its_loan() {
     let mut leader = Leader::new();
     let mut draft = leader.borrow(0);
     leader.advance(10_000);

@@ -173,7 +173,7 @@ impl Member {
     /// Runs commands on a new connection, and returns the replies with spaces for line breaks.
     fn call(&self, commands: &str) -> String {
         let mut stream = TcpStream::connect(self.addr).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(&encode(&format!("{commands}; QUIT"))).unwrap();
         let mut replies = String::new();
         stream.read_to_string(&mut replies).unwrap();
@@ -318,11 +318,11 @@ fn numbered(part: &str, count: usize) -> String {
 fn await_condition(what: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// A fiftieth of the default.
 const WORK_MAX: u64 = 10_000;
-const PATIENCE: Duration = Duration::from_secs(50);
+const TIMEOUT: Duration = Duration::from_secs(50);

@@ -79,7 +79,7 @@ impl<E: LeaderState> Handle<E> {
             call = call.by(principal.clone());
         }
 
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.member_client.ask(call.clone()).await {
                 Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
@@ -144,5 +144,5 @@ fn unwrap_answer<A>(answer: PlainAnswer<A>) -> A {
 }
 
 /// How long a call without effect is repeated. It is longer than an election.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

@@ -124,8 +124,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
             } else if self.buffer.len() >= READ_AHEAD_BYTES {
                 return Ok(self.buffer.get(SIZE_BYTES..));
             }
-            let patience = if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX };
-            timeout(patience, self.read()).await??;
+            let wait_max = if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX };
+            timeout(wait_max, self.read()).await??;
         }
     }
 
@@ -189,19 +189,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Writes `output`, and returns its size. A response that occupies `room` in a shared budget times out sooner.
     pub(super) async fn write(&mut self, output: &Writer, room: Option<SemaphorePermit<'_>>) -> Result<usize, Closed> {
-        let patience = if room.is_some() { STALL_MAX } else { IDLE_MAX };
+        let wait_max = if room.is_some() { STALL_MAX } else { IDLE_MAX };
         let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
         let mut rest = slices.as_mut_slice();
         let mut total = 0;
         while !rest.is_empty() {
-            let written = timeout(patience, self.stream.write_vectored(rest)).await??;
+            let written = timeout(wait_max, self.stream.write_vectored(rest)).await??;
             if written == 0 {
                 return Err(Closed::ByClient);
             }
             IoSlice::advance_slices(&mut rest, written);
             total += written;
         }
-        timeout(patience, self.stream.flush()).await??;
+        timeout(wait_max, self.stream.flush()).await??;
         Ok(total)
     }
 

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use super::disk;
 use super::ports::free_port;
-use super::wait::{PATIENCE, until};
+use super::wait::{TIMEOUT, until};
 
 /// Which server runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -466,7 +466,7 @@ pub fn scratch() -> PathBuf {
 fn get(addr: &str, path: &str) -> Option<String> {
     let exchange = || -> io::Result<String> {
         let mut stream = TcpStream::connect(addr)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
         io::read_to_string(stream)
     };

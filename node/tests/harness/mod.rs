@@ -14,4 +14,4 @@ pub use cluster::{Cluster, MEMBERS, Server, output, scratch, triune};
 pub use disk::{du, files, total};
 pub use links::{LinkFault, Links};
 pub use ports::{free_port, free_ports_offset};
-pub use wait::{PATIENCE, until, until_async};
+pub use wait::{TIMEOUT, until, until_async};

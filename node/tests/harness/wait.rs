@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long a test waits before it fails. It is far more than a slow machine needs.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Repeats `attempt` until it returns a value. `what` completes the sentence "timed out waiting until".
 #[track_caller]
@@ -13,7 +13,7 @@ pub fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting until {what}");
         std::thread::sleep(PAUSE);
     }
 }
@@ -28,7 +28,7 @@ pub async fn until_async<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option
             tokio::time::sleep(PAUSE).await;
         }
     };
-    tokio::time::timeout(PATIENCE, attempts).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
+    tokio::time::timeout(TIMEOUT, attempts).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 /// The time between two attempts.

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{GoodClient, channel, put, runtime};
-use crate::harness::{Cluster, PATIENCE, Server};
+use crate::harness::{Cluster, Server, TIMEOUT};
 
 /// Random bytes, truncated protocol headers and huge length fields.
 fn rubbish() -> Vec<Vec<u8>> {
@@ -58,7 +58,7 @@ fn bad_bytes_on_any_port_do_not_affect_other_clients() {
         let silent = cluster
             .peer_addrs()
             .into_iter()
-            .map(|addr| tokio::spawn(async move { throw(&addr, b"triune", PATIENCE).await }));
+            .map(|addr| tokio::spawn(async move { throw(&addr, b"triune", TIMEOUT).await }));
         for silent in silent.collect::<Vec<_>>() {
             assert!(silent.await.unwrap(), "a connection without a handshake stays open");
         }

@@ -11,7 +11,7 @@ use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::monitoring::metric;
 use super::{channel, put, runtime, serving};
-use crate::harness::{Cluster, PATIENCE, Server, until_async};
+use crate::harness::{Cluster, Server, TIMEOUT, until_async};
 
 const BURST: i64 = 20_000;
 
@@ -102,7 +102,7 @@ pub fn with_member(test: impl AsyncFnOnce(&mut Cluster, Channel)) {
     runtime().block_on(async {
         let client = channel(&cluster.endpoints()[0]);
         serving(&client).await;
-        tokio::time::timeout(PATIENCE, test(&mut cluster, client)).await.expect("the test hangs");
+        tokio::time::timeout(TIMEOUT, test(&mut cluster, client)).await.expect("the test hangs");
     });
 }
 

@@ -17,7 +17,7 @@ use triune_kv::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 
 use super::connections::with_member;
 use super::{channel, put, runtime, serving};
-use crate::harness::{Cluster, PATIENCE, Server, until_async};
+use crate::harness::{Cluster, Server, TIMEOUT, until_async};
 
 #[test]
 fn waiters_get_the_lock_one_by_one_and_in_order_after_the_leader_dies() {
@@ -50,7 +50,7 @@ fn waiters_get_the_lock_one_by_one_and_in_order_after_the_leader_dies() {
             assert_eq!(next.get(), lease, "the lock has two holders");
             hold(lease).await;
         });
-        tokio::time::timeout(PATIENCE, async { tokio::join!(hold(9), join_all(turns)) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(hold(9), join_all(turns)) }).await.unwrap();
     });
 }
 

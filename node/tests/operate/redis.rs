@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
 
-use crate::harness::{Cluster, PATIENCE, Server, until};
+use crate::harness::{Cluster, Server, TIMEOUT, until};
 use crate::{channel, runtime};
 
 pub struct Redis(BufReader<TcpStream>);
@@ -20,7 +20,7 @@ impl Redis {
 
     pub fn open(addr: &str) -> Option<Self> {
         let stream = TcpStream::connect(addr).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Some(Self(BufReader::new(stream)))
     }
 
@@ -224,7 +224,7 @@ fn info_has_the_fields_that_monitoring_tools_read() {
     assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
     let began = Instant::now();
     while field("rejected_connections") == "0" {
-        assert!(began.elapsed() < PATIENCE, "the rejected connection is not counted");
+        assert!(began.elapsed() < TIMEOUT, "the rejected connection is not counted");
     }
 }
 

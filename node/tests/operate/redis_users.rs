@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest,
 };
 
-use crate::harness::{PATIENCE, until};
+use crate::harness::{TIMEOUT, until};
 use crate::redis::{Redis, one_member};
 use crate::{channel, runtime};
 
@@ -79,7 +79,7 @@ fn clients_with_an_old_password_do_not_lock_out_the_new_one() {
     }
     for redis in &mut outdated {
         assert!(redis.reply().starts_with("-WRONGPASS"));
-        assert!(began.elapsed() < PATIENCE);
+        assert!(began.elapsed() < TIMEOUT);
     }
     assert_eq!(app.call("AUTH app new"), "+OK");
 }

@@ -22,7 +22,7 @@ use triune_member::clock::wall_ms;
 use triune_mq::wire::{ErrorCode, FetchRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
 
 use crate::connections::create;
-use crate::harness::{Cluster, PATIENCE, Server, triune, until};
+use crate::harness::{Cluster, Server, TIMEOUT, triune, until};
 use crate::kafka::client::{Client as Kafka, batch, fetch, produce, values};
 use crate::records::find;
 use crate::redis::Redis;
@@ -284,7 +284,7 @@ fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() 
     assert!(careless.is_closed());
 
     for stream in [&mut extended, &mut watch] {
-        let ending = runtime.block_on(async { tokio::time::timeout(PATIENCE, stream.message()).await });
+        let ending = runtime.block_on(async { tokio::time::timeout(TIMEOUT, stream.message()).await });
         let ending = ending.unwrap().unwrap_err();
         assert_eq!((ending.code(), ending.message()), (Code::Unavailable, "etcdserver: the token has expired"));
     }

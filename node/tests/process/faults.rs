@@ -66,7 +66,7 @@ async fn strike(cluster: &mut Cluster, fault: Fault, victim: usize, random: &mut
 async fn leader(shared: &Shared) -> Option<usize> {
     for (at, channel) in shared.channels.iter().enumerate() {
         let mut client = MaintenanceClient::new(channel.clone());
-        let Ok(Ok(status)) = tokio::time::timeout(PATIENCE, client.status(StatusRequest {})).await else { continue };
+        let Ok(Ok(status)) = tokio::time::timeout(TIMEOUT, client.status(StatusRequest {})).await else { continue };
         let status = status.into_inner();
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             return Some(at);
@@ -76,4 +76,4 @@ async fn leader(shared: &Shared) -> Option<usize> {
 }
 
 const POLL: Duration = Duration::from_millis(2);
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);

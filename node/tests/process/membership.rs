@@ -18,7 +18,7 @@ use triune_kv::pb::mvccpb::Event;
 use super::order::{self, Violation};
 use super::workload::{self, Random, Shared};
 use super::{CLIENTS, jump, linear, survey};
-use crate::harness::{Cluster, MEMBERS, PATIENCE, Server, until_async};
+use crate::harness::{Cluster, MEMBERS, Server, TIMEOUT, until_async};
 
 /// A cluster under load.
 pub struct World {
@@ -138,14 +138,14 @@ impl World {
 
     /// Repeats a command while the cluster is busy, until `done` returns true.
     async fn member_until(&self, args: &[&str], done: impl Fn(&[Value]) -> bool) {
-        let patience = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let output = self.member(args).await;
             if done(&self.members().await) {
                 return;
             }
             let words = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(Instant::now() < patience, "triune member {args:?} keeps failing: {words}");
+            assert!(Instant::now() < deadline, "triune member {args:?} keeps failing: {words}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -344,7 +344,7 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
     world.cluster.pause(paused);
     let mut client = MaintenanceClient::new(world.channel(leader));
     let asked = client.move_leader(MoveLeaderRequest { target_id });
-    let answer = tokio::time::timeout(PATIENCE, asked).await.expect("the transfer has a deadline");
+    let answer = tokio::time::timeout(TIMEOUT, asked).await.expect("the transfer has a deadline");
     assert!(answer.is_err(), "a paused member cannot take over: {answer:?}");
     // Goes through the log, and leaves nothing behind that the history would have to explain.
     let nothing = DeleteRangeRequest { key: "t/nothing".into(), ..DeleteRangeRequest::default() };
@@ -504,9 +504,9 @@ async fn grow_again(mut world: World, survivor: usize, some: usize) -> Result<()
 
 /// Polls a member until it reports that it has stopped. Returns false if it exits first.
 async fn await_stop_notice(channel: Channel) -> bool {
-    let patience = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut gone = 0;
-    while Instant::now() < patience && gone < 20 {
+    while Instant::now() < deadline && gone < 20 {
         let read = RangeRequest { key: "t/nothing".into(), ..RangeRequest::default() };
         let mut client = KvClient::new(channel.clone());
         match tokio::time::timeout(ANSWER_MAX, client.range(read)).await {

@@ -20,7 +20,7 @@ use triune_mq::{Batch, CommittedFilter};
 use super::atomic::{Found, History};
 use super::workload::{Random, Shared};
 use super::{faults, survey};
-use crate::harness::{Cluster, MEMBERS, PATIENCE, until_async};
+use crate::harness::{Cluster, MEMBERS, TIMEOUT, until_async};
 
 pub struct Run {
     pub shared: Rc<Shared>,
@@ -42,7 +42,7 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
     }
     faults::inject(&mut cluster, &run.shared, &faults::mixed(fault_count), &mut Random(seed)).await;
     run.shared.released.set(true);
-    timeout(PATIENCE, clients.join_all()).await.expect("the clients finish once the faults end");
+    timeout(TIMEOUT, clients.join_all()).await.expect("the clients finish once the faults end");
     cluster.check_running();
     for member in 0..MEMBERS {
         let found = until_async("the cluster answers", async || run.survey(member, run.shared.sent()).await).await;

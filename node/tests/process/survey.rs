@@ -43,11 +43,11 @@ pub async fn take(cluster: &Cluster, channels: &[Channel]) -> Result<Survey, Str
 
 /// Like [`take`], without the events before `start_revision`.
 pub async fn take_from(cluster: &Cluster, channels: &[Channel], start_revision: i64) -> Result<Survey, String> {
-    let patience = Instant::now() + EXPIRY_MAX;
+    let deadline = Instant::now() + EXPIRY_MAX;
     let revision = loop {
         match read(&channels[0], "x/").await {
             Ok(left) if left.count == 0 => break left.header.unwrap_or_default().revision,
-            _ if Instant::now() > patience => return Err("short leases do not run out".to_owned()),
+            _ if Instant::now() > deadline => return Err("short leases do not run out".to_owned()),
             _ => tokio::time::sleep(POLL).await,
         }
     };

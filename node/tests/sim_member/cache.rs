@@ -305,5 +305,5 @@ fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str>
 
 const DB: u8 = 8;
 const TTL_MS: u64 = 150;
-/// The gate's `PATIENCE_MAX`, less a margin for the drift of the leader's clock.
+/// The gate's `IDLE_TIMEOUT_MAX`, less a margin for the drift of the leader's clock.
 pub const STALE_MS_MIN: u64 = 1_990;

@@ -123,7 +123,7 @@ async fn a_branch_that_somebody_finished_the_other_way_is_reported() {
 }
 
 #[tokio::test]
-async fn a_prepare_that_outlasts_our_patience_never_completes() {
+async fn a_prepare_that_outlasts_our_timeout_never_completes() {
     let server = with_table(&[]);
     // The check of the deferred constraint, and so PREPARE, waits for this transaction.
     let other = session(&server, &format!("BEGIN; {INSERT}")).await;

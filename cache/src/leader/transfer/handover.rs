@@ -158,7 +158,7 @@ impl Transfers {
     }
 
     /// Whether the handover must not begin yet, because values are on their way to or from this owner: in a move of
-    /// slots between groups, or from the previous owner. After `PATIENCE` it begins anyway.
+    /// slots between groups, or from the previous owner. After `TIMEOUT` it begins anyway.
     fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
         let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
@@ -170,7 +170,7 @@ impl Transfers {
         // A new owner may still get the values of the previous one. `retry_at` is set if the log has refused a step of
         // its start, and the handover does not wait for that.
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
-        waited < PATIENCE && (is_importing || is_releasing || is_starting || transfer.owes_values)
+        waited < TIMEOUT && (is_importing || is_releasing || is_starting || transfer.owes_values)
     }
 
     /// Starts the stream to `node`, or sends its next chunk. Freezes the owner once the stream has caught up.
@@ -216,6 +216,6 @@ impl Transfers {
 }
 
 /// How long a handover waits for a move or an inheritance.
-const PATIENCE: Nanos = Nanos::from_secs(20);
+const TIMEOUT: Nanos = Nanos::from_secs(20);
 /// The longest wait for the last publications. The owner serves nobody meanwhile.
 const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(1);

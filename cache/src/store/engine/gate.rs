@@ -61,7 +61,7 @@ enum State {
     },
     /// The store may have its keyspace back already. The gate still waits for the commit then.
     Lent {
-        patience: Nanos,
+        idle_timeout: Nanos,
         ends_at: Nanos,
         /// Until then the patience starts again when it ends. `None` for a first attempt, and once the scripts have ended.
         renews_until: Option<Nanos>,
@@ -87,8 +87,8 @@ impl Gate {
 
     /// Notes that somebody waits for the loan to end, which starts its patience.
     pub(super) fn note_waiter(&mut self, now: Nanos) {
-        if let State::Lent { patience, ends_at, .. } = &mut self.state {
-            *ends_at = now.after(*patience).min(*ends_at);
+        if let State::Lent { idle_timeout, ends_at, .. } = &mut self.state {
+            *ends_at = now.after(*idle_timeout).min(*ends_at);
         }
     }
 
@@ -153,7 +153,7 @@ impl CacheStore {
         }
         // One round of scripts runs at a time, so an earlier loan is not needed any more.
         self.open_gate(cx);
-        self.gate.state = State::Draining { ticket, failures, ends_at: cx.now.after(PATIENCE_MAX) };
+        self.gate.state = State::Draining { ticket, failures, ends_at: cx.now.after(IDLE_TIMEOUT_MAX) };
         None
     }
 
@@ -172,9 +172,9 @@ impl CacheStore {
         if failures > 0 {
             job::take_rows(&mut self.durable, &mut self.rows);
         }
-        let patience = Nanos(PATIENCE_MIN.0 << failures.min(16)).min(PATIENCE_MAX);
+        let idle_timeout = Nanos(IDLE_TIMEOUT_MIN.0 << failures.min(16)).min(IDLE_TIMEOUT_MAX);
         let ends_at = cx.now.after(LOAN_MAX);
-        self.gate.state = State::Lent { patience, ends_at, renews_until: (failures > 0).then_some(ends_at) };
+        self.gate.state = State::Lent { idle_timeout, ends_at, renews_until: (failures > 0).then_some(ends_at) };
         if !self.gate.held.is_empty() || !self.reads.is_empty() {
             self.gate.note_waiter(cx.now);
         }
@@ -191,10 +191,10 @@ impl CacheStore {
 
     /// Handles the end of the patience: renews it, opens the gate, or starts the job after which it opens.
     pub(super) fn time_out_gate(&mut self, cx: &mut Context<Self>) {
-        if let State::Lent { patience, ends_at, renews_until } = &mut self.gate.state
+        if let State::Lent { idle_timeout, ends_at, renews_until } = &mut self.gate.state
             && renews_until.is_some_and(|until| cx.now < until)
         {
-            *ends_at = cx.now.after(*patience);
+            *ends_at = cx.now.after(*idle_timeout);
             // The scripts may have ended just now, so their commit gets this whole patience to arrive.
             if !self.durable.has_borrower() {
                 *renews_until = None;
@@ -203,7 +203,7 @@ impl CacheStore {
         }
         let Some(loan) = self.durable.recall() else { return self.open_gate(cx) };
         // Waiting for the command and the undo here would stop the heartbeats, and could cause an election.
-        self.gate.state = State::Lent { patience: LOAN_MAX, ends_at: cx.now.after(LOAN_MAX), renews_until: None };
+        self.gate.state = State::Lent { idle_timeout: LOAN_MAX, ends_at: cx.now.after(LOAN_MAX), renews_until: None };
         Job::Undo(loan).offload(cx);
     }
 
@@ -216,7 +216,7 @@ impl CacheStore {
         for Held { command, mut op, since } in self.gate.held.drain(..) {
             // The client may have given up and written to another store or group, which this must not follow. If it
             // still waits, its member sends the operation again.
-            if cx.now.since(since) > PATIENCE_MAX {
+            if cx.now.since(since) > IDLE_TIMEOUT_MAX {
                 match &mut op {
                     Op::Txn(txn) => txn.mark_stale(),
                     Op::Batch(batch) if batch.read_set.is_none() => batch.is_stale = true,
@@ -239,8 +239,8 @@ impl CacheStore {
 }
 
 /// The patience of a first attempt: several times what a round of short scripts takes.
-const PATIENCE_MIN: Nanos = Nanos::from_millis(50);
+const IDLE_TIMEOUT_MIN: Nanos = Nanos::from_millis(50);
 /// It is well below the time after which a write is given up. It also limits the draining.
-const PATIENCE_MAX: Nanos = Nanos::from_secs(2);
+const IDLE_TIMEOUT_MAX: Nanos = Nanos::from_secs(2);
 /// Ends a loan whose borrower is gone. No script may run this long.
 const LOAN_MAX: Nanos = Nanos::from_secs(35);

@@ -111,8 +111,8 @@ impl Frontend {
         }
 
         let withdrawal_if_due = |(member, intent): (u64, Intent), since: Nanos| {
-            let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
-            (now >= since.after(patience)).then_some(MemberChange::new(member, intent))
+            let delay = if intent == Intent::Promote { PROMOTE_DELAY } else { self.config.election_max };
+            (now >= since.after(delay)).then_some(MemberChange::new(member, intent))
         };
         let withdrawal =
             self.steps.rejected_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
@@ -137,7 +137,7 @@ impl Frontend {
 
 /// How long a promotion is retried before it fails. A new leader needs this time to learn the learner's
 /// progress.
-const PROMOTE_PATIENCE: Nanos = Nanos::from_millis(200);
+const PROMOTE_DELAY: Nanos = Nanos::from_millis(200);
 
 #[cfg(test)]
 mod tests {

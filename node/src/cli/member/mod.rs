@@ -351,9 +351,9 @@ impl Server {
 
 /// Polls [`list_without`], because the removal of a leader is followed by an election. Returns `None` after a timeout.
 async fn wait_until_removed(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
-    let patience = target.timeout().max(ELECTION_WAIT);
+    let wait_max = target.timeout().max(ELECTION_WAIT);
     let began = Instant::now();
-    while began.elapsed() < patience {
+    while began.elapsed() < wait_max {
         if let Some(after) = list_without(target, before, removed).await {
             return Some(after);
         }

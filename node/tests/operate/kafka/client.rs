@@ -7,14 +7,14 @@ use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{Batch, CommittedFilter, Record};
 
-use crate::harness::{PATIENCE, until};
+use crate::harness::{TIMEOUT, until};
 
 pub struct Client(pub TcpStream);
 
 impl Client {
     pub fn connect(addr: &str) -> Self {
         let stream = until("the port is open", || TcpStream::connect(addr).ok());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(stream)
     }
 

@@ -221,8 +221,8 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
         // This client cancels its call, but keeps the connection. The Redis port only notices stalls of a second.
         let put = PutRequest { key: "k".into(), value: "old".into(), ..Default::default() };
         runtime.block_on(async {
-            let patience = std::time::Duration::from_millis(1200);
-            tokio::time::timeout(patience, KvClient::new(stale.clone()).put(put)).await.unwrap_err();
+            let wait_max = std::time::Duration::from_millis(1200);
+            tokio::time::timeout(wait_max, KvClient::new(stale.clone()).put(put)).await.unwrap_err();
             until_async("the put succeeds", || async { crate::put(&fresh, "k", b"new").await.ok() }).await;
         });
         let set = |redis: &mut Redis| redis.call("SELECT 0;SET k new;SELECT 8;SET k new") == "+OK +OK +OK +OK";

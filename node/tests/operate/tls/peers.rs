@@ -6,10 +6,10 @@ use triune_transport::{Channel, Event, NodeId, Transport as _};
 
 use super::pki::Ca;
 use super::{MUTUAL, READY, Secured, assert_contains};
-use crate::harness::{PATIENCE, until_async};
+use crate::harness::{TIMEOUT, until_async};
 
 async fn is_admitted(member: &Secured, security: Security) -> bool {
-    exchange(&member.cluster.peer_addrs()[0], &security, &Hello::default(), PATIENCE).await.is_ok()
+    exchange(&member.cluster.peer_addrs()[0], &security, &Hello::default(), TIMEOUT).await.is_ok()
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn the_frame_that_fills_the_socket_is_flushed() {
     tokio::task::unconstrained(fill).await;
     assert!(count > 1, "no frame was written directly");
     for n in 0..count {
-        let event = tokio::time::timeout(PATIENCE, receiver.recv()).await.unwrap();
+        let event = tokio::time::timeout(TIMEOUT, receiver.recv()).await.unwrap();
         assert!(matches!(event, Some(Event::Frame { frame, .. }) if frame == numbered(n)), "frame {n}");
     }
 }

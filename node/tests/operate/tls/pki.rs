@@ -12,7 +12,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, StreamOwned};
 use triune_transport::tcp::{PeerTls, Security, server_name};
 
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 pub struct Ca(pub CertifiedIssuer<'static, KeyPair>);
 
@@ -107,7 +107,7 @@ impl Client {
 
 pub fn plain(addr: &str) -> TcpStream {
     let socket = TcpStream::connect(addr).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 

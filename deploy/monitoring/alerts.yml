@@ -165,7 +165,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot repair damaged records."
-          runbook: docs/operating/monitoring.md#triunerecordsdamaged
+          runbook: docs/operating/monitoring.md#triunerecordscorrupt
 
       - alert: TriuneBucketFailing
         expr: sum by (job) (increase(triune_mq_bucket_errors_total[6m])) > 0

@@ -69,7 +69,7 @@ def sessions():
     transactions = page("docs/using/transactions.md") + page("docs/using/transactions-etcd.md")
     stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "queue", "queue-consumers"))
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
-    sources = page("docs/using/sources.md", end="## Read your own write", languages="sh|sql")
+    sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
     return {
         "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n.*the three stores agree\n"),
         "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),

@@ -1,5 +1,5 @@
 //! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
-//! holds without the bug. This test prints the first part of `docs/internals/planted-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
+//! holds without the bug. This test prints the first part of `docs/internals/injected-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
 //! `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
@@ -90,13 +90,13 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_the_book_lists_every_known_bug() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/planted-bugs.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/injected-bugs.md");
     let written = std::fs::read_to_string(path).unwrap();
     let (generated, by_hand) = written.split_at(written.find("\n## ").unwrap_or(written.len()));
     if std::env::var_os("TRIUNE_MUSEUM_WRITE").is_some() {
         return std::fs::write(path, page() + by_hand).unwrap();
     }
-    assert!(generated == page(), "docs/internals/planted-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
+    assert!(generated == page(), "docs/internals/injected-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
 }
 
 #[test]

@@ -46,14 +46,14 @@ impl App for Count {
 }
 
 /// What a replica tells the load.
-enum Word {
+enum Event {
     Leads(usize),
     Applied(Token),
 }
 
 struct Cluster {
     handles: Vec<DriverHandle<ReplicaRequest<()>>>,
-    words: mpsc::Receiver<Word>,
+    words: mpsc::Receiver<Event>,
     leader: usize,
     _runtime: tokio::runtime::Runtime,
 }
@@ -73,15 +73,15 @@ impl Cluster {
             let transport: Arc<dyn Transport> = Arc::new(network.join(node).unwrap());
             let tell = tell.clone();
             let sink = move |output| match output {
-                ReplicaOutput::Applied { token, .. } => drop(tell.send(Word::Applied(token))),
-                ReplicaOutput::Role(change) if change.role == Role::Leader => drop(tell.send(Word::Leads(at))),
+                ReplicaOutput::Applied { token, .. } => drop(tell.send(Event::Applied(token))),
+                ReplicaOutput::Role(change) if change.role == Role::Leader => drop(tell.send(Event::Leads(at))),
                 _ => {}
             };
             let log = MemLog::new().open();
             handles.push(Driver::spawn(replica, log, transport, sink, DriverConfig::default()).unwrap());
         }
         let leader = loop {
-            if let Word::Leads(at) = words.recv().unwrap() {
+            if let Event::Leads(at) = words.recv().unwrap() {
                 break at;
             }
         };
@@ -101,7 +101,7 @@ impl Cluster {
         (0..sent).for_each(|token| self.propose(token));
         for _ in 0..commands {
             let token = loop {
-                if let Word::Applied(token) = self.words.recv().unwrap() {
+                if let Event::Applied(token) = self.words.recv().unwrap() {
                     break token;
                 }
             };

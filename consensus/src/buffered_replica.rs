@@ -35,7 +35,7 @@ pub fn frame_group(frame: &[u8]) -> Result<GroupId, WireError> {
 
 /// One replica of one group behind its gate.
 #[derive(Clone, Debug)]
-pub struct Seat<P: Protocol> {
+pub struct BufferedReplica<P: Protocol> {
     group: GroupId,
     replica: P,
     gate: Gate<P::Msg>,
@@ -49,7 +49,7 @@ pub struct Seat<P: Protocol> {
     span: tracing::Span,
 }
 
-impl<P: Protocol> Seat<P> {
+impl<P: Protocol> BufferedReplica<P> {
     /// Rebuilds the replica from its disk.
     ///
     /// # Errors
@@ -119,8 +119,8 @@ impl<P: Protocol> Seat<P> {
     }
 
     /// Whether the replica is idle and asleep.
-    pub fn is_asleep(&self) -> bool {
-        self.replica.is_asleep()
+    pub fn is_quiescent(&self) -> bool {
+        self.replica.is_quiescent()
     }
 
     /// See [`Protocol::lease`].
@@ -188,6 +188,6 @@ fn encode<M: Wire>(
         Effect::Snapshot(op) => Effect::Snapshot(op),
         Effect::Release { upto } => Effect::Release { upto },
         Effect::Role(change) => Effect::Role(change),
-        Effect::Forgot => Effect::Forgot,
+        Effect::LogLost => Effect::LogLost,
     }
 }

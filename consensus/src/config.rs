@@ -54,7 +54,7 @@ pub struct Config {
     pub keep_bytes: u64,
     /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
     /// must monitor nodes with [`crate::heartbeat`].
-    pub sleep_after: u32,
+    pub quiesce_after: u32,
     /// A leader begins to batch its messages after this many commits in a row that new entries have followed within
     /// `batch_delay`. A commit index then waits for the next append, and a follower that the quorum does not need gets
     /// several entries at once. After as many rounds of reads that have ended within `batch_delay`, it sends its rounds
@@ -126,7 +126,7 @@ impl Config {
             promote_lag_max: 1_024,
             keep_entries: 10_000,
             keep_bytes: 512 << 20,
-            sleep_after: 0,
+            quiesce_after: 0,
             batch_after: 0,
             batch_delay: Nanos::from_millis(2),
             read: ReadMode::ReadIndex,

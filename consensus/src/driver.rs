@@ -159,8 +159,8 @@ impl<M: Machine + 'static> Driver<M> {
 
     /// Sets the callback that resumes a transport after [`EventSink::push_all`] reported a full queue. It runs on the
     /// machine thread and must not block. Only the first call has an effect.
-    pub fn on_room(&self, room: impl Fn() + Send + Sync + 'static) {
-        self.inbox.on_room(inbox::RoomFn(Box::new(room)));
+    pub fn on_capacity(&self, room: impl Fn() + Send + Sync + 'static) {
+        self.inbox.on_capacity(inbox::CapacityFn(Box::new(room)));
     }
 
     /// Starts the threads. The embedder feeds [`Driver::event_sink`], or spawns [`DriverHandle::pump`] on a runtime.
@@ -252,7 +252,7 @@ pub(crate) enum Completion {
     Persisted { group: triune_transport::GroupId, seq: crate::IoSeq },
     Fetched { group: triune_transport::GroupId, req: crate::FetchId, entries: Option<Vec<crate::Entry>> },
     NoSpace,
-    SpaceAgain,
+    SpaceAvailable,
     IoFailed,
 }
 
@@ -262,7 +262,7 @@ impl<R> From<Completion> for MachineInput<R> {
             Completion::Persisted { group, seq } => Self::Persisted { group, seq },
             Completion::Fetched { group, req, entries } => Self::Fetched { group, req, entries },
             Completion::NoSpace => Self::NoSpace,
-            Completion::SpaceAgain => Self::SpaceAgain,
+            Completion::SpaceAvailable => Self::SpaceAvailable,
             Completion::IoFailed => Self::IoFailed,
         }
     }

@@ -7,7 +7,7 @@
 //! 2. The effects of one queue leave in the order in which they came.
 //! 3. A waiting effect does not block other queues.
 //!
-//! The gate is pure. [`crate::Seat`], which is a replica together with its gate, passes the effects of each step to
+//! The gate is pure. [`crate::BufferedReplica`], which is a replica together with its gate, passes the effects of each step to
 //! `admit`, and calls `persisted` when a write is durable. All simulations use the same implementation.
 
 use std::collections::VecDeque;
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_keeps_its_order_behind_a_waiting_effect() {
+    fn a_queue_keeps_its_order_behind_a_waiting_effect() {
         let mut gate = Gate::default();
         assert!(admit(&mut gate, vec![send(2, Channel::Log, 1, 1), send(2, Channel::Log, 2, 0)]).is_empty());
         let mut released = Vec::new();

@@ -1,6 +1,6 @@
 //! Tracks node liveness once for all groups, so that idle groups can sleep.
 //!
-//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one
+//! A sleeping group ([`crate::Protocol::is_quiescent`]) exchanges no heartbeats. The embedder keeps one
 //! [`HeartbeatBatcher`] instead. It records when each node last sent any frame, sends an 8-byte heartbeat on links that
 //! are otherwise idle, and reports which groups to wake when a node goes silent or returns.
 //!
@@ -10,7 +10,7 @@
 //!               Wake::Heard                              Wake::Silent
 //! ```
 //! **The embedder must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame,
-//! [`HeartbeatBatcher::sent`] for each outgoing frame, [`HeartbeatBatcher::asleep`] and [`HeartbeatBatcher::awake`]
+//! [`HeartbeatBatcher::sent`] for each outgoing frame, [`HeartbeatBatcher::on_quiesce`] and [`HeartbeatBatcher::awake`]
 //! when a replica changes state, and [`HeartbeatBatcher::tick`] at [`HeartbeatBatcher::next_deadline`]. It executes
 //! each [`HeartbeatEffect`] immediately.
 //!
@@ -95,7 +95,7 @@ impl HeartbeatBatcher {
     }
 
     /// How many groups sleep.
-    pub fn sleeping(&self) -> usize {
+    pub fn quiescent_groups(&self) -> usize {
         self.groups.len()
     }
 
@@ -120,7 +120,7 @@ impl HeartbeatBatcher {
     }
 
     /// Starts monitoring nodes for a replica that fell asleep.
-    pub fn asleep(&mut self, now: Nanos, group: GroupId, monitored: Monitored, out: &mut Vec<HeartbeatEffect>) {
+    pub fn on_quiesce(&mut self, now: Nanos, group: GroupId, monitored: Monitored, out: &mut Vec<HeartbeatEffect>) {
         self.awake(group);
         let timeout = self.timeout;
         for node in monitored.nodes() {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_asleep_costs_nothing() {
+    fn no_quiescent_group_means_no_timer() {
         let mut beat = beat();
         assert_eq!(at(&mut beat, ms(5), |b, now, out| b.heard(now, A, out)), []);
         assert_eq!(beat.next_deadline(), None);
@@ -264,7 +264,7 @@ mod tests {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         for group in 1..200 {
-            at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(group), Monitored::Leader(A), out));
+            at(&mut beat, ms(1_000), |b, now, out| b.on_quiesce(now, GroupId(group), Monitored::Leader(A), out));
         }
         let mut frames = 0;
         for n in 0..50 {
@@ -284,7 +284,7 @@ mod tests {
     fn the_frames_of_an_awake_group_replace_the_heartbeats_even_if_they_are_a_little_late() {
         let mut beat = beat();
         beat.sent(ms(0), A);
-        at(&mut beat, ms(0), |b, now, out| b.asleep(now, GroupId(1), peers(&[A]), out));
+        at(&mut beat, ms(0), |b, now, out| b.on_quiesce(now, GroupId(1), peers(&[A]), out));
         for n in 1..50 {
             let now = ms(n * 102);
             assert_eq!(at(&mut beat, now, HeartbeatBatcher::tick), []);
@@ -297,7 +297,7 @@ mod tests {
         let timeout = ms(201);
         let mut beat = HeartbeatBatcher::new(ms(100), timeout);
         beat.sent(ms(0), A);
-        at(&mut beat, ms(0), |b, now, out| b.asleep(now, GroupId(1), peers(&[A]), out));
+        at(&mut beat, ms(0), |b, now, out| b.on_quiesce(now, GroupId(1), peers(&[A]), out));
         for _ in 0..2 {
             let now = beat.next_deadline().unwrap();
             assert!(now < timeout);
@@ -310,8 +310,8 @@ mod tests {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, B, out));
-        at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(1), Monitored::Leader(A), out));
-        at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(2), peers(&[A, B]), out));
+        at(&mut beat, ms(1_000), |b, now, out| b.on_quiesce(now, GroupId(1), Monitored::Leader(A), out));
+        at(&mut beat, ms(1_000), |b, now, out| b.on_quiesce(now, GroupId(2), peers(&[A, B]), out));
         at(&mut beat, ms(1_900), |b, now, out| b.heard(now, B, out));
         let wakes = |effects: Vec<HeartbeatEffect>| {
             let wake =
@@ -331,12 +331,15 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_may_sleep_beside_a_dead_peer_and_a_follower_not_under_a_dead_leader() {
+    fn a_dead_leader_prevents_quiescence_and_a_dead_follower_does_not() {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
-        assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(1), peers(&[A, B]), out)), []);
+        assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.on_quiesce(now, GroupId(1), peers(&[A, B]), out)), []);
         let woken = [HeartbeatEffect::Wake(GroupId(2), Wake::Silent(A))];
-        assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(2), Monitored::Leader(A), out)), woken);
+        assert_eq!(
+            at(&mut beat, ms(3_000), |b, now, out| b.on_quiesce(now, GroupId(2), Monitored::Leader(A), out)),
+            woken
+        );
         // The peer is back, so the leader must wake to update it.
         let back = at(&mut beat, ms(3_100), |b, now, out| b.heard(now, B, out));
         assert_eq!(back, [HeartbeatEffect::Wake(GroupId(1), Wake::Heard(B))]);

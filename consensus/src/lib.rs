@@ -76,7 +76,7 @@ mod mutants;
 #[cfg(feature = "mutants")]
 pub use mutants::{Mutant, MutantSpec};
 
-pub use buffered_replica::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
+pub use buffered_replica::{BufferedReplica, FRAME_HEADER_BYTES, FRAME_VERSION, frame_group};
 pub use config::{Config, ConfigError, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};

@@ -1,6 +1,6 @@
 //! The `Machine` trait: what the driver runs.
 //!
-//! A machine is a pure composition of replicas: one [`crate::Seat`] with a state machine, or a whole member with many
+//! A machine is a pure composition of replicas: one [`crate::BufferedReplica`] with a state machine, or a whole member with many
 //! groups. The driver owns the clock, network, log and threads; the machine makes all decisions. Its effects have
 //! passed the durability gate, so the driver executes them immediately, in order.
 
@@ -48,7 +48,7 @@ pub enum MachineInput<R> {
     /// space. If the reserve fills too, the driver delays further writes and retries.
     NoSpace,
     /// The disk takes ordinary writes again.
-    SpaceAgain,
+    SpaceAvailable,
     /// A write or sync failed permanently. The machine stops, and the embedder must stop the member.
     IoFailed,
     /// A request from the embedder.

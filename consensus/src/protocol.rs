@@ -1,5 +1,5 @@
 //! The `Protocol` trait: one replica of one group, independent of the consensus algorithm. Raft, Multi-Paxos and Zab
-//! implement it, and a [`crate::Seat`] usually calls it.
+//! implement it, and a [`crate::BufferedReplica`] usually calls it.
 //!
 //! After each `step`, the caller executes the effects, each only after the write in its `after` field is durable.
 //! Safety depends on this rule, which [`crate::Gate`] implements.
@@ -37,8 +37,8 @@ pub trait Protocol: Sized + Clone {
     fn next_deadline(&self) -> Option<Nanos>;
 
     /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from
-    /// [`crate::heartbeat::HeartbeatBatcher`]. Always false if [`Config::sleep_after`] is 0.
-    fn is_asleep(&self) -> bool {
+    /// [`crate::heartbeat::HeartbeatBatcher`]. Always false if [`Config::quiesce_after`] is 0.
+    fn is_quiescent(&self) -> bool {
         false
     }
 

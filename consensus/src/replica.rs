@@ -1,7 +1,7 @@
 //! A replica combined with an application's state machine ([`App`]).
 //!
 //! It is a pure [`Machine`], so both the driver and a simulator can run it. The application's state lives in memory and
-//! is serialized as one byte string. Applications with larger state use [`crate::Seat`] directly.
+//! is serialized as one byte string. Applications with larger state use [`crate::BufferedReplica`] directly.
 //!
 //! ```text
 //!  Propose ──▶ pending by id ──Accepted(position)──▶ pending by position ──apply──▶ Applied, or Lost
@@ -34,9 +34,9 @@ use triune_transport::{FrameParts, GroupId, Lane, Nanos};
 use self::ascending::Ascending;
 use self::snapshots::decode_saved;
 use crate::{
-    AdminError, AdminId, AdminOp, Config, ConfigEntry, Effect, EntryKind, Input, Machine, MachineEffect, MachineInput,
-    Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId, RecoverError, Recovered,
-    RoleChange, Seat, SnapshotMark, SnapshotMeta, View,
+    AdminError, AdminId, AdminOp, BufferedReplica, Config, ConfigEntry, Effect, EntryKind, Input, Machine,
+    MachineEffect, MachineInput, Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId,
+    RecoverError, Recovered, RoleChange, SnapshotMark, SnapshotMeta, View,
 };
 
 /// A program's state machine. Apply must be deterministic: same entries, same state, same answers.
@@ -120,7 +120,7 @@ pub enum ReplicaOutput<R, N, D> {
     /// Role, leader or epoch changed.
     Role(RoleChange),
     /// The disk lost acknowledged entries. Stop the replica and rejoin with a new id.
-    Forgot,
+    LogLost,
     /// Durably replace the saved state with this one, then send [`ReplicaRequest::Saved`], in order. Pass it to
     /// [`Replica::recover`] at the next start. Only with [`ReplicaConfig::durable`].
     Save(Bytes),
@@ -189,7 +189,7 @@ pub enum ReplicaError {
 /// One replica of one group with a program's state.
 pub struct Replica<P: Protocol, A: App> {
     group: GroupId,
-    seat: Seat<P>,
+    inner: BufferedReplica<P>,
     app: A,
     config: ReplicaConfig,
     /// The last applied position and its configuration.
@@ -207,11 +207,11 @@ pub struct Replica<P: Protocol, A: App> {
     /// The proposals of this turn, which `idle` passes on together.
     proposals: Vec<Proposal>,
     /// Proposals that the protocol has not answered yet.
-    unanswered: Ascending<ProposalId, Token>,
+    awaiting_reply: Ascending<ProposalId, Token>,
     /// The proposals in the log, by index, each with its epoch.
     accepted: Ascending<Index, (Epoch, Token)>,
     /// The results of entries that were applied while proposals were unanswered, and may belong to one of them. Empty
-    /// if `unanswered` is.
+    /// if `awaiting_reply` is.
     early: BTreeMap<Position, A::Response>,
 
     /// The reads of this turn, which `idle` passes on together.
@@ -267,7 +267,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
         Ok(Self {
             group: protocol.group,
-            seat: Seat::recover(protocol, now, recovered)?,
+            inner: BufferedReplica::recover(protocol, now, recovered)?,
             app,
             config,
             saved: mark.position.index,
@@ -278,7 +278,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             full: false,
             failed: false,
             proposals: Vec::new(),
-            unanswered: Ascending::default(),
+            awaiting_reply: Ascending::default(),
             accepted: Ascending::default(),
             early: BTreeMap::new(),
             reads: Vec::new(),
@@ -298,7 +298,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     /// Returns the replica's current status.
     pub fn view(&self) -> View<P::Detail> {
-        self.seat.view()
+        self.inner.view()
     }
 
     /// The last position applied.
@@ -312,24 +312,24 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 
     fn pending(&self) -> usize {
-        self.unanswered.len() + self.accepted.len()
+        self.awaiting_reply.len() + self.accepted.len()
     }
 
     /// Steps the protocol and executes its effects until there are no more.
     fn advance(&mut self, now: Nanos, input: Input<P::Msg>, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        self.seat.step(now, input, &mut self.scratch);
-        self.settle(now, out);
+        self.inner.step(now, input, &mut self.scratch);
+        self.execute_pending(now, out);
     }
 
     /// Executes the effects in `scratch`, and those that their answers cause.
-    fn settle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
+    fn execute_pending(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         // Process in order, so that follow-up effects come after all earlier ones.
         let mut effects = std::mem::take(&mut self.effects);
         while !self.scratch.is_empty() {
             std::mem::swap(&mut effects, &mut self.scratch);
             for effect in effects.drain(..) {
                 if let Some(answer) = self.execute(effect, out) {
-                    self.seat.step(now, answer, &mut self.scratch);
+                    self.inner.step(now, answer, &mut self.scratch);
                 }
             }
         }
@@ -351,10 +351,10 @@ impl<P: Protocol, A: App> Replica<P, A> {
             }
             Effect::Release { upto } => out.push(MachineEffect::Release { group, upto }),
             Effect::Role(change) => out.push(MachineEffect::Output(ReplicaOutput::Role(change))),
-            Effect::Forgot => out.push(MachineEffect::Output(ReplicaOutput::Forgot)),
+            Effect::LogLost => out.push(MachineEffect::Output(ReplicaOutput::LogLost)),
             Effect::Apply { entries, .. } => {
                 let answer = self.on_apply(&entries, out);
-                self.seat.recycle(entries);
+                self.inner.recycle(entries);
                 return answer;
             }
             Effect::Reply { id, outcome, .. } => self.on_reply(id, outcome, out),
@@ -386,12 +386,12 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
 
         let id = ProposalId(self.next_id());
-        self.unanswered.insert(id, token);
+        self.awaiting_reply.insert(id, token);
         self.proposals.push(Proposal { id, head, sections });
     }
 
     fn on_reply(&mut self, id: ProposalId, outcome: ProposeOutcome, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some(token) = self.unanswered.remove(&id) else { return };
+        let Some(token) = self.awaiting_reply.remove(&id) else { return };
         let output = match outcome {
             ProposeOutcome::Rejected(error) => Some(ReplicaOutput::Rejected { token, error: error.into() }),
             ProposeOutcome::Accepted(position) => match self.early.remove(&position) {
@@ -410,7 +410,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             out.push(MachineEffect::Output(output));
         }
 
-        if self.unanswered.is_empty() {
+        if self.awaiting_reply.is_empty() {
             self.early.clear();
         }
     }
@@ -419,13 +419,13 @@ impl<P: Protocol, A: App> Replica<P, A> {
         for entry in entries {
             self.apply_one(entry, out);
         }
-        self.answer_ready(out);
+        self.serve_ready_reads(out);
         self.save_if_due(out);
         entries.last().map(|_| Input::Applied { upto: self.mark.position.index })
     }
 
     /// Answers reads whose index has been applied or installed.
-    fn answer_ready(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
+    fn serve_ready_reads(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let upto = self.mark.position.index;
         if self.ready.first_key_value().is_some_and(|(index, _)| *index <= upto) {
             let rest = self.ready.split_off(&upto.next());
@@ -459,7 +459,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             None => {
                 // The entry may belong to a proposal whose position has not been reported yet. Keep its result for
                 // `on_reply`.
-                if let Some(response) = response.filter(|_| !self.unanswered.is_empty()) {
+                if let Some(response) = response.filter(|_| !self.awaiting_reply.is_empty()) {
                     self.early.insert(position, response);
                 }
                 return;
@@ -469,7 +469,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 
     /// Fails proposals at or below a snapshot's mark, whose results are unknown.
-    fn forget_skipped(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
+    fn fail_skipped(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         while let Some((_, token)) = self.accepted.pop_upto(&self.mark.position.index) {
             out.push(MachineEffect::Output(ReplicaOutput::Unknown { token }));
         }
@@ -516,10 +516,10 @@ where
     fn step(&mut self, now: Nanos, input: MachineInput<Self::Request>, out: &mut Vec<MachineEffect<Self::Output>>) {
         match input {
             MachineInput::Frame { from, session, frame, .. } => {
-                if let Err(error) = self.seat.receive(now, from, session, frame, &mut self.scratch) {
+                if let Err(error) = self.inner.receive(now, from, session, frame, &mut self.scratch) {
                     tracing::warn!(?from, %error, "a frame was dropped");
                 }
-                self.settle(now, out);
+                self.execute_pending(now, out);
             }
             // Protocols need no notification of loss on the bulk lane.
             MachineInput::Link { lane: Lane::Bulk, .. } => {}
@@ -531,9 +531,9 @@ where
             MachineInput::NoSpace => {
                 self.full = true;
                 // Free as much of the log as the last saved state allows.
-                self.advance(now, Input::Squeeze { upto: self.saved }, out);
+                self.advance(now, Input::ForceCompact { upto: self.saved }, out);
             }
-            MachineInput::SpaceAgain => self.full = false,
+            MachineInput::SpaceAvailable => self.full = false,
             MachineInput::IoFailed => self.on_failed(now, out),
             MachineInput::Request(request) => self.on_request(now, request, out),
         }
@@ -541,7 +541,7 @@ where
 
     fn idle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<Self::Output>>) {
         if !self.proposals.is_empty() {
-            let spare = self.seat.spare_proposals();
+            let spare = self.inner.spare_proposals();
             let proposals = std::mem::replace(&mut self.proposals, spare);
             self.advance(now, Input::Propose(proposals), out);
         }
@@ -556,11 +556,11 @@ where
     }
 
     fn recycle(&mut self, _: GroupId, entries: Vec<Entry>) {
-        self.seat.recycle(entries);
+        self.inner.recycle(entries);
     }
 
     fn next_deadline(&self) -> Option<Nanos> {
-        if self.failed { None } else { self.seat.next_deadline() }
+        if self.failed { None } else { self.inner.next_deadline() }
     }
 }
 
@@ -589,7 +589,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 self.advance(now, Input::Admin { id, op }, out);
             }
             ReplicaRequest::View { token } => {
-                let view = self.seat.view();
+                let view = self.inner.view();
                 out.push(MachineEffect::Output(ReplicaOutput::View { token, view }));
             }
             ReplicaRequest::Saved => self.on_saved(now, out),
@@ -603,7 +603,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.reads.clear();
         self.advance(now, Input::IoFailed, out);
         let accepted = std::mem::take(&mut self.accepted).into_values().map(|(_, token)| token);
-        for token in std::mem::take(&mut self.unanswered).into_values().chain(accepted) {
+        for token in std::mem::take(&mut self.awaiting_reply).into_values().chain(accepted) {
             out.push(MachineEffect::Output(ReplicaOutput::Unknown { token }));
         }
         let ready = std::mem::take(&mut self.ready).into_values().flatten();

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_copy_of_an_opening_revives_no_marks() {
+    fn a_late_duplicate_open_does_not_revive_old_commands() {
         let mut table = SessionTable::new();
         open(&mut table, 5, 1, 77);
         assert_eq!(table.check(Index(6), tag(5, 1, 1)), Verdict::Fresh);
@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow: .ci/run has it"]
-    fn when_too_many_are_open_the_longest_unused_goes() {
+    fn the_least_recently_used_session_is_evicted() {
         let mut table = SessionTable::new();
         for n in 1..=SESSIONS_MAX as u64 {
             open(&mut table, n, n, 0);
@@ -517,7 +517,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_is_sent_again_and_reordered_is_applied_once(
+        fn resent_and_reordered_commands_are_applied_once(
             drawn in 1..60u64,
             noise in proptest::collection::vec((0..60usize, any::<bool>()), 0..300),
         ) {

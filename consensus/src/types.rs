@@ -200,7 +200,7 @@ pub enum Input<M> {
         upto: Index,
     },
     /// Compacts the log on a full disk: keeps only the entries that followers are about to receive.
-    Squeeze {
+    ForceCompact {
         /// The last durably applied index.
         upto: Index,
     },
@@ -233,7 +233,7 @@ pub enum LeaseNeed {
     /// hardly delays an election, but a short stall of the followers interrupts it.
     Brief,
     /// A lease of two and a half heartbeat intervals, for the rest of this leader's epoch.
-    Standing,
+    Continuous,
 }
 
 impl LeaseNeed {
@@ -392,7 +392,7 @@ pub enum Effect<M> {
     Role(RoleChange),
     /// The disk lost entries that it had acknowledged (amnesia). The replica no longer acknowledges or votes. Retire
     /// the disk id and rejoin with a new one.
-    Forgot,
+    LogLost,
 }
 
 impl<M> Effect<M> {

@@ -1,4 +1,4 @@
-//! The `Wire` trait, which encodes and decodes the messages of a protocol, and its errors. [`crate::Seat`] calls it, so
+//! The `Wire` trait, which encodes and decodes the messages of a protocol, and its errors. [`crate::BufferedReplica`] calls it, so
 //! the protocols themselves handle only typed messages.
 
 use std::fmt;

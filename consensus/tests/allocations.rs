@@ -10,7 +10,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use triune_consensus::{
-    Config, Configuration, Effect, Effects, Entry, Input, Proposal, ProposalId, Protocol, Recovered, Role, Seat, Wire,
+    BufferedReplica, Config, Configuration, Effect, Effects, Entry, Input, Proposal, ProposalId, Protocol, Recovered,
+    Role, Wire,
 };
 use triune_transport::{FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
@@ -100,11 +101,11 @@ struct Cores<P: Protocol> {
 
 impl<P: Protocol> Cores<P> {
     /// Makes the first replica the leader.
-    fn led(stand: Input<P::Msg>) -> Self {
+    fn led(campaign: Input<P::Msg>) -> Self {
         let mut cores = Self {
             replicas: NODES.map(|id| P::recover(config(id), Nanos::ZERO, formed()).unwrap()),
             out: Effects::default(),
-            inputs: VecDeque::from([(0, stand)]),
+            inputs: VecDeque::from([(0, campaign)]),
             spent: Vec::new(),
             applied: 0,
             payload: Bytes::copy_from_slice(&[7; PAYLOAD]),
@@ -157,8 +158,8 @@ impl<P: Protocol> Trio for Cores<P> {
 }
 
 /// Seats that pass frames.
-struct Seats<P: Protocol> {
-    seats: [Seat<P>; 3],
+struct Replicas<P: Protocol> {
+    replicas: [BufferedReplica<P>; 3],
     inputs: VecDeque<(usize, Turn<P::Msg>)>,
     out: Vec<Effect<FrameParts>>,
     applied: u64,
@@ -173,34 +174,34 @@ enum Turn<M> {
     Frame(NodeId, Bytes),
 }
 
-impl<P: Protocol<Msg: Wire>> Seats<P> {
+impl<P: Protocol<Msg: Wire>> Replicas<P> {
     /// Makes the first replica the leader.
-    fn led(stand: Input<P::Msg>) -> Self {
-        let mut seats = Self {
-            seats: NODES.map(|id| Seat::recover(config(id), Nanos::ZERO, formed()).unwrap()),
-            inputs: VecDeque::from([(0, Turn::Input(stand))]),
+    fn led(campaign: Input<P::Msg>) -> Self {
+        let mut replicas = Self {
+            replicas: NODES.map(|id| BufferedReplica::recover(config(id), Nanos::ZERO, formed()).unwrap()),
+            inputs: VecDeque::from([(0, Turn::Input(campaign))]),
             out: Vec::new(),
             applied: 0,
             frame_bytes: 0,
             shared_bytes: 0,
             payload: Bytes::copy_from_slice(&[7; PAYLOAD]),
         };
-        seats.run();
-        assert_eq!(seats.seats[0].view().role, Role::Leader);
-        seats
+        replicas.run();
+        assert_eq!(replicas.replicas[0].view().role, Role::Leader);
+        replicas
     }
 
     fn run(&mut self) {
         while let Some((at, turn)) = self.inputs.pop_front() {
             match turn {
-                Turn::Input(input) => self.seats[at].step(NOW, input, &mut self.out),
-                Turn::Frame(from, frame) => self.seats[at].receive(NOW, from, LINK, frame, &mut self.out).unwrap(),
+                Turn::Input(input) => self.replicas[at].step(NOW, input, &mut self.out),
+                Turn::Frame(from, frame) => self.replicas[at].receive(NOW, from, LINK, frame, &mut self.out).unwrap(),
             }
             for effect in self.out.drain(..) {
                 match effect {
                     Effect::Persist(batch) => {
                         self.inputs.push_back((at, Turn::Input(Input::Persisted(batch.seq))));
-                        self.seats[at].recycle(batch.entries);
+                        self.replicas[at].recycle(batch.entries);
                     }
                     Effect::Send { to, msg, .. } => {
                         self.frame_bytes += msg.len();
@@ -213,7 +214,7 @@ impl<P: Protocol<Msg: Wire>> Seats<P> {
                         self.applied += entries.len() as u64;
                         self.inputs.push_back((at, Turn::Input(Input::Applied { upto })));
                         self.inputs.push_back((at, Turn::Input(Input::Compact { upto })));
-                        self.seats[at].recycle(entries);
+                        self.replicas[at].recycle(entries);
                     }
                     _ => {}
                 }
@@ -222,9 +223,9 @@ impl<P: Protocol<Msg: Wire>> Seats<P> {
     }
 }
 
-impl<P: Protocol<Msg: Wire>> Trio for Seats<P> {
+impl<P: Protocol<Msg: Wire>> Trio for Replicas<P> {
     fn propose(&mut self, count: u64) {
-        let mut proposals = self.seats[0].spare_proposals();
+        let mut proposals = self.replicas[0].spare_proposals();
         let proposal = |id| Proposal { id: ProposalId(id), head: self.payload.clone(), sections: Vec::new() };
         proposals.extend((0..count).map(proposal));
         self.inputs.push_back((0, Turn::Input(Input::Propose(proposals))));
@@ -236,32 +237,32 @@ impl<P: Protocol<Msg: Wire>> Trio for Seats<P> {
     }
 }
 
-fn a_command_allocates_nothing<P: Protocol>(stand: impl Fn() -> Input<P::Msg>) {
+fn a_command_allocates_nothing<P: Protocol>(campaign: impl Fn() -> Input<P::Msg>) {
     for batch in [1, 64] {
-        let mut cores = Cores::<P>::led(stand());
+        let mut cores = Cores::<P>::led(campaign());
         assert_eq!(allocations(&mut cores, batch), 0, "{}: {WINDOW} commands, {batch} at a time", P::NAME);
     }
 }
 
-fn frames_cost_their_blocks_and_nothing_else<P: Protocol<Msg: Wire>>(stand: impl Fn() -> Input<P::Msg>) {
+fn frames_cost_their_blocks_and_nothing_else<P: Protocol<Msg: Wire>>(campaign: impl Fn() -> Input<P::Msg>) {
     for batch in [1, 64] {
-        let mut seats = Seats::<P>::led(stand());
-        let made = allocations(&mut seats, batch);
+        let mut replicas = Replicas::<P>::led(campaign());
+        let made = allocations(&mut replicas, batch);
         // A block and its count of references, for each 32 KiB of all frames so far; the warm-up made half of them.
-        let blocks = seats.frame_bytes as u64 / (32 << 10) + 3;
+        let blocks = replicas.frame_bytes as u64 / (32 << 10) + 3;
         assert!(made <= 2 * blocks, "{made} allocations for {WINDOW} commands, {batch} at a time, {blocks} blocks");
     }
 }
 
-fn a_large_section_is_sent_without_a_copy<P: Protocol<Msg: Wire>>(stand: Input<P::Msg>) {
-    let mut seats = Seats::<P>::led(stand);
-    seats.payload = vec![7; 100_000].into();
-    let sections = vec!["small".into(), seats.payload.clone(), seats.payload.clone(), "small".into()];
-    let (proposal, applied) = (Proposal { id: ProposalId(1), head: "head".into(), sections }, seats.applied);
-    seats.inputs.push_back((0, Turn::Input(Input::Propose(vec![proposal]))));
-    seats.run();
-    assert!(seats.applied > applied, "{}: the entry is committed", P::NAME);
-    assert_eq!(seats.shared_bytes, 4 * seats.payload.len(), "{}: two sections for two followers", P::NAME);
+fn a_large_section_is_sent_without_a_copy<P: Protocol<Msg: Wire>>(campaign: Input<P::Msg>) {
+    let mut replicas = Replicas::<P>::led(campaign);
+    replicas.payload = vec![7; 100_000].into();
+    let sections = vec!["small".into(), replicas.payload.clone(), replicas.payload.clone(), "small".into()];
+    let (proposal, applied) = (Proposal { id: ProposalId(1), head: "head".into(), sections }, replicas.applied);
+    replicas.inputs.push_back((0, Turn::Input(Input::Propose(vec![proposal]))));
+    replicas.run();
+    assert!(replicas.applied > applied, "{}: the entry is committed", P::NAME);
+    assert_eq!(replicas.shared_bytes, 4 * replicas.payload.len(), "{}: two sections for two followers", P::NAME);
 }
 
 #[cfg(feature = "raft")]

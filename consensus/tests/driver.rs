@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const GROUP: GroupId = GroupId(3);
 
 #[derive(Debug)]
-enum Ask {
+enum Command {
     Append(&'static str),
     /// Appends, and leaves `idle` work that lasts until a message arrives.
     AppendAndPostpone(mpsc::Receiver<()>),
@@ -40,7 +40,7 @@ enum Ask {
     Wake {
         after: Nanos,
     },
-    Say(u64),
+    Echo(u64),
     Release(u64),
     Panic,
 }
@@ -53,7 +53,7 @@ enum Output {
     Link(bool),
     Woken,
     NoSpace,
-    SpaceAgain,
+    SpaceAvailable,
     IoFailed,
     Echo(u64),
 }
@@ -67,20 +67,20 @@ struct ScriptedMachine {
 }
 
 impl Machine for ScriptedMachine {
-    type Request = Ask;
+    type Request = Command;
     type Output = Output;
 
-    fn step(&mut self, now: Nanos, input: MachineInput<Ask>, out: &mut Vec<MachineEffect<Output>>) {
-        let said = match input {
-            MachineInput::Request(Ask::Append(text)) => {
+    fn step(&mut self, now: Nanos, input: MachineInput<Command>, out: &mut Vec<MachineEffect<Output>>) {
+        let received = match input {
+            MachineInput::Request(Command::Append(text)) => {
                 self.seq += 1;
                 return out.push(MachineEffect::Persist(batch(self.seq, text)));
             }
-            MachineInput::Request(Ask::AppendAndPostpone(end)) => {
+            MachineInput::Request(Command::AppendAndPostpone(end)) => {
                 self.postponed = Some(end);
-                return self.step(now, MachineInput::Request(Ask::Append("early")), out);
+                return self.step(now, MachineInput::Request(Command::Append("early")), out);
             }
-            MachineInput::Request(Ask::Fetch { first, last }) => {
+            MachineInput::Request(Command::Fetch { first, last }) => {
                 let (first, last) = (Index(first), Index(last));
                 return out.push(MachineEffect::Fetch {
                     group: GROUP,
@@ -90,16 +90,16 @@ impl Machine for ScriptedMachine {
                     bytes_max: 1 << 20,
                 });
             }
-            MachineInput::Request(Ask::Send { to, text }) => {
+            MachineInput::Request(Command::Send { to, text }) => {
                 let frame = Bytes::from_static(text.as_bytes()).into();
                 return out.push(MachineEffect::Send { to, channel: Channel::Log, frame });
             }
-            MachineInput::Request(Ask::Wake { after }) => return self.deadline = Some(now.after(after)),
-            MachineInput::Request(Ask::Say(n)) => Output::Echo(n),
-            MachineInput::Request(Ask::Release(upto)) => {
+            MachineInput::Request(Command::Wake { after }) => return self.deadline = Some(now.after(after)),
+            MachineInput::Request(Command::Echo(n)) => Output::Echo(n),
+            MachineInput::Request(Command::Release(upto)) => {
                 return out.push(MachineEffect::Release { group: GROUP, upto: Index(upto) });
             }
-            MachineInput::Request(Ask::Panic) => panic!("told to"),
+            MachineInput::Request(Command::Panic) => panic!("told to"),
             MachineInput::Persisted { group, seq } => {
                 assert_eq!(group, GROUP);
                 Output::Durable(seq.0)
@@ -113,7 +113,7 @@ impl Machine for ScriptedMachine {
                 Output::Woken
             }
             MachineInput::NoSpace => Output::NoSpace,
-            MachineInput::SpaceAgain => Output::SpaceAgain,
+            MachineInput::SpaceAvailable => Output::SpaceAvailable,
             MachineInput::IoFailed => {
                 // A machine may still want to write; the driver must not.
                 self.seq += 1;
@@ -122,7 +122,7 @@ impl Machine for ScriptedMachine {
             }
             _ => return,
         };
-        out.push(MachineEffect::Output(said));
+        out.push(MachineEffect::Output(received));
     }
 
     fn has_postponed_work(&self) -> bool {
@@ -158,8 +158,8 @@ fn texts(entries: &[Entry]) -> Vec<String> {
 
 /// What the log does with the next commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mood {
-    Well,
+enum LogMode {
+    Healthy,
     /// Holds each commit until the mood changes.
     Slow,
     OrdinaryFull,
@@ -168,19 +168,19 @@ enum Mood {
 }
 
 /// The mood, and how many writes each commit held.
-type Log = (Mood, Vec<usize>);
+type Log = (LogMode, Vec<usize>);
 
 /// A log in memory with moods, which remembers each commit.
 #[derive(Clone)]
-struct MoodyLog {
+struct FaultyLog {
     inner: MemLog,
     shared: Arc<(Mutex<Log>, Condvar)>,
     calls: Arc<AtomicUsize>,
 }
 
-impl MoodyLog {
-    fn new(mood: Mood) -> Self {
-        let shared = Arc::new((Mutex::new((mood, Vec::new())), Condvar::new()));
+impl FaultyLog {
+    fn new(mode: LogMode) -> Self {
+        let shared = Arc::new((Mutex::new((mode, Vec::new())), Condvar::new()));
         Self { inner: MemLog::new(), shared, calls: Arc::default() }
     }
 
@@ -188,8 +188,8 @@ impl MoodyLog {
         DriverLog { writer: Box::new(self.clone()), reader: self.inner.open().reader }
     }
 
-    fn set(&self, mood: Mood) {
-        self.shared.0.lock().unwrap().0 = mood;
+    fn set(&self, mode: LogMode) {
+        self.shared.0.lock().unwrap().0 = mode;
         self.shared.1.notify_all();
     }
 
@@ -213,17 +213,17 @@ impl MoodyLog {
     }
 }
 
-impl LogWrite for MoodyLog {
+impl LogWrite for FaultyLog {
     fn commit(&mut self, batches: &[StreamBatch], space: Space) -> Result<(), LogError> {
         let mut guard = self.shared.0.lock().unwrap();
         self.calls.fetch_add(1, SeqCst);
         self.shared.1.notify_all();
-        while guard.0 == Mood::Slow {
+        while guard.0 == LogMode::Slow {
             guard = self.shared.1.wait(guard).unwrap();
         }
         match (guard.0, space) {
-            (Mood::Broken, _) => return Err(LogError::Failed(Arc::new(std::io::Error::other("broken")))),
-            (Mood::Full, _) | (Mood::OrdinaryFull, Space::Ordinary) => return Err(LogError::NoSpace),
+            (LogMode::Broken, _) => return Err(LogError::Failed(Arc::new(std::io::Error::other("broken")))),
+            (LogMode::Full, _) | (LogMode::OrdinaryFull, Space::Ordinary) => return Err(LogError::NoSpace),
             _ => {}
         }
         guard.1.push(batches.len());
@@ -236,35 +236,35 @@ impl LogWrite for MoodyLog {
 }
 
 struct Bench {
-    handle: DriverHandle<Ask>,
-    said: mpsc::Receiver<Output>,
-    log: MoodyLog,
+    handle: DriverHandle<Command>,
+    received: mpsc::Receiver<Output>,
+    log: FaultyLog,
 }
 
 impl Bench {
-    fn start(mood: Mood, config: DriverConfig) -> Self {
-        let (tell, said) = mpsc::channel();
-        Self::start_with(mood, config, transport(), said, move |output| drop(tell.send(output)))
+    fn start(mode: LogMode, config: DriverConfig) -> Self {
+        let (tell, received) = mpsc::channel();
+        Self::start_with(mode, config, transport(), received, move |output| drop(tell.send(output)))
     }
 
     fn start_with(
-        mood: Mood,
+        mode: LogMode,
         config: DriverConfig,
         transport: Arc<dyn Transport>,
-        said: mpsc::Receiver<Output>,
+        received: mpsc::Receiver<Output>,
         outputs: impl OutputSink<Output>,
     ) -> Self {
-        let log = MoodyLog::new(mood);
+        let log = FaultyLog::new(mode);
         let handle = Driver::new(config).start(ScriptedMachine::default(), log.open(), transport, outputs).unwrap();
-        Self { handle, said, log }
+        Self { handle, received, log }
     }
 
-    fn ask(&self, ask: Ask) {
+    fn ask(&self, ask: Command) {
         self.handle.request(ask).unwrap();
     }
 
     fn expect(&self, expected: Output) {
-        assert_eq!(self.said.recv_timeout(TIMEOUT).unwrap(), expected);
+        assert_eq!(self.received.recv_timeout(TIMEOUT).unwrap(), expected);
     }
 
     fn exit(&self) -> DriverExit {
@@ -289,16 +289,16 @@ fn join(network: &MemNetwork, id: u64) -> MemTransport {
 
 #[test]
 fn writes_that_wait_share_one_sync() {
-    let bench = Bench::start(Mood::Slow, DriverConfig::default());
-    bench.ask(Ask::Append("a"));
+    let bench = Bench::start(LogMode::Slow, DriverConfig::default());
+    bench.ask(Command::Append("a"));
     bench.log.await_calls(1);
     for _ in 0..100 {
-        bench.ask(Ask::Append("b"));
+        bench.ask(Command::Append("b"));
     }
     // An answer to the last request proves that all before it were stepped.
-    bench.ask(Ask::Say(1));
+    bench.ask(Command::Echo(1));
     bench.expect(Output::Echo(1));
-    bench.log.set(Mood::Well);
+    bench.log.set(LogMode::Healthy);
     bench.expect(Output::Durable(1));
     bench.expect(Output::Durable(101));
     assert_eq!(bench.log.commits(), vec![1, 100]);
@@ -309,66 +309,66 @@ fn writes_that_wait_share_one_sync() {
 
 #[test]
 fn nothing_is_reported_durable_before_the_sync_returns() {
-    let bench = Bench::start(Mood::Slow, DriverConfig::default());
-    bench.ask(Ask::Append("a"));
+    let bench = Bench::start(LogMode::Slow, DriverConfig::default());
+    bench.ask(Command::Append("a"));
     bench.log.await_calls(1);
-    bench.ask(Ask::Say(1));
+    bench.ask(Command::Echo(1));
     bench.expect(Output::Echo(1));
-    assert!(bench.said.try_recv().is_err());
-    bench.log.set(Mood::Well);
+    assert!(bench.received.try_recv().is_err());
+    bench.log.set(LogMode::Healthy);
     bench.expect(Output::Durable(1));
 }
 
 #[test]
 fn the_log_writes_while_the_machine_does_postponed_work() {
-    let bench = Bench::start(Mood::Well, DriverConfig::default());
+    let bench = Bench::start(LogMode::Healthy, DriverConfig::default());
     let (end_work, end) = mpsc::channel();
-    bench.ask(Ask::AppendAndPostpone(end));
+    bench.ask(Command::AppendAndPostpone(end));
     bench.log.await_calls(1);
     end_work.send(()).unwrap();
     bench.expect(Output::Durable(1));
 }
 
 #[test]
-fn a_failed_write_poisons_for_good() {
-    let bench = Bench::start(Mood::Well, DriverConfig::default());
-    bench.ask(Ask::Append("kept"));
+fn a_failed_write_poisons_the_driver_permanently() {
+    let bench = Bench::start(LogMode::Healthy, DriverConfig::default());
+    bench.ask(Command::Append("kept"));
     bench.expect(Output::Durable(1));
-    bench.log.set(Mood::Broken);
-    bench.ask(Ask::Append("lost"));
+    bench.log.set(LogMode::Broken);
+    bench.ask(Command::Append("lost"));
     bench.expect(Output::IoFailed);
-    bench.log.set(Mood::Well);
+    bench.log.set(LogMode::Healthy);
     assert!(matches!(bench.exit(), DriverExit::Poisoned(LogError::Failed(_))));
     assert_eq!(bench.log.entries(), vec!["kept"]);
-    assert!(matches!(bench.handle.request(Ask::Say(1)), Err(RequestError::Stopped(Ask::Say(1)))));
+    assert!(matches!(bench.handle.request(Command::Echo(1)), Err(RequestError::Stopped(Command::Echo(1)))));
 }
 
 #[test]
 fn a_machine_panic_ends_the_driver_with_its_message() {
-    let bench = Bench::start(Mood::Well, DriverConfig::default());
-    bench.ask(Ask::Append("kept"));
+    let bench = Bench::start(LogMode::Healthy, DriverConfig::default());
+    bench.ask(Command::Append("kept"));
     bench.expect(Output::Durable(1));
-    bench.ask(Ask::Panic);
-    assert!(matches!(bench.exit(), DriverExit::Panicked(words) if words == "told to"));
+    bench.ask(Command::Panic);
+    assert!(matches!(bench.exit(), DriverExit::Panicked(message) if message == "told to"));
     assert_eq!(bench.log.entries(), vec!["kept"]);
 }
 
 #[test]
 fn a_full_disk_switches_to_the_reserve_and_back() {
     let config = DriverConfig { space_retry: Nanos::from_millis(1), ..DriverConfig::default() };
-    let bench = Bench::start(Mood::OrdinaryFull, config);
-    bench.ask(Ask::Append("a"));
+    let bench = Bench::start(LogMode::OrdinaryFull, config);
+    bench.ask(Command::Append("a"));
     bench.expect(Output::NoSpace);
     bench.expect(Output::Durable(1));
-    bench.ask(Ask::Append("b"));
+    bench.ask(Command::Append("b"));
     bench.expect(Output::Durable(2));
-    bench.log.set(Mood::Full);
-    bench.ask(Ask::Append("c"));
+    bench.log.set(LogMode::Full);
+    bench.ask(Command::Append("c"));
     let calls = bench.log.calls.load(SeqCst);
     bench.log.await_calls(calls + 4);
-    assert!(bench.said.try_recv().is_err(), "a write that is held is not reported");
-    bench.log.set(Mood::Well);
-    bench.expect(Output::SpaceAgain);
+    assert!(bench.received.try_recv().is_err(), "a write that is held is not reported");
+    bench.log.set(LogMode::Healthy);
+    bench.expect(Output::SpaceAvailable);
     bench.expect(Output::Durable(3));
     assert_eq!(bench.log.entries(), vec!["a", "b", "c"]);
     bench.stop();
@@ -376,8 +376,9 @@ fn a_full_disk_switches_to_the_reserve_and_back() {
 
 #[test]
 fn a_stop_does_not_wait_for_a_disk_that_is_full_to_the_last() {
-    let bench = Bench::start(Mood::Full, DriverConfig { drain_max: Nanos::from_millis(1), ..DriverConfig::default() });
-    bench.ask(Ask::Append("a"));
+    let bench =
+        Bench::start(LogMode::Full, DriverConfig { drain_max: Nanos::from_millis(1), ..DriverConfig::default() });
+    bench.ask(Command::Append("a"));
     bench.expect(Output::NoSpace);
     bench.handle.stop();
     assert!(matches!(bench.exit(), DriverExit::StoppedEarly));
@@ -385,13 +386,13 @@ fn a_stop_does_not_wait_for_a_disk_that_is_full_to_the_last() {
 
 #[test]
 fn a_stop_finishes_what_was_accepted() {
-    let bench = Bench::start(Mood::Slow, DriverConfig::default());
-    bench.ask(Ask::Append("a"));
+    let bench = Bench::start(LogMode::Slow, DriverConfig::default());
+    bench.ask(Command::Append("a"));
     bench.log.await_calls(1);
-    bench.ask(Ask::Append("b"));
+    bench.ask(Command::Append("b"));
     bench.handle.stop();
-    assert!(matches!(bench.handle.request(Ask::Append("c")), Err(RequestError::Stopped(_))));
-    bench.log.set(Mood::Well);
+    assert!(matches!(bench.handle.request(Command::Append("c")), Err(RequestError::Stopped(_))));
+    bench.log.set(LogMode::Healthy);
     bench.expect(Output::Durable(1));
     bench.expect(Output::Durable(2));
     assert!(matches!(bench.exit(), DriverExit::Stopped));
@@ -400,44 +401,44 @@ fn a_stop_finishes_what_was_accepted() {
 
 #[test]
 fn an_abort_writes_nothing_more() {
-    let bench = Bench::start(Mood::Slow, DriverConfig::default());
-    bench.ask(Ask::Append("under way"));
+    let bench = Bench::start(LogMode::Slow, DriverConfig::default());
+    bench.ask(Command::Append("under way"));
     bench.log.await_calls(1);
-    bench.ask(Ask::Append("waiting"));
-    bench.ask(Ask::Say(1));
+    bench.ask(Command::Append("waiting"));
+    bench.ask(Command::Echo(1));
     bench.expect(Output::Echo(1));
     bench.handle.abort();
     // The machine waits for nothing; the log thread for the write in progress.
-    bench.log.set(Mood::Well);
+    bench.log.set(LogMode::Healthy);
     assert!(matches!(bench.exit(), DriverExit::StoppedEarly));
     assert_eq!(bench.log.entries(), vec!["under way"]);
 }
 
 #[test]
 fn old_entries_come_back_and_released_ones_do_not() {
-    let bench = Bench::start(Mood::Well, DriverConfig::default());
+    let bench = Bench::start(LogMode::Healthy, DriverConfig::default());
     for (n, text) in ["a", "b", "c"].into_iter().enumerate() {
-        bench.ask(Ask::Append(text));
+        bench.ask(Command::Append(text));
         bench.expect(Output::Durable(n as u64 + 1));
     }
-    bench.ask(Ask::Fetch { first: 2, last: 3 });
+    bench.ask(Command::Fetch { first: 2, last: 3 });
     bench.expect(Output::Fetched(Some(vec!["b".into(), "c".into()])));
-    bench.ask(Ask::Release(2));
+    bench.ask(Command::Release(2));
     // The next write is made after the release.
-    bench.ask(Ask::Append("d"));
+    bench.ask(Command::Append("d"));
     bench.expect(Output::Durable(4));
-    bench.ask(Ask::Append("e"));
+    bench.ask(Command::Append("e"));
     bench.expect(Output::Durable(5));
-    bench.ask(Ask::Fetch { first: 2, last: 3 });
+    bench.ask(Command::Fetch { first: 2, last: 3 });
     bench.expect(Output::Fetched(None));
-    bench.ask(Ask::Fetch { first: 3, last: 3 });
+    bench.ask(Command::Fetch { first: 3, last: 3 });
     bench.expect(Output::Fetched(Some(vec!["c".into()])));
 }
 
 #[test]
 fn a_deadline_wakes_an_idle_machine() {
-    let bench = Bench::start(Mood::Well, DriverConfig::default());
-    bench.ask(Ask::Wake { after: Nanos::from_millis(5) });
+    let bench = Bench::start(LogMode::Healthy, DriverConfig::default());
+    bench.ask(Command::Wake { after: Nanos::from_millis(5) });
     bench.expect(Output::Woken);
     bench.stop();
 }
@@ -445,28 +446,28 @@ fn a_deadline_wakes_an_idle_machine() {
 /// Blocks the machine thread at each output until told to go on.
 fn stuck_sink() -> (impl OutputSink<Output>, mpsc::Sender<()>, mpsc::Receiver<Output>) {
     let (go, wait) = mpsc::channel::<()>();
-    let (tell, said) = mpsc::channel();
+    let (tell, received) = mpsc::channel();
     let sink = move |output| {
         drop(tell.send(output));
         let _ = wait.recv();
     };
-    (sink, go, said)
+    (sink, go, received)
 }
 
 #[test]
 fn a_full_queue_rejects_and_its_waiters_are_served_in_order() {
-    let (sink, go, said) = stuck_sink();
+    let (sink, go, received) = stuck_sink();
     let config = DriverConfig { requests_max: 2, ..DriverConfig::default() };
-    let bench = Bench::start_with(Mood::Well, config, transport(), said, sink);
-    bench.ask(Ask::Say(0));
+    let bench = Bench::start_with(LogMode::Healthy, config, transport(), received, sink);
+    bench.ask(Command::Echo(0));
     bench.expect(Output::Echo(0));
-    bench.ask(Ask::Say(1));
-    bench.ask(Ask::Say(2));
-    assert!(matches!(bench.handle.request(Ask::Say(9)), Err(RequestError::Busy(Ask::Say(9)))));
+    bench.ask(Command::Echo(1));
+    bench.ask(Command::Echo(2));
+    assert!(matches!(bench.handle.request(Command::Echo(9)), Err(RequestError::Busy(Command::Echo(9)))));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
-        let mut third = std::pin::pin!(bench.handle.request_wait(Ask::Say(3)));
-        let mut fourth = std::pin::pin!(bench.handle.request_wait(Ask::Say(4)));
+        let mut third = std::pin::pin!(bench.handle.request_wait(Command::Echo(3)));
+        let mut fourth = std::pin::pin!(bench.handle.request_wait(Command::Echo(4)));
         // Poll each once, so that they wait in this order.
         assert!(futures_once(third.as_mut()).await.is_none());
         assert!(futures_once(fourth.as_mut()).await.is_none());
@@ -480,21 +481,21 @@ fn a_full_queue_rejects_and_its_waiters_are_served_in_order() {
 }
 
 #[test]
-fn a_thread_outside_any_runtime_can_wait_for_room() {
-    let (sink, go, said) = stuck_sink();
+fn a_thread_outside_any_runtime_can_wait_for_capacity() {
+    let (sink, go, received) = stuck_sink();
     let config = DriverConfig { requests_max: 1, ..DriverConfig::default() };
-    let bench = Bench::start_with(Mood::Well, config, transport(), said, sink);
-    bench.ask(Ask::Say(0));
+    let bench = Bench::start_with(LogMode::Healthy, config, transport(), received, sink);
+    bench.ask(Command::Echo(0));
     bench.expect(Output::Echo(0));
-    bench.ask(Ask::Say(1));
+    bench.ask(Command::Echo(1));
     let handle = bench.handle.clone();
-    let waiter = std::thread::spawn(move || handle.request_blocking(Ask::Say(2)));
+    let waiter = std::thread::spawn(move || handle.request_blocking(Command::Echo(2)));
     drop(go);
     waiter.join().unwrap().unwrap();
     bench.expect(Output::Echo(1));
     bench.expect(Output::Echo(2));
     bench.stop();
-    assert!(matches!(bench.handle.request_blocking(Ask::Say(3)), Err(RequestError::Stopped(_))));
+    assert!(matches!(bench.handle.request_blocking(Command::Echo(3)), Err(RequestError::Stopped(_))));
 }
 
 /// Polls `future` once.
@@ -507,28 +508,28 @@ async fn futures_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Option<F:
 }
 
 #[test]
-fn a_pushing_transport_is_rejected_when_full_and_notified_of_room() {
-    let (sink, go, said) = stuck_sink();
+fn a_pushing_transport_is_rejected_when_full_and_notified_of_capacity() {
+    let (sink, go, received) = stuck_sink();
     let driver = Driver::<ScriptedMachine>::new(DriverConfig { frames_max: 2, ..DriverConfig::default() });
     let events = driver.event_sink();
-    let (room, has_room) = mpsc::channel();
+    let (room, has_capacity) = mpsc::channel();
     let room = Mutex::new(room);
-    driver.on_room(move || room.lock().unwrap().send(()).unwrap_or_default());
+    driver.on_capacity(move || room.lock().unwrap().send(()).unwrap_or_default());
     let handle = driver.start(ScriptedMachine::default(), MemLog::new().open(), transport(), sink).unwrap();
-    handle.request(Ask::Say(0)).unwrap();
-    assert_eq!(said.recv_timeout(TIMEOUT).unwrap(), Output::Echo(0));
+    handle.request(Command::Echo(0)).unwrap();
+    assert_eq!(received.recv_timeout(TIMEOUT).unwrap(), Output::Echo(0));
     let mut three = (0..3).map(frame).collect::<Vec<_>>();
     assert!(events.push_all(&mut three), "an empty queue takes any batch");
     assert!(three.is_empty());
     let mut more = vec![frame(3)];
     assert!(!events.push_all(&mut more));
     assert_eq!(more.len(), 1);
-    assert!(has_room.try_recv().is_err());
+    assert!(has_capacity.try_recv().is_err());
     drop(go);
-    has_room.recv_timeout(TIMEOUT).unwrap();
+    has_capacity.recv_timeout(TIMEOUT).unwrap();
     assert!(events.push_all(&mut more));
     for n in 0..4 {
-        assert_eq!(said.recv_timeout(TIMEOUT).unwrap(), Output::Frame(format!("frame {n}")));
+        assert_eq!(received.recv_timeout(TIMEOUT).unwrap(), Output::Frame(format!("frame {n}")));
     }
     handle.stop();
 }
@@ -541,17 +542,17 @@ fn frame(n: u64) -> Event {
 #[test]
 fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     let config = DriverConfig { log_bytes_max: 1, ..DriverConfig::default() };
-    let bench = Bench::start(Mood::Slow, config);
-    bench.ask(Ask::Append("two bytes and more"));
+    let bench = Bench::start(LogMode::Slow, config);
+    bench.ask(Command::Append("two bytes and more"));
     bench.log.await_calls(1);
-    bench.ask(Ask::Say(1));
+    bench.ask(Command::Echo(1));
     // The machine takes only the write's completion now, not requests.
-    assert!(bench.said.try_recv().is_err(), "a request was heard while the disk was behind");
-    bench.log.set(Mood::Well);
+    assert!(bench.received.try_recv().is_err(), "a request was heard while the disk was behind");
+    bench.log.set(LogMode::Healthy);
     // Which of the two it hears first is open once the disk has caught up.
-    let mut said = [bench.said.recv_timeout(TIMEOUT).unwrap(), bench.said.recv_timeout(TIMEOUT).unwrap()];
-    said.sort_by_key(|said| matches!(said, Output::Echo(_)));
-    assert_eq!(said, [Output::Durable(1), Output::Echo(1)]);
+    let mut received = [bench.received.recv_timeout(TIMEOUT).unwrap(), bench.received.recv_timeout(TIMEOUT).unwrap()];
+    received.sort_by_key(|received| matches!(received, Output::Echo(_)));
+    assert_eq!(received, [Output::Durable(1), Output::Echo(1)]);
     bench.stop();
 }
 
@@ -562,14 +563,14 @@ async fn frames_cross_from_one_driver_to_another() {
     let mut heard = Vec::new();
     let mut handles = Vec::new();
     for end in &ends {
-        let (tell, said) = tokio::sync::mpsc::unbounded_channel();
+        let (tell, received) = tokio::sync::mpsc::unbounded_channel();
         let outputs = move |output| drop(tell.send(output));
         let config = DriverConfig::default();
         let log = MemLog::new().open();
         handles.push(Driver::spawn(ScriptedMachine::default(), log, Arc::clone(end), outputs, config).unwrap());
-        heard.push(said);
+        heard.push(received);
     }
-    handles[0].request(Ask::Send { to: NodeId(2), text: "hello" }).unwrap();
+    handles[0].request(Command::Send { to: NodeId(2), text: "hello" }).unwrap();
     assert_eq!(heard[1].recv().await, Some(Output::Link(true)));
     assert_eq!(heard[1].recv().await, Some(Output::Frame("hello".into())));
     ends[0].shutdown(0).await;
@@ -585,37 +586,37 @@ fn start_task(
     end: &Arc<MemTransport>,
     log: DriverLog,
     config: DriverConfig,
-) -> (DriverHandle<Ask>, tokio::sync::mpsc::UnboundedReceiver<Output>) {
-    let (tell, said) = tokio::sync::mpsc::unbounded_channel();
+) -> (DriverHandle<Command>, tokio::sync::mpsc::UnboundedReceiver<Output>) {
+    let (tell, received) = tokio::sync::mpsc::unbounded_channel();
     let outputs = move |output| drop(tell.send(output));
     let driver = Driver::new(config);
     end.deliver_to(Arc::new(driver.event_sink()));
     let room = Arc::downgrade(end);
-    driver.on_room(move || room.upgrade().iter().for_each(|end| end.resume()));
+    driver.on_capacity(move || room.upgrade().iter().for_each(|end| end.resume()));
     let runtime = tokio::runtime::Handle::current();
     let transport = Arc::clone(end) as Arc<dyn Transport>;
-    (driver.start_on(&runtime, ScriptedMachine::default(), log, transport, outputs).unwrap(), said)
+    (driver.start_on(&runtime, ScriptedMachine::default(), log, transport, outputs).unwrap(), received)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_give_each_other_frames_and_write_where_they_run() {
+async fn tasks_exchange_frames_and_write_inline() {
     let network = MemNetwork::new(MemConfig::default());
     let ends = [1, 2].map(|id| Arc::new(join(&network, id)));
     let [(one, _), (two, mut heard)] =
         [&ends[0], &ends[1]].map(|end| start_task(end, MemLog::new().open(), DriverConfig::default()));
     assert_eq!(heard.recv().await, Some(Output::Link(true)));
     for _ in 0..200 {
-        one.request(Ask::Send { to: NodeId(2), text: "hello" }).unwrap();
+        one.request(Command::Send { to: NodeId(2), text: "hello" }).unwrap();
         assert_eq!(heard.recv().await, Some(Output::Frame("hello".into())));
     }
     for seq in 1..=200 {
-        two.request(Ask::Append("text")).unwrap();
+        two.request(Command::Append("text")).unwrap();
         assert_eq!(heard.recv().await, Some(Output::Durable(seq)));
     }
-    two.request(Ask::Wake { after: Nanos::from_millis(1) }).unwrap();
+    two.request(Command::Wake { after: Nanos::from_millis(1) }).unwrap();
     assert_eq!(heard.recv().await, Some(Output::Woken));
     for number in 0..500 {
-        two.request(Ask::Say(number)).unwrap();
+        two.request(Command::Echo(number)).unwrap();
     }
     two.stop();
     assert!(matches!(two.exited().await, DriverExit::Stopped));
@@ -630,19 +631,19 @@ async fn tasks_give_each_other_frames_and_write_where_they_run() {
 async fn a_task_ends_on_a_panic_and_on_a_log_failure() {
     let ends = [1, 2].map(|id| Arc::new(join(&MemNetwork::new(MemConfig::default()), id)));
     let (panics, _) = start_task(&ends[0], MemLog::new().open(), DriverConfig::default());
-    panics.request(Ask::Panic).unwrap();
+    panics.request(Command::Panic).unwrap();
     assert!(matches!(panics.exited().await, DriverExit::Panicked(_)));
     let memory = MemLog::new().open();
     let log = DriverLog { writer: Box::new(Broken), reader: memory.reader };
-    let (fails, mut said) = start_task(&ends[1], log, DriverConfig::default());
-    fails.request(Ask::Append("lost")).unwrap();
-    assert_eq!(said.recv().await, Some(Output::IoFailed));
+    let (fails, mut received) = start_task(&ends[1], log, DriverConfig::default());
+    fails.request(Command::Append("lost")).unwrap();
+    assert_eq!(received.recv().await, Some(Output::IoFailed));
     assert!(matches!(fails.exited().await, DriverExit::Poisoned(_)));
-    assert_eq!(said.recv().await, None, "nothing is reported durable, and nothing after the failure");
+    assert_eq!(received.recv().await, None, "nothing is reported durable, and nothing after the failure");
 }
 
 #[tokio::test]
-async fn a_task_that_panics_in_a_neighbours_hands_steps_nothing_more() {
+async fn a_machine_that_panics_on_another_task_stops() {
     let network = MemNetwork::new(MemConfig::default());
     let ends = [1, 2].map(|id| Arc::new(join(&network, id)));
     let one_each = || DriverConfig { turn_inputs_max: 1, ..DriverConfig::default() };
@@ -651,9 +652,9 @@ async fn a_task_that_panics_in_a_neighbours_hands_steps_nothing_more() {
     assert_eq!(heard.recv().await, Some(Output::Link(true)));
     // The first one's turns follow each other before the second one's task hears how its machine ended.
     for text in ["panic", "after"] {
-        one.request(Ask::Send { to: NodeId(2), text }).unwrap();
+        one.request(Command::Send { to: NodeId(2), text }).unwrap();
     }
-    assert!(matches!(two.exited().await, DriverExit::Panicked(words) if words == "told to by a peer"));
+    assert!(matches!(two.exited().await, DriverExit::Panicked(message) if message == "told to by a peer"));
     assert_eq!(heard.recv().await, None);
     one.stop();
     assert!(matches!(one.exited().await, DriverExit::Stopped));

@@ -255,7 +255,7 @@ async fn a_replica_that_restarts_replays_its_log() {
 }
 
 #[tokio::test]
-async fn all_replicas_at_once_come_back_with_everything_acknowledged() {
+async fn acknowledged_commands_survive_a_restart_of_all_replicas() {
     let mut cluster = Cluster::start(ReplicaConfig { save_every: 4, ..ReplicaConfig::default() });
     for n in 1..=30 {
         cluster.put(n).await;
@@ -371,7 +371,7 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
     let (handle, _transport) = boot(after, 2);
     loop {
         handle.request(ReplicaRequest::Read { token: Token(8), query: () }).unwrap();
-        if let Some(ReplicaOutput::Answer { answer: Ok(journal), .. }) = next_answer(&mut outputs).await {
+        if let Some(ReplicaOutput::Answer { answer: Ok(journal), .. }) = next_response(&mut outputs).await {
             assert_eq!(journal, vec![7]);
             break;
         }
@@ -389,7 +389,7 @@ async fn applied_or_rejected(outputs: &mut mpsc::UnboundedReceiver<Output>) -> O
     }
 }
 
-async fn next_answer(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Option<Output> {
+async fn next_response(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Option<Output> {
     loop {
         let output = tokio::time::timeout(TIMEOUT, outputs.recv()).await.unwrap()?;
         if matches!(output, ReplicaOutput::Answer { .. }) {

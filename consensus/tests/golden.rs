@@ -71,13 +71,13 @@ fn raft_sends_the_released_bytes() {
         RaftMsg::HeartbeatReply { term, round: ROUND, vote_delay: TIME },
         RaftMsg::ReadIndex { ctx: ROUND },
         RaftMsg::ReadIndexReply { ctx: ROUND, index: COMMIT },
-        RaftMsg::Sleep { term, last: LAST },
+        RaftMsg::Quiesce { term, last: LAST },
         RaftMsg::TimeoutNow { term },
         RaftMsg::Offer { term, meta: meta() },
         RaftMsg::Chunk { term, position: PREV, offset: 100, data: data() },
         RaftMsg::ChunkReply { term, position: PREV, upto: 100 },
         RaftMsg::Suffix { term, last: LAST, ctx: 100, prev: PREV, entries: entries() },
-        RaftMsg::SuffixAsk { term, at: PREV, ctx: 100, kind: PullKind::Probe },
+        RaftMsg::SuffixRequest { term, at: PREV, ctx: 100, kind: PullKind::Probe },
         RaftMsg::SnapshotRequest { term, at_least: COMMIT },
     ];
     check(include_str!("golden/raft.hex"), &messages);

@@ -64,7 +64,7 @@ fn every_known_bug_of_zab_is_found() {
 }
 
 /// The text before the table.
-const WORDS: &str = "\
+const INTRODUCTION: &str = "\
 # Planted bugs
 
 Triune does not have these bugs. They are planted on purpose, in builds with the feature `mutants`, to show that the simulation
@@ -80,10 +80,10 @@ This prints the trace of a seed that finds one:
 ";
 
 fn page() -> String {
-    let mut page = WORDS.to_owned();
+    let mut page = INTRODUCTION.to_owned();
     for mutant in Mutant::ALL {
-        let MutantSpec { protocol, source, seeds_max, story } = mutant.spec();
-        writeln!(page, "| `{}` | {protocol} | {story} | {source} | {seeds_max} |", mutant.name()).unwrap();
+        let MutantSpec { protocol, source, seeds_max, description } = mutant.spec();
+        writeln!(page, "| `{}` | {protocol} | {description} | {source} | {seeds_max} |", mutant.name()).unwrap();
     }
     page
 }

@@ -10,17 +10,17 @@ use triune_consensus::world::{self, Plan};
 
 #[test]
 fn any_seed_keeps_every_promise() {
-    seeds::keep_every_promise::<Paxos>("sim_paxos");
+    seeds::check_random_seeds::<Paxos>("sim_paxos");
 }
 
 #[test]
 fn one_seed_gives_one_trace() {
-    seeds::give_one_trace::<Paxos>();
+    seeds::check_determinism::<Paxos>();
 }
 
 #[test]
 fn seeds_that_failed_once_hold() {
-    seeds::hold_where_they_failed::<Paxos>(&[498_468_192, 498_480_697, 498_501_997, 1_224_076_384, 1_226_048_033]);
+    seeds::check_regression_seeds::<Paxos>(&[498_468_192, 498_480_697, 498_501_997, 1_224_076_384, 1_226_048_033]);
 }
 
 #[test]
@@ -29,6 +29,6 @@ fn a_learner_with_a_window_of_one_entry_catches_up_with_a_leader_that_batches() 
 }
 
 #[test]
-fn a_handover_may_replace_the_end_of_a_log_whose_promise_waits_for_a_sync() {
+fn a_migration_may_replace_the_end_of_a_log_whose_promise_waits_for_a_sync() {
     world::run::<Paxos>(1_798_772_903_788, &Plan::of(5_000)).unwrap();
 }

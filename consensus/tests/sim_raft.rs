@@ -9,15 +9,15 @@ use triune_consensus::raft::Raft;
 
 #[test]
 fn any_seed_keeps_every_promise() {
-    seeds::keep_every_promise::<Raft>("sim_raft");
+    seeds::check_random_seeds::<Raft>("sim_raft");
 }
 
 #[test]
 fn one_seed_gives_one_trace() {
-    seeds::give_one_trace::<Raft>();
+    seeds::check_determinism::<Raft>();
 }
 
 #[test]
 fn seeds_that_failed_once_hold() {
-    seeds::hold_where_they_failed::<Raft>(&[611_051_738]);
+    seeds::check_regression_seeds::<Raft>(&[611_051_738]);
 }

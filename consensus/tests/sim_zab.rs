@@ -9,16 +9,16 @@ use triune_consensus::zab::Zab;
 
 #[test]
 fn any_seed_keeps_every_promise() {
-    seeds::keep_every_promise::<Zab>("sim_zab");
+    seeds::check_random_seeds::<Zab>("sim_zab");
 }
 
 #[test]
 fn one_seed_gives_one_trace() {
-    seeds::give_one_trace::<Zab>();
+    seeds::check_determinism::<Zab>();
 }
 
 /// A deposed leader's TRUNC must be ignored; a voter with a majority's weight loses the record of its own removal.
 #[test]
 fn seeds_that_failed_once_hold() {
-    seeds::hold_where_they_failed::<Zab>(&[1_224_011_793, 1_224_041_806]);
+    seeds::check_regression_seeds::<Zab>(&[1_224_011_793, 1_224_041_806]);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use triune_consensus::paxos::{self, Paxos};
 use triune_consensus::raft::{self, Raft};
 use triune_consensus::zab::{self, Zab};
-use triune_consensus::{Config, Forced, Protocol as _, RecoverError, Recovered, Seat};
+use triune_consensus::{BufferedReplica, Config, Forced, Protocol as _, RecoverError, Recovered};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::replica::Replica;
@@ -51,9 +51,9 @@ impl ProtocolKind {
     /// As [`triune_consensus::Protocol::recover`].
     pub(crate) fn recover(self, config: Config, now: Nanos, from: Recovered) -> Result<Box<dyn Replica>, RecoverError> {
         Ok(match self {
-            Self::Raft => Box::new(Seat::<Raft>::recover(config, now, from)?),
-            Self::Paxos => Box::new(Seat::<Paxos>::recover(config, now, from)?),
-            Self::Zab => Box::new(Seat::<Zab>::recover(config, now, from)?),
+            Self::Raft => Box::new(BufferedReplica::<Raft>::recover(config, now, from)?),
+            Self::Paxos => Box::new(BufferedReplica::<Paxos>::recover(config, now, from)?),
+            Self::Zab => Box::new(BufferedReplica::<Zab>::recover(config, now, from)?),
         })
     }
 

@@ -1,21 +1,21 @@
 //! A consensus replica of any protocol, behind one object-safe trait.
 //!
-//! Each group can use another protocol, and the order machine keeps all its replicas in one map. A [`Seat`] is a replica
+//! Each group can use another protocol, and the order machine keeps all its replicas in one map. A [`BufferedReplica`] is a replica
 //! together with the queue that delays its effects until their writes are durable. It encodes and decodes the protocol's
 //! messages itself, so no message type appears here.
 
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use triune_consensus::{Effect, Index, Input, Protocol, Seat, View, WireError};
+use triune_consensus::{BufferedReplica, Effect, Index, Input, Protocol, View, WireError};
 use triune_transport::{FrameParts, LinkSession, Nanos, NodeId};
 
-/// The methods of [`Seat`] that a member uses, without the protocol's type.
+/// The methods of [`BufferedReplica`] that a member uses, without the protocol's type.
 pub(crate) trait Replica: Send {
-    /// As [`Seat::step`]; messages come through [`Replica::receive`] alone.
+    /// As [`BufferedReplica::step`]; messages come through [`Replica::receive`] alone.
     fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<FrameParts>>);
 
-    /// As [`Seat::receive`].
+    /// As [`BufferedReplica::receive`].
     ///
     /// # Errors
     /// If the frame is not a valid message for this replica.
@@ -28,19 +28,19 @@ pub(crate) trait Replica: Send {
         out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError>;
 
-    /// As [`Seat::next_deadline`].
+    /// As [`BufferedReplica::next_deadline`].
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// As [`Seat::is_asleep`].
-    fn is_asleep(&self) -> bool;
+    /// As [`BufferedReplica::is_quiescent`].
+    fn is_quiescent(&self) -> bool;
 
-    /// As [`Seat::lease`].
+    /// As [`BufferedReplica::lease`].
     fn lease(&self) -> Option<Nanos>;
 
     /// As [`Protocol::matched`].
     fn matched(&self, peer: NodeId) -> Option<Index>;
 
-    /// As [`Seat::view`], without the protocol's own part.
+    /// As [`BufferedReplica::view`], without the protocol's own part.
     fn view(&self) -> View<()>;
 
     /// Whether the state is from before the start of the log, so that only a snapshot can repair it.
@@ -50,7 +50,7 @@ pub(crate) trait Replica: Send {
     }
 }
 
-impl<P> Replica for Seat<P>
+impl<P> Replica for BufferedReplica<P>
 where
     P: Protocol + Send,
     P::Msg: Send,
@@ -74,8 +74,8 @@ where
         Self::next_deadline(self)
     }
 
-    fn is_asleep(&self) -> bool {
-        Self::is_asleep(self)
+    fn is_quiescent(&self) -> bool {
+        Self::is_quiescent(self)
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -104,7 +104,7 @@ fn with_message_type<M>(input: Input<Infallible>) -> Input<M> {
         Input::Persisted(seq) => Input::Persisted(seq),
         Input::Applied { upto } => Input::Applied { upto },
         Input::Compact { upto } => Input::Compact { upto },
-        Input::Squeeze { upto } => Input::Squeeze { upto },
+        Input::ForceCompact { upto } => Input::ForceCompact { upto },
         Input::Entries { req, entries } => Input::Entries { req, entries },
         Input::Snapshot(event) => Input::Snapshot(event),
         Input::Link { peer, session, up } => Input::Link { peer, session, up },

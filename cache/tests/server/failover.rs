@@ -118,7 +118,7 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
 
 #[test]
 fn an_owner_with_memory_databases_asks_for_a_standing_lease_before_any_use() {
-    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseNeed::Standing]);
+    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseNeed::Continuous]);
 }
 
 #[test]

@@ -317,7 +317,7 @@ where
         let transport = Arc::new(network.join(node).expect("a new end"));
         transport.deliver_to(Arc::new(driver.event_sink()));
         let room = Arc::downgrade(&transport);
-        driver.on_room(move || room.upgrade().iter().for_each(|transport| transport.resume()));
+        driver.on_capacity(move || room.upgrade().iter().for_each(|transport| transport.resume()));
         let sink = Sink {
             waiters: Arc::clone(&waiters[at]),
             applied: Vec::new(),

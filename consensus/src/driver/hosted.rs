@@ -178,7 +178,7 @@ where
         request: impl FnOnce(Token) -> ReplicaRequest<A::Query>,
     ) -> Result<T, CallError> {
         let (reply, answer) = oneshot::channel();
-        let token = lock(&self.waiting).enter(queue, reply)?;
+        let token = lock(&self.waiting).register(queue, reply)?;
         self.handle.request_wait(request(token)).await.map_err(|_| CallError::Stopped)?;
         answer.await.unwrap_or(Err(CallError::Stopped))
     }
@@ -186,7 +186,7 @@ where
 
 impl<A: App> Waiting<A> {
     /// Registers a call in the map that `queue` selects, and returns its token.
-    fn enter<T>(
+    fn register<T>(
         &mut self,
         queue: impl FnOnce(&mut Self) -> &mut BTreeMap<Token, Reply<T>>,
         reply: Reply<T>,
@@ -212,7 +212,7 @@ impl<A: App> Waiting<A> {
             ReplicaOutput::Admin { token, outcome } => {
                 reply(&mut self.changes, token, outcome.map_err(CallError::from));
             }
-            ReplicaOutput::View { .. } | ReplicaOutput::Role(_) | ReplicaOutput::Save(_) | ReplicaOutput::Forgot => {}
+            ReplicaOutput::View { .. } | ReplicaOutput::Role(_) | ReplicaOutput::Save(_) | ReplicaOutput::LogLost => {}
         }
     }
 

@@ -51,7 +51,7 @@ pub(crate) struct Inbox<R> {
     /// Wakes the machine's thread.
     wake: Condvar,
     /// One permit per free place for a request.
-    places: Semaphore,
+    permits: Semaphore,
     /// Wakes the pump when there is room again after a refused push.
     frames_taken: Notify,
     frames_max: usize,
@@ -59,15 +59,15 @@ pub(crate) struct Inbox<R> {
     /// Set by an abort. The log checks it before each write.
     aborted: Arc<AtomicBool>,
     /// Called when frames are taken again after a push was refused.
-    on_room: OnceLock<RoomFn>,
+    on_capacity: OnceLock<CapacityFn>,
 }
 
 /// Tells a pushing transport that there is room again.
-pub(crate) struct RoomFn(pub(crate) Box<dyn Fn() + Send + Sync>);
+pub(crate) struct CapacityFn(pub(crate) Box<dyn Fn() + Send + Sync>);
 
-impl fmt::Debug for RoomFn {
+impl fmt::Debug for CapacityFn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RoomFn").finish_non_exhaustive()
+        f.debug_struct("CapacityFn").finish_non_exhaustive()
     }
 }
 
@@ -109,7 +109,7 @@ const NEIGHBOUR_BYTES_MAX: usize = 4 << 10;
 
 impl<R> fmt::Debug for Inbox<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").field("places", &self.places.available_permits()).finish_non_exhaustive()
+        f.debug_struct("Inbox").field("permits", &self.permits.available_permits()).finish_non_exhaustive()
     }
 }
 
@@ -133,12 +133,12 @@ impl<R: Send + 'static> Inbox<R> {
                 phase: Phase::Open,
             }),
             wake: Condvar::new(),
-            places: Semaphore::new(config.requests_max.clamp(1, Semaphore::MAX_PERMITS)),
+            permits: Semaphore::new(config.requests_max.clamp(1, Semaphore::MAX_PERMITS)),
             frames_taken: Notify::new(),
             frames_max: config.frames_max.max(1),
             frame_bytes_max: config.frame_bytes_max.max(1),
             aborted: Arc::default(),
-            on_room: OnceLock::new(),
+            on_capacity: OnceLock::new(),
         }
     }
 
@@ -148,12 +148,12 @@ impl<R: Send + 'static> Inbox<R> {
     }
 
     /// Sets the callback that tells a pushing transport that there is room again. Only the first call has an effect.
-    pub(crate) fn on_room(&self, room: RoomFn) {
-        drop(self.on_room.set(room));
+    pub(crate) fn on_capacity(&self, room: CapacityFn) {
+        drop(self.on_capacity.set(room));
     }
 
     pub(crate) fn request(&self, request: R) -> Result<(), Rejected<R>> {
-        match self.places.try_acquire() {
+        match self.permits.try_acquire() {
             Ok(place) => place.forget(),
             Err(tokio::sync::TryAcquireError::NoPermits) => return Err(Rejected::Full(request)),
             Err(tokio::sync::TryAcquireError::Closed) => return Err(Rejected::Closed(request)),
@@ -162,7 +162,7 @@ impl<R: Send + 'static> Inbox<R> {
     }
 
     pub(crate) async fn request_wait(&self, request: R) -> Result<(), R> {
-        match self.places.acquire().await {
+        match self.permits.acquire().await {
             Ok(place) => place.forget(),
             Err(_) => return Err(request),
         }
@@ -205,7 +205,7 @@ impl<R: Send + 'static> Inbox<R> {
         // The phase never goes back, so a stop does not undo an abort.
         state.phase = state.phase.max(phase);
         self.unlock_and_wake(state);
-        self.places.close();
+        self.permits.close();
         self.frames_taken.notify_one();
     }
 
@@ -294,18 +294,18 @@ impl<R: Send + 'static> Inbox<R> {
         let requests = state.requests.len().min(each_max);
         batch.extend(state.requests.drain(..requests).map(MachineInput::Request));
         let phase = state.phase;
-        let has_room_again = frames > 0 && state.frames_rejected;
-        if has_room_again {
+        let has_capacity_again = frames > 0 && state.frames_rejected;
+        if has_capacity_again {
             state.frames_rejected = false;
         }
         drop(state);
         if requests > 0 {
-            self.places.add_permits(requests);
+            self.permits.add_permits(requests);
         }
 
-        if has_room_again {
+        if has_capacity_again {
             self.frames_taken.notify_one();
-            if let Some(room) = self.on_room.get() {
+            if let Some(room) = self.on_capacity.get() {
                 room.0();
             }
         }
@@ -434,7 +434,7 @@ impl EventSink {
     }
 
     /// Takes all of `events` and returns true, or takes none and returns false if the queue is full. In that case,
-    /// retry when the [`super::Driver::on_room`] callback runs. A stopped driver discards the events. The limit applies
+    /// retry when the [`super::Driver::on_capacity`] callback runs. A stopped driver discards the events. The limit applies
     /// to what is already queued, so a batch of any size is eventually accepted.
     pub fn push_all(&self, events: &mut Vec<Event>) -> bool {
         events.is_empty() || self.inbox.push_all(events)

@@ -10,7 +10,7 @@
 //!             ordinary fails: NoSpace         reserve fails
 //!  Ordinary ───────────────────────▶ Reserve ◀────────────▶ wait, try again
 //!     ▲                                 │
-//!     └── ordinary succeeds: SpaceAgain ┘   (tried with each write, and every `space_retry` while idle)
+//!     └── ordinary succeeds: SpaceAvailable ┘   (tried with each write, and every `space_retry` while idle)
 //! ```
 //!
 //! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
@@ -257,7 +257,7 @@ impl Worker {
                 rest = later;
             }
             let is_idle = batches.is_empty();
-            self.give_back(&mut batches);
+            self.recycle_vectors(&mut batches);
             self.release(releases)?;
             if wants_purge {
                 self.writer.purge().map_err(LogEnd::Failed)?;
@@ -275,7 +275,7 @@ impl Worker {
     }
 
     /// Empties the entry vectors of completed writes, and leaves them for the machine to reuse.
-    fn give_back(&self, batches: &mut Vec<StreamBatch>) {
+    fn recycle_vectors(&self, batches: &mut Vec<StreamBatch>) {
         for batch in batches.iter_mut() {
             batch.entries.clear();
         }
@@ -347,7 +347,7 @@ impl Worker {
             }
             Space::Ordinary => {
                 tracing::info!("disk space is available again; the log has stopped using its reserve");
-                (self.deliver)(Completion::SpaceAgain);
+                (self.deliver)(Completion::SpaceAvailable);
             }
         }
     }

@@ -37,7 +37,7 @@ impl Subject for Paxos {
 
     const SOMETIMES: &'static [&'static str] = &["quorum systems", "logs damaged", "quorums other than majorities"];
     const NEEDS_SESSIONS: bool = false;
-    const SLEEPS: bool = false;
+    const QUIESCES: bool = false;
     const QUORUMS: bool = true;
 
     fn check_invariants(&self) {

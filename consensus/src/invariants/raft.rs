@@ -37,7 +37,7 @@ impl Subject for Raft {
         "quorums other than majorities",
     ];
     const NEEDS_SESSIONS: bool = false;
-    const SLEEPS: bool = true;
+    const QUIESCES: bool = true;
     const QUORUMS: bool = true;
 
     fn check_invariants(&self) {

@@ -57,8 +57,8 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// Whether it needs links that report loss ([`crate::Input::Link`]). If not, it is also tested on a network that
     /// loses, duplicates and reorders messages.
     const NEEDS_SESSIONS: bool;
-    /// Whether idle groups fall asleep ([`crate::Config::sleep_after`]).
-    const SLEEPS: bool;
+    /// Whether idle groups fall asleep ([`crate::Config::quiesce_after`]).
+    const QUIESCES: bool;
     /// Whether clusters are also formed with quorum systems other than majorities ([`crate::QuorumSystem`]).
     const QUORUMS: bool = false;
 

@@ -37,7 +37,7 @@ impl Subject for Zab {
 
     const SOMETIMES: &'static [&'static str] = &["logs damaged", "quorum systems", "quorums other than majorities"];
     const NEEDS_SESSIONS: bool = true;
-    const SLEEPS: bool = false;
+    const QUIESCES: bool = false;
     const QUORUMS: bool = true;
 
     fn draw(cfg: &mut Config, mut below: impl FnMut(u64) -> u64) {

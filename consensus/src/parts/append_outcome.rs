@@ -124,7 +124,7 @@ impl Progress {
         if self.state == State::Probe {
             self.probed_at = Some(now);
         } else {
-            self.moved_at = now;
+            self.progressed_at = now;
         }
         Some(prev)
     }

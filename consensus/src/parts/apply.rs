@@ -52,7 +52,7 @@ pub(crate) enum Fetched {
     /// Required entries are missing from the disk.
     Gone,
     /// The fetch belongs to another caller.
-    NotAsked(Option<Vec<Entry>>),
+    NotRequested(Option<Vec<Entry>>),
 }
 
 impl Applying {
@@ -161,7 +161,7 @@ impl Applying {
         out: &mut Effects<M>,
     ) -> Fetched {
         if self.fetch != Some(req) {
-            return Fetched::NotAsked(entries);
+            return Fetched::NotRequested(entries);
         }
         self.fetch = None;
         match entries {
@@ -177,7 +177,7 @@ impl Applying {
     }
 
     /// Cancels the pending fetch.
-    pub(crate) const fn forget_fetch(&mut self) {
+    pub(crate) const fn cancel_fetch(&mut self) {
         self.fetch = None;
     }
 

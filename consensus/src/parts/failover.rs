@@ -172,12 +172,12 @@ impl Failover {
 
     /// When this replica's next turn is. `epoch` is its current one.
     pub(crate) fn deadline(&self, epoch: Epoch) -> Option<Nanos> {
-        self.turns.as_ref().filter(|turns| turns.go_on_in(epoch)).map(|turns| turns.next_at)
+        self.turns.as_ref().filter(|turns| turns.continue_in(epoch)).map(|turns| turns.next_at)
     }
 
     /// Begins the turn that is due, and returns whether there is one.
     pub(crate) fn take_turn(&mut self, epoch: Epoch, now: Nanos) -> bool {
-        let Some(turns) = self.turns.as_mut().filter(|turns| turns.go_on_in(epoch) && now >= turns.next_at) else {
+        let Some(turns) = self.turns.as_mut().filter(|turns| turns.continue_in(epoch) && now >= turns.next_at) else {
             return false;
         };
         turns.last_at = Some(now);
@@ -188,14 +188,14 @@ impl Failover {
     /// When this replica's last turn began. `None` before the first, and once the turns have ended.
     #[cfg(feature = "paxos")]
     pub(crate) fn last_turn(&self, epoch: Epoch) -> Option<Nanos> {
-        self.turns.as_ref().filter(|turns| turns.go_on_in(epoch))?.last_at
+        self.turns.as_ref().filter(|turns| turns.continue_in(epoch))?.last_at
     }
 
     /// Notes that this replica has granted `candidate` a pre-vote. Returns whether it must give up its own, because
     /// that candidate is ahead of it. Two whose turns overlap would otherwise both succeed, and then split the vote.
     #[cfg(any(feature = "raft", feature = "zab"))]
     pub(crate) fn yield_to(&mut self, candidate: NodeId, epoch: Epoch, now: Nanos) -> bool {
-        let is_behind = |turns: &&mut Turns| turns.go_on_in(epoch) && turns.ahead.contains(&candidate);
+        let is_behind = |turns: &&mut Turns| turns.continue_in(epoch) && turns.ahead.contains(&candidate);
         let Some(turns) = self.turns.as_mut().filter(is_behind) else { return false };
         turns.next_at = turns.next_at.max(now.after(turns.cycle));
         true
@@ -207,7 +207,7 @@ impl Failover {
         let Self { heard, no_vote_before, vote_delay, promised_until, turns } = self;
         // An expired leader contact is equivalent to none, and so are turns that have ended.
         let heard = heard.filter(|(_, at)| hash.since(*at) < cfg.election_min);
-        let turns = turns.as_ref().filter(|turns| turns.go_on_in(epoch));
+        let turns = turns.as_ref().filter(|turns| turns.continue_in(epoch));
         hash.option(heard, |hash, (leader, at)| {
             hash.node(leader);
             hash.age(at);
@@ -227,7 +227,7 @@ impl Failover {
 
 impl Turns {
     /// Whether there is a further turn for a replica in `epoch` (invariant 3).
-    fn go_on_in(&self, epoch: Epoch) -> bool {
+    fn continue_in(&self, epoch: Epoch) -> bool {
         self.epoch == epoch && self.next_at < self.end
     }
 }

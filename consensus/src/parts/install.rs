@@ -45,7 +45,7 @@ pub(crate) trait InstallsSnapshots: Replicates {
             self.log_parts().receiver.drop_partial(out);
         } else if self.prepare_install(out) {
             let LogParts { apply, receiver, .. } = self.log_parts();
-            apply.forget_fetch();
+            apply.cancel_fetch();
             receiver.install(out);
         }
     }

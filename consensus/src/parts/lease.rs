@@ -7,7 +7,7 @@
 //! | the lease is needed | renewed every | length, by default |
 //! |--|--|--|
 //! | not at all | | 0 |
-//! | for lease reads, or as [`LeaseNeed::Standing`] | heartbeat interval | 250 ms and a round trip |
+//! | for lease reads, or as [`LeaseNeed::Continuous`] | heartbeat interval | 250 ms and a round trip |
 //! | as [`LeaseNeed::Brief`] | third of that interval | 83 ms and a round trip |
 //!
 //! Safety does not depend on this file. A lease is computed from what the followers have granted (see `reads`).
@@ -33,7 +33,7 @@ impl LeaseDemand {
     pub(crate) fn add(&mut self, need: LeaseNeed, now: Nanos, cfg: &Config) -> bool {
         let before = self.renewal_interval(now, cfg);
         match need {
-            LeaseNeed::Standing => self.is_standing = true,
+            LeaseNeed::Continuous => self.is_standing = true,
             LeaseNeed::Brief => self.brief_until = now.after(LeaseNeed::BRIEF_FOR),
         }
         self.renewal_interval(now, cfg) != before

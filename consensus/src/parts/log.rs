@@ -215,10 +215,10 @@ impl Log {
     /// Keeps the cache within its limit by evicting entries ≤ `upto`, which must be durable.
     ///
     /// Entries ≤ `spent` are applied, and no follower waits for them. Only a change of leader can make them useful
-    /// again, so they get an eighth of the limit, and at most [`SPENT_BYTES_MAX`].
+    /// again, so they get an eighth of the limit, and at most [`APPLIED_BYTES_MAX`].
     pub(crate) fn trim(&mut self, cfg: &Config, upto: Index, spent: Index) {
         self.evict(upto, cfg.cache_bytes_max);
-        self.evict(upto.min(spent), SPENT_BYTES_MAX.min(cfg.cache_bytes_max / 8));
+        self.evict(upto.min(spent), APPLIED_BYTES_MAX.min(cfg.cache_bytes_max / 8));
     }
 
     /// Evicts cached entries ≤ `upto`, oldest first, until at most `bytes_max` are left. The entries must be durable.
@@ -291,7 +291,7 @@ impl Log {
     /// The release target on a full disk, where keeping entries for lagging peers would block all writes. `in_step` has
     /// the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limits.
     /// Other followers need a snapshot later.
-    pub(crate) fn squeeze_target(
+    pub(crate) fn forced_release_target(
         &self,
         cfg: &Config,
         upto: Index,
@@ -342,7 +342,7 @@ impl Log {
 const RETAINED_ENTRIES_MIN: u64 = 1_024;
 
 /// What an idle replica caches at most. A follower that lags by more after a change of leader is served from the disk.
-const SPENT_BYTES_MAX: usize = 1 << 20;
+const APPLIED_BYTES_MAX: usize = 1 << 20;
 
 /// The granularity of the log's size accounting.
 const MARK_BYTES: u64 = 1 << 20;

@@ -97,7 +97,7 @@ pub(crate) use thrift::Audience;
 pub(crate) use timer::ElectionTimer;
 #[cfg(any(feature = "raft", feature = "zab"))]
 pub(crate) use transfer::CampaignKind;
-pub(crate) use transfer::{Transfer, answer_step_down};
+pub(crate) use transfer::{Transfer, respond_to_step_down};
 pub(crate) use uncommitted::{Uncommitted, reject, reject_stopped};
 pub use wire::RoundId;
 #[cfg(feature = "zab")]

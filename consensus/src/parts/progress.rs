@@ -59,7 +59,7 @@ pub(crate) struct Sending {
     /// The pending disk read of the next chunk.
     pub(crate) reading: Option<FetchId>,
     /// When the peer last made progress. The offer is repeated after a timeout.
-    pub(crate) moved_at: Nanos,
+    pub(crate) progressed_at: Nanos,
 }
 
 /// The request of a peer that has its log, but has lost its state.
@@ -86,7 +86,7 @@ pub(crate) struct Progress {
     /// When the outstanding probe was sent.
     pub(crate) probed_at: Option<Nanos>,
     /// When `matched` last rose, the window was last empty, or a loss probe was sent.
-    pub(crate) moved_at: Nanos,
+    pub(crate) progressed_at: Nanos,
     /// When the peer's last message in this epoch arrived.
     pub(crate) heard_at: Nanos,
     /// The newest heartbeat round that the peer has answered.
@@ -119,7 +119,7 @@ impl Progress {
             inflight: VecDeque::new(),
             inflight_bytes: 0,
             probed_at: None,
-            moved_at: now,
+            progressed_at: now,
             heard_at: now,
             round: 0,
             round_trip: Nanos::ZERO,
@@ -134,7 +134,14 @@ impl Progress {
     }
 
     /// Records the peer's reply to a heartbeat round. The peer promises not to vote for `vote_delay`.
-    pub(crate) fn heard_round(&mut self, round: RoundId, vote_delay: Nanos, rounds: &Rounds, now: Nanos, cfg: &Config) {
+    pub(crate) fn on_round_reply(
+        &mut self,
+        round: RoundId,
+        vote_delay: Nanos,
+        rounds: &Rounds,
+        now: Nanos,
+        cfg: &Config,
+    ) {
         self.heard_at = now;
         if round.boot == cfg.boot && round.count >= self.round {
             self.round = round.count;
@@ -149,9 +156,9 @@ impl Progress {
         match self.state {
             State::Probe => self.probed_at.is_none() && self.fetch.is_none(),
             State::Replicate => {
-                let has_message_room = self.inflight.len() < cfg.inflight_msgs_max;
-                let has_byte_room = self.inflight_bytes < cfg.inflight_bytes_max || self.inflight.is_empty();
-                self.fetch.is_none() && has_message_room && has_byte_room
+                let has_message_capacity = self.inflight.len() < cfg.inflight_msgs_max;
+                let has_byte_capacity = self.inflight_bytes < cfg.inflight_bytes_max || self.inflight.is_empty();
+                self.fetch.is_none() && has_message_capacity && has_byte_capacity
             }
             State::Snapshot => false,
         }
@@ -183,7 +190,7 @@ impl Progress {
             State::Probe => self.probed_at = Some(now),
             State::Replicate => {
                 if self.inflight.is_empty() {
-                    self.moved_at = now;
+                    self.progressed_at = now;
                 }
                 self.inflight.push_back((last, bytes));
                 self.inflight_bytes += bytes;
@@ -202,7 +209,7 @@ impl Progress {
         let has_advanced = matched > self.matched;
         if has_advanced {
             self.matched = matched;
-            self.moved_at = now;
+            self.progressed_at = now;
         }
         self.next = self.next.max(matched.next());
 
@@ -304,7 +311,7 @@ impl Progress {
     pub(crate) fn is_stalled(&self, now: Nanos, timeout: Nanos) -> bool {
         match self.state {
             State::Probe => self.probed_at.is_some_and(|at| now.since(at) >= timeout),
-            State::Replicate => !self.inflight.is_empty() && now.since(self.moved_at) >= timeout,
+            State::Replicate => !self.inflight.is_empty() && now.since(self.progressed_at) >= timeout,
             State::Snapshot => false,
         }
     }
@@ -425,7 +432,7 @@ impl Progress {
             inflight,
             inflight_bytes: _, // follows from `inflight`
             probed_at,
-            moved_at,
+            progressed_at,
             heard_at,
             round,
             round_trip,
@@ -445,7 +452,7 @@ impl Progress {
             hash.number(*bytes as u64);
         });
         hash.option(*probed_at, StateHash::age);
-        hash.age(*moved_at);
+        hash.age(*progressed_at);
         hash.age(*heard_at);
         hash.number(*round);
         hash.number(round_trip.0);
@@ -458,14 +465,14 @@ impl Progress {
         });
         hash.flag(catch_up_snapshots.is_some()); // The count affects only timing.
         hash.option(sending.as_ref(), |hash, sending| {
-            let Sending { meta, kept, sent, sent_short_chunk, is_probing, reading, moved_at } = sending;
+            let Sending { meta, kept, sent, sent_short_chunk, is_probing, reading, progressed_at } = sending;
             hash.meta(meta);
             hash.option(*kept, StateHash::number);
             hash.number(*sent);
             hash.flag(*sent_short_chunk);
             hash.flag(*is_probing);
             hash.option(*reading, |hash, req| hash.number(req.0));
-            hash.age(*moved_at);
+            hash.age(*progressed_at);
         });
     }
 

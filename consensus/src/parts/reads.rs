@@ -45,15 +45,15 @@ pub(crate) trait ReadMsg: Sized {
     fn request(ctx: RoundId) -> Self;
 
     /// The response to a read-index request: reads are linearizable from `index` on.
-    fn answer(ctx: RoundId, index: Index) -> Self;
+    fn response(ctx: RoundId, index: Index) -> Self;
 }
 
 /// A replica's role in serving reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRole {
-    /// The replica leads and knows what is committed. `at_once` is set if no round is needed, because it is the only
+    /// The replica leads and knows what is committed. `is_immediate` is set if no round is needed, because it is the only
     /// voter or has a lease.
-    Leader { commit: Index, at_once: bool },
+    Leader { commit: Index, is_immediate: bool },
     /// The replica follows this leader.
     Follower(NodeId),
     /// No leader is known, or it does not know the commit index yet.
@@ -71,12 +71,12 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<Self::Msg>);
 
     /// Whether this replica leads, and a quorum has answered this round or a later one.
-    fn quorum_answered(&self, round: u64) -> bool;
+    fn quorum_responded(&self, round: u64) -> bool;
 
     /// Confirms local reads immediately if this leader needs no round for them, and queues them otherwise.
     #[cfg(any(feature = "raft", feature = "paxos"))]
     fn confirm_or_queue_reads(&mut self, ids: Vec<ReadId>, out: &mut Effects<Self::Msg>) {
-        if let ReadRole::Leader { commit, at_once: true } = self.read_role() {
+        if let ReadRole::Leader { commit, is_immediate: true } = self.read_role() {
             for id in ids {
                 out.push(Effect::Read { id, outcome: Ok(commit) });
             }
@@ -124,7 +124,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
         let mut has_confirmed = false;
         while let Some(round) = self.reads_mut().0.oldest_round()
-            && self.quorum_answered(round)
+            && self.quorum_responded(round)
         {
             let (reads, send_context) = self.reads_mut();
             reads.confirm_oldest(&send_context, out);
@@ -140,7 +140,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         if self.read_role() != ReadRole::Follower(from) {
             return;
         }
-        let is_confirmed = self.reads_mut().0.on_answer(ctx, index, out);
+        let is_confirmed = self.reads_mut().0.on_response(ctx, index, out);
         if is_confirmed {
             self.drive_reads(out);
         }
@@ -152,7 +152,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         let (reads, send_context) = self.reads_mut();
         reads.expire(send_context.now, send_context.cfg.election_max, out);
         if let ReadRole::Follower(leader) = role {
-            reads.repeat(leader, &send_context, out);
+            reads.retransmit(leader, &send_context, out);
         }
         // This may begin a round that overlaps the late one, and so takes its place.
         self.drive_reads(out);
@@ -186,7 +186,7 @@ impl ReadBatch {
             out.push(Effect::Read { id, outcome: Ok(index) });
         }
         for (to, ctx) in self.remote {
-            let msg = M::answer(ctx, index);
+            let msg = M::response(ctx, index);
             out.push(Effect::Send { to, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
         }
     }
@@ -275,7 +275,7 @@ impl Reads {
     /// Queues local reads. Those beyond [`READS_MAX`] are refused.
     fn push_local<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
         let room = READS_MAX - self.len();
-        self.note_first(now);
+        self.start_timeout(now);
         for (n, id) in ids.into_iter().enumerate() {
             if n < room {
                 self.waiting.local.push(id);
@@ -287,13 +287,13 @@ impl Reads {
 
     /// Queues a follower's request, replacing its previous one.
     fn push_remote(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
-        self.note_first(now);
+        self.start_timeout(now);
         self.waiting.remote.retain(|(node, _)| *node != from);
         self.waiting.remote.push((from, ctx));
     }
 
     /// Starts the timeout of the waiting batch, if it is still empty.
-    fn note_first(&mut self, now: Nanos) {
+    fn start_timeout(&mut self, now: Nanos) {
         if self.waiting.is_empty() {
             self.waiting.since = now;
         }
@@ -319,11 +319,11 @@ impl Reads {
 
         match read_role {
             ReadRole::NoLeader => None,
-            ReadRole::Leader { commit, at_once: true } => {
+            ReadRole::Leader { commit, is_immediate: true } => {
                 std::mem::take(&mut self.waiting).confirm(commit, out);
                 None
             }
-            ReadRole::Leader { commit, at_once: false } => {
+            ReadRole::Leader { commit, is_immediate: false } => {
                 let audience = if self.in_flight.is_empty() { self.thrift.audience(cfg) } else { Audience::All };
                 let widen_at = (audience != Audience::All).then(|| now.after(cfg.batch_delay));
                 Some((self.begin_round(commit, now, widen_at, cfg), audience))
@@ -352,7 +352,7 @@ impl Reads {
     }
 
     /// Handles the leader's response. Returns whether it matches a pending request.
-    fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
+    fn on_response<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
         let Some(at) = self.in_flight.iter().position(|request| ctx == self.id(request.round)) else { return false };
         // The earlier requests may get no response of their own, because the leader keeps only a follower's latest.
         for request in self.in_flight.drain(..=at) {
@@ -412,7 +412,7 @@ impl Reads {
     }
 
     /// Sends the newest read-index request again if its response is overdue.
-    fn repeat<M: ReadMsg>(&mut self, leader: NodeId, send_context: &SendContext<'_>, out: &mut Effects<M>) {
+    fn retransmit<M: ReadMsg>(&mut self, leader: NodeId, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         let SendContext { cfg, now, .. } = *send_context;
         if self.in_flight.back().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
             return;

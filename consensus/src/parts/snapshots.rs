@@ -62,7 +62,7 @@ pub(crate) struct Snapshots {
     /// Whether a [`SnapshotOp::Take`] is unanswered.
     taking: bool,
     /// The earliest retry after a failure to take a snapshot.
-    ask_at: Nanos,
+    retry_at: Nanos,
     rate_limit: RateLimit,
 }
 
@@ -109,10 +109,10 @@ impl Snapshots {
             return;
         };
         // A chunk may be lost, or only slow. A repeated offer queues behind it, so the reply tells which.
-        if now.since(sending.moved_at) >= send_context.cfg.election_min {
+        if now.since(sending.progressed_at) >= send_context.cfg.election_min {
             sending.is_probing = true;
             sending.reading = None;
-            sending.moved_at = now;
+            sending.progressed_at = now;
             send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
         }
         if self.rate_limit.may_send(now, send_context.cfg.heartbeat) {
@@ -134,7 +134,7 @@ impl Snapshots {
             // A snapshot is useful only if both logs can continue from it.
             Some(meta) if meta.mark.position.index >= at_least => {
                 let meta = meta.clone();
-                let moved_at = send_context.now;
+                let progressed_at = send_context.now;
                 peer.sending = Some(Sending {
                     meta,
                     kept: None,
@@ -142,11 +142,11 @@ impl Snapshots {
                     sent_short_chunk: false,
                     is_probing: false,
                     reading: None,
-                    moved_at,
+                    progressed_at,
                 });
                 Self::offer(send_context, node, peer, out);
             }
-            _ if !self.taking && send_context.now >= self.ask_at => {
+            _ if !self.taking && send_context.now >= self.retry_at => {
                 self.taking = true;
                 out.push(Effect::snapshot(SnapshotOp::Take { at_least }));
             }
@@ -164,7 +164,7 @@ impl Snapshots {
         if let Some(sending) = peer.sending.as_mut() {
             sending.kept = None;
             sending.reading = None;
-            sending.moved_at = send_context.now;
+            sending.progressed_at = send_context.now;
             send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
         }
     }
@@ -172,7 +172,7 @@ impl Snapshots {
     /// Handles the answer to [`SnapshotOp::Take`]. `None` means that no snapshot could be made.
     pub(crate) fn on_taken(&mut self, send_context: &SendContext<'_>, meta: Option<SnapshotMeta>) {
         self.taking = false;
-        self.ask_at = send_context.now.after(send_context.cfg.heartbeat);
+        self.retry_at = send_context.now.after(send_context.cfg.heartbeat);
         // There may be a snapshot already, for example because an earlier leadership of this replica also asked for
         // one. Transfers may still use it, so it moves to `old`.
         if let Some(meta) = meta {
@@ -257,12 +257,12 @@ impl Snapshots {
             None => {
                 sending.kept = Some(upto);
                 sending.sent = upto;
-                sending.moved_at = send_context.now;
+                sending.progressed_at = send_context.now;
             }
             Some(kept) if upto > kept => {
                 sending.kept = Some(upto);
                 sending.sent = sending.sent.max(upto);
-                sending.moved_at = send_context.now;
+                sending.progressed_at = send_context.now;
             }
             // The peer lost bytes that it had stored.
             Some(kept) if upto < kept => Self::offer(send_context, from, peer, out),
@@ -302,11 +302,11 @@ impl Snapshots {
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // The rate limit affects only timing, so it is not hashed.
-        let Self { meta, old, taking, ask_at, rate_limit: _ } = self;
+        let Self { meta, old, taking, retry_at, rate_limit: _ } = self;
         hash.option(meta.as_ref(), StateHash::meta);
         hash.each(old.iter(), |hash, position| hash.position(*position));
         hash.flag(*taking);
-        hash.until(*ask_at);
+        hash.until(*retry_at);
     }
 }
 
@@ -367,7 +367,7 @@ impl Receiver {
     }
 
     /// Answers a repeated offer of the current snapshot. Returns whether it was one.
-    pub(crate) fn answer_repeated_offer<M: SnapshotMsg>(
+    pub(crate) fn respond_to_duplicate_offer<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
         from: NodeId,
@@ -659,7 +659,7 @@ mod tests {
         };
 
         assert!(!is_reported(&mut receiver, 0));
-        assert!(receiver.answer_repeated_offer(&in_epoch(2), new_leader, &meta, &mut ignored));
+        assert!(receiver.respond_to_duplicate_offer(&in_epoch(2), new_leader, &meta, &mut ignored));
         assert!(is_reported(&mut receiver, 10));
     }
 

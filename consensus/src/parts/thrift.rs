@@ -23,14 +23,14 @@ use crate::Config;
 pub(crate) enum Audience {
     All,
     /// Those that have answered this round or a later one.
-    Answered(u64),
+    Responded(u64),
 }
 
 impl Audience {
     pub(crate) const fn includes(self, peer: &Progress) -> bool {
         match self {
             Self::All => true,
-            Self::Answered(round) => peer.round >= round,
+            Self::Responded(round) => peer.round >= round,
         }
     }
 }
@@ -54,6 +54,6 @@ impl Thrift {
     /// The peers to ask, if no other round is in flight.
     pub(super) const fn audience(&self, cfg: &Config) -> Audience {
         let is_thrifty = cfg.batch_after > 0 && self.streak >= cfg.batch_after;
-        if is_thrifty { Audience::Answered(self.confirmed) } else { Audience::All }
+        if is_thrifty { Audience::Responded(self.confirmed) } else { Audience::All }
     }
 }

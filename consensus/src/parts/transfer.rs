@@ -36,7 +36,7 @@ pub(crate) enum CampaignKind {
 }
 
 /// Answers [`AdminOp::StepDown`](crate::AdminOp::StepDown), and returns whether the replica must step down.
-pub(crate) fn answer_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
+pub(crate) fn respond_to_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
     let leads = role == Role::Leader;
     if leads {
         tracing::debug!("stepping down: the embedder has asked for it");
@@ -50,7 +50,7 @@ impl Transfer {
     /// Checks the target `to` of a leader's transfer. `None` means that the request named no target, and the leader
     /// found no recently active voter.
     pub(crate) fn target(&self, to: Option<NodeId>, config: &Configuration) -> Result<NodeId, AdminError> {
-        if self.is_under_way() {
+        if self.is_in_progress() {
             return Err(AdminError::InProgress);
         }
         match to {
@@ -85,14 +85,14 @@ impl Transfer {
     }
 
     /// Whether a transfer is in progress. The leader refuses proposals meanwhile.
-    pub(crate) const fn is_under_way(&self) -> bool {
+    pub(crate) const fn is_in_progress(&self) -> bool {
         self.0.is_some()
     }
 
     /// Why a replica in `role` rejects proposals, if it does. `leader` is the one that it knows.
     pub(crate) fn propose_error(&self, role: Role, leader: Option<NodeId>) -> Option<ProposeError> {
         match role {
-            Role::Leader if self.is_under_way() => Some(ProposeError::Transferring),
+            Role::Leader if self.is_in_progress() => Some(ProposeError::Transferring),
             Role::Leader => None,
             _ => Some(ProposeError::NotLeader { leader }),
         }
@@ -116,7 +116,7 @@ impl Transfer {
 
     /// Notes that `from` has answered a heartbeat, and so still follows this leader. Returns whether it is the target
     /// and must be asked again. Otherwise one lost request would stop all proposals until the deadline.
-    pub(crate) fn repeat_to(&mut self, from: NodeId, cfg: &Config, now: Nanos) -> bool {
+    pub(crate) fn should_resend_to(&mut self, from: NodeId, cfg: &Config, now: Nanos) -> bool {
         let Some(request) = self.0.as_mut().filter(|request| request.target == from) else { return false };
         // An early answer has probably crossed the request.
         let is_overdue = now.after(cfg.election_max) >= request.deadline.after(cfg.heartbeat);

@@ -113,7 +113,7 @@ impl Connectivity {
     }
 
     /// Records a candidate's ballot, which then gets time to win.
-    pub(super) fn note_candidate(&mut self, ballot: Epoch, now: Nanos) {
+    pub(super) fn record_candidate(&mut self, ballot: Epoch, now: Nanos) {
         if ballot > self.candidate_ballot {
             self.candidate_ballot = ballot;
             self.candidate_seen_at = now;
@@ -129,12 +129,12 @@ impl Connectivity {
         self.knows.contains(&node)
     }
 
-    pub(super) fn note_knows_config(&mut self, node: NodeId) {
+    pub(super) fn record_knows_config(&mut self, node: NodeId) {
         self.knows.insert(node);
     }
 
     /// Forgets which peers know the configuration, because a new one has begun.
-    pub(super) fn forget_who_knows_config(&mut self) {
+    pub(super) fn clear_config_acks(&mut self) {
         self.knows.clear();
     }
 
@@ -143,7 +143,7 @@ impl Connectivity {
     }
 
     /// Whether a voter answered within `timeout`.
-    pub(super) fn hears(&self, node: NodeId, now: Nanos, timeout: Nanos) -> bool {
+    pub(super) fn is_reachable(&self, node: NodeId, now: Nanos, timeout: Nanos) -> bool {
         self.answered(node, now, timeout).is_some()
     }
 
@@ -197,7 +197,7 @@ impl Paxos {
     }
 
     /// Whether a recent message from a leader prevents voting for another.
-    pub(super) fn hears_leader(&self) -> bool {
+    pub(super) fn has_active_leader(&self) -> bool {
         self.role == Role::Leader || self.now < self.failover.no_vote_until(&self.cfg)
     }
 
@@ -226,7 +226,7 @@ impl Paxos {
 
     pub(super) fn on_beat_request(&self, from: NodeId, round: RoundId, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot;
-        let led = self.hears_leader();
+        let led = self.has_active_leader();
         let connected = self.connectivity.connected && self.may_campaign();
         let msg = PaxosMsg::BeatReply { round, ballot, connected, led };
         self.send(from, Channel::Heartbeat, msg, IoSeq::NONE, out);
@@ -255,17 +255,17 @@ impl Paxos {
         }
         match self.role {
             Role::Leader => {}
-            Role::Candidate => self.repeat_prepare(out),
+            Role::Candidate => self.resend_prepare(out),
             _ => self.elect(out),
         }
     }
 
     fn log_disconnected(&self) {
         // A learner is never quorum-connected. That matters only while it has no leader.
-        if !tracing::enabled!(tracing::Level::DEBUG) || (self.role == Role::Follower && self.hears_leader()) {
+        if !tracing::enabled!(tracing::Level::DEBUG) || (self.role == Role::Follower && self.has_active_leader()) {
             return;
         }
-        let silent = explain::voters(self.config(), |node| node != self.cfg.node && !self.hears(node));
+        let silent = explain::voters(self.config(), |node| node != self.cfg.node && !self.is_reachable(node));
         if !self.may_campaign() {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         } else if self.role == Role::Follower {
@@ -285,7 +285,7 @@ impl Paxos {
         self.connectivity.restart_priority_delay();
         if self.role != Role::Follower {
             self.become_follower(self.promised, None, out);
-        } else if !self.hears_leader() {
+        } else if !self.has_active_leader() {
             self.leader = None;
         }
     }
@@ -296,7 +296,7 @@ impl Paxos {
         let me = self.cfg.node;
         let now = self.now;
         let timeout = self.cfg.election_min;
-        if self.hears_leader() {
+        if self.has_active_leader() {
             self.connectivity.restart_priority_delay();
             return;
         }
@@ -325,7 +325,7 @@ impl Paxos {
                 return;
             }
             tracing::debug!(ballot = ?best, own, "the highest quorum-connected ballot may campaign");
-            self.connectivity.note_candidate(best, now);
+            self.connectivity.record_candidate(best, now);
             if own {
                 self.become_candidate(Campaign::Election, out);
             }
@@ -355,9 +355,13 @@ impl Paxos {
     pub(super) fn campaign_early(&mut self, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Candidate {
             // An acceptor that still heard the old leader has ignored the request, and may be free by now.
-            self.ask_for_promises(out);
+            self.request_promises(out);
         }
-        if self.role != Role::Follower || self.hears_leader() || !self.connectivity.connected || !self.may_campaign() {
+        if self.role != Role::Follower
+            || self.has_active_leader()
+            || !self.connectivity.connected
+            || !self.may_campaign()
+        {
             return;
         }
         let has_ballot = self.pick_ballot();

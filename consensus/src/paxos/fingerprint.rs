@@ -34,9 +34,9 @@ impl Hashed for Paxos {
             prepare,
             suffix_fetch,
             lead,
-            snapshot_handover,
+            snapshot_migration,
             snapshot_source,
-            handover_chunk_at,
+            migration_chunk_at,
             pending,
             change,
             reads,
@@ -66,8 +66,8 @@ impl Hashed for Paxos {
         hash.option(prepare.as_deref(), |hash, prepare| prepare.hash_into(hash));
         hash.option(suffix_fetch.as_ref(), |hash, suffix_fetch| suffix_fetch.hash_into(hash));
         hash.option(lead.as_deref(), |hash, lead| lead.hash_into(hash));
-        hash.option(snapshot_handover.as_deref(), |hash, snapshot_handover| snapshot_handover.hash_into(hash));
-        hash.option(handover_chunk_at.filter(|at| hash.since(*at) < cfg.election_min), |hash, at| hash.age(at));
+        hash.option(snapshot_migration.as_deref(), |hash, snapshot_migration| snapshot_migration.hash_into(hash));
+        hash.option(migration_chunk_at.filter(|at| hash.since(*at) < cfg.election_min), |hash, at| hash.age(at));
         hash.option(*snapshot_source, |hash, (node, ballot)| {
             hash.node(node);
             hash.epoch(ballot);

@@ -33,7 +33,7 @@ use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 impl Paxos {
     /// Follows the sender of a leader message. `matched` is what that leader believes this replica has acknowledged.
     /// Returns false if the sender is deposed, or this replica has lost acknowledged entries.
-    pub(super) fn hear_leader(
+    pub(super) fn accept_leader(
         &mut self,
         from: NodeId,
         ballot: Epoch,
@@ -60,7 +60,7 @@ impl Paxos {
         if known_last < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
-            out.push(Effect::Forgot);
+            out.push(Effect::LogLost);
         }
         !self.amnesia
     }
@@ -76,7 +76,7 @@ impl Paxos {
         lease: Nanos,
         out: &mut Effects<PaxosMsg>,
     ) {
-        let is_following = self.hear_leader(from, ballot, matched, out);
+        let is_following = self.accept_leader(from, ballot, matched, out);
         if !is_following {
             return;
         }
@@ -94,7 +94,7 @@ impl Paxos {
     /// Phase 2b: handles an `Accept` as the top of this file shows.
     pub(super) fn on_accept(&mut self, from: NodeId, accept: Accept, out: &mut Effects<PaxosMsg>) {
         let Accept { ballot, synced, prev, decided, matched, probe, entries } = accept;
-        let is_following = self.hear_leader(from, ballot, matched, out);
+        let is_following = self.accept_leader(from, ballot, matched, out);
         if !is_following || self.receiver.is_installing() {
             return;
         }
@@ -218,7 +218,7 @@ impl Paxos {
             Fetched::Taken => return,
             // Decided entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),
-            Fetched::NotAsked(entries) => entries,
+            Fetched::NotRequested(entries) => entries,
         };
         if self.suffix_fetch.is_some_and(|fetch| fetch.req == req) {
             self.on_suffix_fetched(req, entries.unwrap_or_default(), out);
@@ -241,23 +241,24 @@ impl Paxos {
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let recipients = self.snapshot_handover.iter().flat_map(|handover| handover.recipients.values());
+        let recipients = self.snapshot_migration.iter().flat_map(|migration| migration.recipients.values());
         let retained = peers.chain(recipients).filter_map(|peer| peer.retained_index(self.now, &self.cfg));
         let target = self.log.release_target(&self.cfg, upto, retained);
         release(&mut self.log, &mut self.configs, target, out);
     }
 
     /// Releases more of the log, because the disk is full.
-    pub(super) fn on_squeeze(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn on_force_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let heard = peers.filter(|peer| self.now.since(peer.heard_at) < self.cfg.election_max);
-        let target = self.log.squeeze_target(&self.cfg, upto, heard.filter_map(Progress::matched_if_replicating));
+        let target =
+            self.log.forced_release_target(&self.cfg, upto, heard.filter_map(Progress::matched_if_replicating));
         release(&mut self.log, &mut self.configs, target, out);
     }
 
     /// Whether `node` answered a recent election round.
-    pub(super) fn hears(&self, node: NodeId) -> bool {
-        self.connectivity.hears(node, self.now, self.cfg.election_min)
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        self.connectivity.is_reachable(node, self.now, self.cfg.election_min)
     }
 }

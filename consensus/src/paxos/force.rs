@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn done_twice_it_is_done_once() {
+    fn forcing_is_idempotent() {
         let before = survivor();
         let after = written(GROUP, &before, &force(&before).batch.unwrap());
         let again = force(&after);

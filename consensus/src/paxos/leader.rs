@@ -139,7 +139,7 @@ impl Replicates for Paxos {
     }
 
     fn on_config_appended(&mut self, index: Index, head: Bytes) {
-        self.note_stop_sign(index, head);
+        self.record_stop_sign(index, head);
     }
 
     fn has_early_apply_bug(&self) -> bool {
@@ -360,12 +360,12 @@ impl Paxos {
         let Some(peer) = peers.get_mut(&from) else {
             return;
         };
-        peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
+        peer.on_round_reply(round, vote_delay, rounds, self.now, &self.cfg);
         if let Some(prev) = peer.begin_loss_probe(&self.log, self.now, &self.cfg) {
             self.send_accept(from, prev, Vec::new(), out);
         }
         self.confirm_reads(out);
-        let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
+        let must_repeat = self.transfer.should_resend_to(from, &self.cfg, self.now);
         if must_repeat {
             self.drive_transfer(out);
         }

@@ -42,13 +42,13 @@ use crate::{Effect, Effects, Role};
 
 /// Snapshot transfers from a replica that does not lead.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SnapshotHandover {
+pub(super) struct SnapshotMigration {
     pub(super) recipients: BTreeMap<NodeId, Progress>,
     pub(super) snapshots: Snapshots,
 }
 
 #[cfg(feature = "check")]
-impl SnapshotHandover {
+impl SnapshotMigration {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { recipients, snapshots } = self;
         hash.by_node(recipients, |hash, recipient| recipient.hash_into(hash));
@@ -70,7 +70,7 @@ impl Paxos {
             return false;
         }
         // A peer that is ahead needs no announcement. Each further one would make a removed replica fetch a snapshot.
-        self.connectivity.note_knows_config(from);
+        self.connectivity.record_knows_config(from);
         if self.role != Role::Follower {
             tracing::debug!(peer = %from, ?stopped, "stepping down: a peer knows a newer configuration");
             self.become_follower(self.promised, None, out);
@@ -78,7 +78,7 @@ impl Paxos {
         if self.log.matches(stopped) {
             self.decide_to(stopped.index, out);
         } else {
-            self.ask_for_missing(from, out);
+            self.request_missing(from, out);
         }
         true
     }
@@ -88,7 +88,7 @@ impl Paxos {
     pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
         let knows = |node: NodeId| self.connectivity.knows_config(node);
-        if config.voters.contains(&self.cfg.node) || self.hears_leader() || config.is_election_quorum(knows) {
+        if config.voters.contains(&self.cfg.node) || self.has_active_leader() || config.is_election_quorum(knows) {
             return;
         }
         for &node in config.voters.iter().filter(|node| !knows(**node)) {
@@ -98,10 +98,10 @@ impl Paxos {
     }
 
     /// Records that a peer knows the configuration, and acknowledges a non-voter's announcement.
-    pub(super) fn note_peer_stop_sign(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn record_peer_stop_sign(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) {
         let own = self.last_stop_sign().index;
         if stopped.index >= own {
-            self.connectivity.note_knows_config(from);
+            self.connectivity.record_knows_config(from);
         }
         let config = self.config();
         if config.voters.contains(&self.cfg.node) && !config.voters.contains(&from) && stopped.index <= own {
@@ -111,7 +111,7 @@ impl Paxos {
     }
 
     /// Asks a peer for the decided entries after those decided here.
-    pub(super) fn ask_for_missing(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn request_missing(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
         let after = self.log.position_at(self.decided).unwrap_or(self.log.base());
         self.send(to, Channel::Log, PaxosMsg::Missing { after }, IoSeq::NONE, out);
     }
@@ -119,11 +119,11 @@ impl Paxos {
     /// Sends a peer the decided entries after `after`.
     pub(super) fn on_missing(&mut self, from: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
         if after.index < self.log.base().index {
-            self.start_snapshot_handover(from, after.index);
+            self.start_snapshot_migration(from, after.index);
             return;
         }
 
-        self.stop_snapshot_handover(from);
+        self.stop_snapshot_migration(from);
         if after.index >= self.decided || !self.log.matches(after) {
             return;
         }
@@ -139,44 +139,44 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_handover: true });
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_migration: true });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Starts to send `node` a snapshot, because the entries after `after` are released.
-    pub(super) fn start_snapshot_handover(&mut self, node: NodeId, after: Index) {
+    pub(super) fn start_snapshot_migration(&mut self, node: NodeId, after: Index) {
         if self.apply.has_lost_state() {
             return;
         }
         let now = self.now;
         let last = self.log.last().index;
-        let recipients = &mut self.snapshot_handover.get_or_insert_default().recipients;
+        let recipients = &mut self.snapshot_migration.get_or_insert_default().recipients;
         let recipient = recipients.entry(node).or_insert_with(|| Progress::new(last, now));
         recipient.need_snapshot(after);
         recipient.heard_at = now;
     }
 
-    fn stop_snapshot_handover(&mut self, node: NodeId) {
-        if let Some(snapshot_handover) = self.snapshot_handover.as_mut() {
-            snapshot_handover.recipients.remove(&node);
+    fn stop_snapshot_migration(&mut self, node: NodeId) {
+        if let Some(snapshot_migration) = self.snapshot_migration.as_mut() {
+            snapshot_migration.recipients.remove(&node);
         }
     }
 
     /// Advances the snapshot handovers.
-    pub(super) fn drive_snapshot_handover(&mut self, out: &mut Effects<PaxosMsg>) {
-        let Some(mut snapshot_handover) = self.snapshot_handover.take() else {
+    pub(super) fn drive_snapshot_migration(&mut self, out: &mut Effects<PaxosMsg>) {
+        let Some(mut snapshot_migration) = self.snapshot_migration.take() else {
             return;
         };
 
         let base = self.log.base().index;
         let now = self.now;
         let timeout = self.cfg.election_max;
-        let SnapshotHandover { recipients, snapshots } = &mut *snapshot_handover;
+        let SnapshotMigration { recipients, snapshots } = &mut *snapshot_migration;
         // A leader sends snapshots through normal replication.
         recipients.retain(|_, recipient| self.lead.is_none() && now.since(recipient.heard_at) < timeout);
         if recipients.is_empty() {
-            let SnapshotHandover { snapshots, .. } = *snapshot_handover;
+            let SnapshotMigration { snapshots, .. } = *snapshot_migration;
             snapshots.drop_all(out);
             return;
         }
@@ -189,7 +189,7 @@ impl Paxos {
         }
         snapshots.drop_unused(recipients.values(), base, out);
         self.fetches = fetches;
-        self.snapshot_handover = Some(snapshot_handover);
+        self.snapshot_migration = Some(snapshot_migration);
     }
 
     /// Sends those of `entries` that are decided, once they are durable here.
@@ -241,7 +241,7 @@ impl Paxos {
         self.promise(last.epoch.max(self.promised));
         self.decide_to(last.index, out);
         if last.index < decided {
-            self.ask_for_missing(from, out);
+            self.request_missing(from, out);
         }
     }
 }

@@ -94,7 +94,7 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::leader::{Leader, PendingProposals};
-use self::migration::SnapshotHandover;
+use self::migration::SnapshotMigration;
 use self::prepare::{Preparing, SuffixFetch};
 pub use self::status::PaxosDetail;
 pub use self::wire::{Accept, PaxosMsg};
@@ -103,8 +103,8 @@ pub use crate::parts::AppendOutcome as AcceptOutcome;
 pub use crate::parts::PeerDetail;
 use crate::parts::{
     Applying, Batch, ConfigStack, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver, Repair, Replicates,
-    SendContext, ServesReads, Transfer, answer_step_down, check_state, recover_applied, recover_configs, recover_log,
-    reject_stopped, report_role,
+    SendContext, ServesReads, Transfer, check_state, recover_applied, recover_configs, recover_log, reject_stopped,
+    report_role, respond_to_step_down,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -145,11 +145,11 @@ pub struct Paxos {
     /// The state of phase 2. Invariant: set exactly while `role` is `Leader`.
     lead: Option<Box<Leader>>,
     /// Snapshots that this replica sends without leading.
-    snapshot_handover: Option<Box<SnapshotHandover>>,
+    snapshot_migration: Option<Box<SnapshotMigration>>,
     /// The sender and ballot of the incoming snapshot. Ballot zero marks a handover.
     snapshot_source: Option<(NodeId, Epoch)>,
     /// When the last chunk came from a source that does not lead.
-    handover_chunk_at: Option<Nanos>,
+    migration_chunk_at: Option<Nanos>,
     /// Proposals that wait for phase 1, or for a stop-sign.
     pending: PendingProposals,
     /// The change in progress, and the index of its stop-sign.
@@ -249,9 +249,9 @@ impl Protocol for Paxos {
             prepare: None,
             suffix_fetch: None,
             lead: None,
-            snapshot_handover: None,
+            snapshot_migration: None,
             snapshot_source: None,
-            handover_chunk_at: None,
+            migration_chunk_at: None,
             pending: PendingProposals::default(),
             change: None,
             reads: Reads::new(cfg.boot),
@@ -288,7 +288,7 @@ impl Protocol for Paxos {
                 out.push(Effect::Admin { id, outcome: Ok(()) });
             }
             Input::Admin { id, op: AdminOp::StepDown } => {
-                let must_step_down = answer_step_down(id, self.role, self.leader, out);
+                let must_step_down = respond_to_step_down(id, self.role, self.leader, out);
                 if must_step_down {
                     self.lose_quorum(out);
                 }
@@ -297,7 +297,7 @@ impl Protocol for Paxos {
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
             Input::Compact { upto } => self.on_compact(upto, out),
-            Input::Squeeze { upto } => self.on_squeeze(upto, out),
+            Input::ForceCompact { upto } => self.on_force_compact(upto, out),
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up),
@@ -430,7 +430,7 @@ impl Paxos {
     /// Ends every step: sends entries, applies committed ones, writes the batch and trims the cache.
     fn finish(&mut self, out: &mut Effects<PaxosMsg>) {
         self.replicate(out);
-        self.drive_snapshot_handover(out);
+        self.drive_snapshot_migration(out);
         self.drive_install(out);
         self.emit_applies(self.decided, out);
         self.flush(out);
@@ -510,7 +510,7 @@ impl Paxos {
             self.leader = None;
             self.batch.hard_state_changed = true;
         }
-        self.connectivity.note_candidate(ballot, self.now);
+        self.connectivity.record_candidate(ballot, self.now);
     }
 
     /// Records that this log contains everything that the ballot's leader adopted.

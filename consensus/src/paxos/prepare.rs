@@ -113,14 +113,14 @@ pub(super) struct SuffixFetch {
     pub(super) after: Position,
     pub(super) req: FetchId,
     /// Whether the entries are for a handover, and are sent as `Decided`.
-    pub(super) is_handover: bool,
+    pub(super) is_migration: bool,
 }
 
 #[cfg(feature = "check")]
 impl SuffixFetch {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { node, after, req, is_handover } = self;
-        hash.flag(*is_handover);
+        let Self { node, after, req, is_migration } = self;
+        hash.flag(*is_migration);
         hash.node(*node);
         hash.position(*after);
         hash.number(req.0);
@@ -153,12 +153,12 @@ impl Paxos {
             source: None,
             request: PullKind::Entries,
         }));
-        self.ask_for_promises(out);
+        self.request_promises(out);
         self.count_own_promise(out);
     }
 
     /// Sends `Prepare` to the voters that have not promised yet.
-    pub(super) fn ask_for_promises(&self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn request_promises(&self, out: &mut Effects<PaxosMsg>) {
         let Some(prepare) = self.prepare.as_ref() else {
             return;
         };
@@ -172,7 +172,7 @@ impl Paxos {
     }
 
     /// Retransmits lost messages each round, and replaces a log source that is unreachable.
-    pub(super) fn repeat_prepare(&mut self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn resend_prepare(&mut self, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = &self.prepare {
             tracing::debug!(
                 silent = ?explain::voters(self.config(), |node| !prepare.promises.contains_key(&node)),
@@ -180,11 +180,11 @@ impl Paxos {
                 "still campaigning: waiting for promises or for the newest log"
             );
         }
-        self.ask_for_promises(out);
+        self.request_promises(out);
         let Some((node, _)) = self.prepare.as_ref().and_then(|prepare| prepare.source) else {
             return;
         };
-        if self.hears(node) {
+        if self.is_reachable(node) {
             self.pull(PullKind::Probe, out);
         } else {
             self.drop_source(node, out);
@@ -204,7 +204,7 @@ impl Paxos {
     pub(super) fn count_own_promise(&mut self, out: &mut Effects<PaxosMsg>) {
         let durable = self.io.durable();
         if self.prepare.as_ref().is_some_and(|prepare| durable >= prepare.own_promise) {
-            self.note_promise(self.cfg.node, self.accepted, self.log.last(), out);
+            self.record_promise(self.cfg.node, self.accepted, self.log.last(), out);
         }
     }
 
@@ -217,11 +217,11 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) {
         if self.role == Role::Candidate && ballot == self.promised && self.config().voters.contains(&from) {
-            self.note_promise(from, accepted, last, out);
+            self.record_promise(from, accepted, last, out);
         }
     }
 
-    fn note_promise(&mut self, node: NodeId, accepted: Epoch, end: Position, out: &mut Effects<PaxosMsg>) {
+    fn record_promise(&mut self, node: NodeId, accepted: Epoch, end: Position, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = self.prepare.as_mut() {
             prepare.promises.entry(node).or_insert(Promised { accepted, last: end.index, end });
             self.choose_log(out);
@@ -319,7 +319,7 @@ impl Paxos {
             return;
         }
 
-        self.note_peer_stop_sign(from, stopped, out);
+        self.record_peer_stop_sign(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
         // The owner of the chosen log still has our ballot, but refuses to send its log because that is damaged.
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
@@ -332,9 +332,9 @@ impl Paxos {
             return;
         }
 
-        self.connectivity.note_candidate(promised, self.now);
+        self.connectivity.record_candidate(promised, self.now);
         // Once a successor was asked to campaign, the higher ballot is most likely its own.
-        let has_asked_successor = self.transfer.is_under_way() && self.transfer.unnotified_target().is_none();
+        let has_asked_successor = self.transfer.is_in_progress() && self.transfer.unnotified_target().is_none();
         let can_outbid = self.role == Role::Leader && !led && !has_asked_successor;
         if can_outbid && self.pick_ballot() {
             self.renew(out);
@@ -380,14 +380,14 @@ impl Paxos {
         if self.repair.is_some() && !has_bug!(self.cfg, PaxosHolePromises) {
             tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             // If no quorum exists without this replica, decided entries may complete its repair.
-            self.ask_for_missing(from, out);
+            self.request_missing(from, out);
             return;
         }
         if ballot::config_of(ballot) > self.config_number() {
             log_rejection("the ballot belongs to a configuration that this replica has not learned yet");
             // A promise in an unknown configuration would exclude all candidates of the known one, and block forever if
             // the informed replicas fail. Learn the decided entries first.
-            self.ask_for_missing(from, out);
+            self.request_missing(from, out);
             return;
         }
 
@@ -395,7 +395,7 @@ impl Paxos {
         let renews = self.role == Role::Follower && self.failover.last_leader() == Some(from);
         // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
         let lifted = transfer.is_some_and(|requester| self.promised <= requester);
-        if ballot > self.promised && self.hears_leader() && !lifted && !renews {
+        if ballot > self.promised && self.has_active_leader() && !lifted && !renews {
             log_rejection(explain::LEADER_ACTIVE);
             return;
         }
@@ -455,7 +455,7 @@ impl Paxos {
         let after = if self.apply.has_lost_state() { after.max(self.log.base()) } else { after };
         // The entries were compacted away. Send a snapshot, after which the candidate campaigns again.
         if after.index < self.log.base().index {
-            self.start_snapshot_handover(from, after.index);
+            self.start_snapshot_migration(from, after.index);
         }
         if !self.log.matches(after) {
             return;
@@ -473,21 +473,21 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_handover: false });
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, is_migration: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Sends fetched entries to the peer that requested them.
     pub(super) fn on_suffix_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
-        let Some(SuffixFetch { node, after, is_handover, .. }) = self.suffix_fetch.take_if(|fetch| fetch.req == req)
+        let Some(SuffixFetch { node, after, is_migration, .. }) = self.suffix_fetch.take_if(|fetch| fetch.req == req)
         else {
             return;
         };
         if !self.log.matches(after) || !self.log.confirms(after.index.next(), &entries) {
             return;
         }
-        if is_handover {
+        if is_migration {
             self.send_decided(node, after, entries, out);
         } else if self.role == Role::Leader {
             self.send_accept(node, after, entries, out);

@@ -19,7 +19,7 @@ impl ReadMsg for PaxosMsg {
         Self::ReadIndex { ctx }
     }
 
-    fn answer(ctx: RoundId, index: Index) -> Self {
+    fn response(ctx: RoundId, index: Index) -> Self {
         Self::ReadIndexReply { ctx, index }
     }
 }
@@ -33,7 +33,7 @@ impl ServesReads for Paxos {
     fn read_role(&self) -> ReadRole {
         match (self.role, self.leader) {
             (Role::Leader, _) if self.knows_all_decisions() => {
-                ReadRole::Leader { commit: self.decided, at_once: self.may_read_at_once() }
+                ReadRole::Leader { commit: self.decided, is_immediate: self.may_read_immediately() }
             }
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
@@ -44,7 +44,7 @@ impl ServesReads for Paxos {
         self.send_heartbeats(round, audience, out);
     }
 
-    fn quorum_answered(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
         self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
@@ -53,7 +53,7 @@ impl ServesReads for Paxos {
 
 impl Paxos {
     /// Whether reads need no round: this leader knows all decisions, and is the sole voter or has a lease.
-    fn may_read_at_once(&self) -> bool {
+    fn may_read_immediately(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         self.knows_all_decisions() && (alone || leased)

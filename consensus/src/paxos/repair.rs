@@ -52,11 +52,11 @@ impl Paxos {
             return;
         };
         if let Some(kind) = repair.try_begin_request(self.now, timeout) {
-            self.ask_leader_after(self.log.last(), kind, out);
+            self.request_repair_after(self.log.last(), kind, out);
         }
     }
 
-    fn ask_leader_after(&self, after: Position, kind: PullKind, out: &mut Effects<PaxosMsg>) {
+    fn request_repair_after(&self, after: Position, kind: PullKind, out: &mut Effects<PaxosMsg>) {
         if let Some(leader) = self.leader {
             self.send(
                 leader,
@@ -74,7 +74,7 @@ impl Paxos {
         if prev.index > self.log.last().index {
             self.drive_repair(out);
         } else {
-            self.ask_leader_after(self.log.last_at_most(prev.index, prev.epoch), PullKind::Entries, out);
+            self.request_repair_after(self.log.last_at_most(prev.index, prev.epoch), PullKind::Entries, out);
         }
     }
 
@@ -139,7 +139,7 @@ impl Paxos {
 
         out.recycle(entries);
         let req = self.fetches.next();
-        self.suffix_fetch = Some(SuffixFetch { node: to, after: prev, req, is_handover: false });
+        self.suffix_fetch = Some(SuffixFetch { node: to, after: prev, req, is_migration: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Leader, Paxos, SnapshotHandover, ballot, wire::PaxosMsg};
+use super::{Leader, Paxos, SnapshotMigration, ballot, wire::PaxosMsg};
 use crate::parts::{Applying, InstallsSnapshots, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
@@ -57,7 +57,7 @@ impl Paxos {
         let send_context =
             SendContext { cfg: &self.cfg, now, epoch: ballot, after: self.io.after_hard_state(&self.batch) };
         let recipient = if ballot == Epoch::ZERO {
-            self.snapshot_handover.as_mut().and_then(|handover| handover.recipients.get_mut(&from))
+            self.snapshot_migration.as_mut().and_then(|migration| migration.recipients.get_mut(&from))
         } else {
             self.lead.as_mut().filter(|_| ballot == promised).and_then(|lead| lead.peers.get_mut(&from))
         };
@@ -99,25 +99,25 @@ impl InstallsSnapshots for Paxos {
 // The receiver.
 impl Paxos {
     /// Whether to accept a snapshot message: from the leader, or from any peer while there is no leader.
-    fn hear_sender(&mut self, from: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) -> bool {
+    fn accept_snapshot_sender(&mut self, from: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) -> bool {
         if ballot > Epoch::ZERO {
             // Snapshot messages do not say what this replica has acknowledged. Index 0 skips the check for a disk that
             // lost entries, which is what `amnesia` records.
-            return self.hear_leader(from, ballot, Index::ZERO, out);
+            return self.accept_leader(from, ballot, Index::ZERO, out);
         }
-        !self.hears_leader() && !self.amnesia
+        !self.has_active_leader() && !self.amnesia
     }
 
     /// Accepts or declines a snapshot, and remembers its sender.
     pub(super) fn on_offer(&mut self, from: NodeId, ballot: Epoch, meta: SnapshotMeta, out: &mut Effects<PaxosMsg>) {
-        let is_accepted = self.hear_sender(from, ballot, out);
+        let is_accepted = self.accept_snapshot_sender(from, ballot, out);
         if !is_accepted || self.receiver.is_installing() {
             return;
         }
 
         // Without a leader, several peers can offer a snapshot again and again. If each offer replaced the sender, no
         // transfer would ever finish.
-        let is_receiving = self.handover_chunk_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min);
+        let is_receiving = self.migration_chunk_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min);
         if is_receiving && ballot == Epoch::ZERO && self.snapshot_source != Some((from, ballot)) {
             return;
         }
@@ -131,7 +131,7 @@ impl Paxos {
 
         let send_context =
             SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard_state(&self.batch) };
-        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
+        let is_repeated = self.receiver.respond_to_duplicate_offer(&send_context, from, &meta, out);
         if !is_repeated {
             self.receiver.accept(&send_context, from, meta, out);
         }
@@ -148,7 +148,7 @@ impl Paxos {
     /// Acknowledges the snapshot to a leader, or asks any other sender for the entries after it.
     fn confirm_to_source(&mut self, out: &mut Effects<PaxosMsg>) {
         match self.snapshot_source {
-            Some((from, Epoch::ZERO)) => self.ask_for_missing(from, out),
+            Some((from, Epoch::ZERO)) => self.request_missing(from, out),
             Some((from, ballot)) if self.leader == Some(from) && ballot == self.promised => {
                 self.confirm_decided(from, ballot, out);
             }
@@ -165,9 +165,9 @@ impl Paxos {
         data: Bytes,
         out: &mut Effects<PaxosMsg>,
     ) {
-        let is_accepted = self.hear_sender(from, ballot, out);
+        let is_accepted = self.accept_snapshot_sender(from, ballot, out);
         if is_accepted && self.snapshot_source == Some((from, ballot)) {
-            self.handover_chunk_at = (ballot == Epoch::ZERO).then_some(self.now);
+            self.migration_chunk_at = (ballot == Epoch::ZERO).then_some(self.now);
             self.receiver.on_chunk(position, offset, data, out);
         }
     }
@@ -196,7 +196,7 @@ impl Paxos {
             self.promise(ballot::ceiling(self.promised));
         }
         if mark.config_index > self.configuration().0 {
-            self.connectivity.forget_who_knows_config();
+            self.connectivity.clear_config_acks();
         }
 
         self.reset_to_snapshot(mark);
@@ -214,13 +214,14 @@ impl Paxos {
             SnapshotEvent::Taken(meta) => self.on_taken(meta, out),
             SnapshotEvent::Chunk { req, offset, data } => {
                 let as_leader = SendContext { epoch: self.promised, ..send_context };
-                let as_handover = SendContext { epoch: Epoch::ZERO, ..send_context };
+                let as_migration = SendContext { epoch: Epoch::ZERO, ..send_context };
                 if let Some(Leader { peers, snapshots, .. }) = self.lead.as_deref_mut() {
                     let peers = peers.iter_mut().map(|(node, peer)| (*node, peer));
                     snapshots.on_chunk_read(&as_leader, peers, req, offset, data, out);
-                } else if let Some(SnapshotHandover { recipients, snapshots }) = self.snapshot_handover.as_deref_mut() {
+                } else if let Some(SnapshotMigration { recipients, snapshots }) = self.snapshot_migration.as_deref_mut()
+                {
                     let recipients = recipients.iter_mut().map(|(node, recipient)| (*node, recipient));
-                    snapshots.on_chunk_read(&as_handover, recipients, req, offset, data, out);
+                    snapshots.on_chunk_read(&as_migration, recipients, req, offset, data, out);
                 }
             }
             SnapshotEvent::Written { position, upto } => {
@@ -235,8 +236,8 @@ impl Paxos {
         let send_context =
             SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.io.hard_state_write() };
         let of_leader = self.lead.as_mut().map(|lead| &mut lead.snapshots);
-        let of_handover = self.snapshot_handover.as_mut().map(|handover| &mut handover.snapshots);
-        match (of_leader.or(of_handover), meta) {
+        let of_migration = self.snapshot_migration.as_mut().map(|migration| &mut migration.snapshots);
+        match (of_leader.or(of_migration), meta) {
             (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
             (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
             (None, None) => {}

@@ -93,7 +93,7 @@ impl Paxos {
         if !self.knows_all_decisions() {
             return Err(AdminError::NotReady);
         }
-        if self.configs.latest().0 > self.decided || self.change.is_some() || self.transfer.is_under_way() {
+        if self.configs.latest().0 > self.decided || self.change.is_some() || self.transfer.is_in_progress() {
             return Err(AdminError::InProgress);
         }
         let peer = |node: NodeId| lead.peers.get(&node);
@@ -106,7 +106,7 @@ impl Paxos {
     }
 
     /// Records the configuration of the stop-sign appended at `index`.
-    pub(super) fn note_stop_sign(&mut self, index: Index, head: Bytes) {
+    pub(super) fn record_stop_sign(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
         self.batch.hard_state_changed = true;
@@ -135,7 +135,7 @@ impl Paxos {
             _ => {}
         }
         self.accept_ground_ballot();
-        self.connectivity.forget_who_knows_config();
+        self.connectivity.clear_config_acks();
         if self.role != Role::Leader {
             return;
         }

@@ -551,7 +551,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_message_is_rejected(msg in prop_oneof![large(), offer(), small()], cut in any::<prop::sample::Index>()) {
+        fn a_truncated_message_is_rejected(msg in prop_oneof![large(), offer(), small()], cut in any::<prop::sample::Index>()) {
             let bytes = encoded(&msg);
             prop_assert!(PaxosMsg::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
         }

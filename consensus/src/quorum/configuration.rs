@@ -166,7 +166,7 @@ impl Configuration {
     pub fn validate(&self) -> Result<(), QuorumError> {
         let in_force = |node: &NodeId| self.voters.contains(node) || self.learners.contains(node);
         if let Some(node) = self.quorums.incoming().names().find(|node| !in_force(node)) {
-            return Err(QuorumError::Stranger { node });
+            return Err(QuorumError::UnknownNode { node });
         }
         self.halves().try_for_each(Half::validate)
     }

@@ -147,18 +147,18 @@ impl QuorumSystem {
         system.commit_zones = take_u16(bytes)?;
         let mut last = NodeId(0);
         for _ in 0..take_count(bytes, 12)? {
-            let node = take_rising(bytes, &mut last)?;
+            let node = take_ascending(bytes, &mut last)?;
             system.weights.insert(node, take_u32(bytes)?);
         }
         last = NodeId(0);
         for _ in 0..take_count(bytes, 10)? {
-            let node = take_rising(bytes, &mut last)?;
+            let node = take_ascending(bytes, &mut last)?;
             system.zones.insert(node, Zone(take_u16(bytes)?));
         }
 
         last = NodeId(0);
         for _ in 0..take_count(bytes, 8)? {
-            system.witnesses.insert(take_rising(bytes, &mut last)?);
+            system.witnesses.insert(take_ascending(bytes, &mut last)?);
         }
         Ok(system)
     }
@@ -183,7 +183,7 @@ fn take_count(bytes: &mut Bytes, each: usize) -> Result<usize, WireError> {
 }
 
 /// Reads a node id, and checks that it is above `last`.
-fn take_rising(bytes: &mut Bytes, last: &mut NodeId) -> Result<NodeId, WireError> {
+fn take_ascending(bytes: &mut Bytes, last: &mut NodeId) -> Result<NodeId, WireError> {
     let node = NodeId(bytes.try_get_u64_le().map_err(|_| WireError::Truncated)?);
     if node <= *last {
         return Err(WireError::Malformed { field: "quorum system" });
@@ -285,19 +285,19 @@ pub enum QuorumError {
     Unreachable { size: u64, total: u64 },
     /// Two election quorums need not share a voter.
     #[error("election quorums may not intersect: weight {election} must exceed half of the total weight {total}")]
-    ElectionsApart { election: u64, total: u64 },
+    DisjointElections { election: u64, total: u64 },
     /// An election quorum need not share a voter with a commit quorum.
     #[error("quorums may not intersect: election weight {election} plus commit weight {commit} must exceed {total}")]
-    PhasesApart { election: u64, commit: u64, total: u64 },
+    DisjointPhases { election: u64, commit: u64, total: u64 },
     /// The full voters span too few zones.
     #[error("{wanted} zones are required, but the full voters span only {found}")]
     TooFewZones { wanted: u16, found: usize },
     /// A voter has a weight of 0. Make it a learner instead.
     #[error("the weight of {node} must be at least 1")]
-    Weightless { node: NodeId },
+    ZeroWeight { node: NodeId },
     /// The system names a node that is not in the configuration.
     #[error("{node} is not in the configuration")]
-    Stranger { node: NodeId },
+    UnknownNode { node: NodeId },
     /// The protocol does not support witnesses. Use full voters or Raft.
     #[error("this protocol does not support witnesses")]
     Witnesses,
@@ -405,7 +405,7 @@ impl Half<'_> {
     fn validate(self) -> Result<(), QuorumError> {
         let system = self.system;
         if let Some((&node, _)) = system.weights.iter().find(|(_, weight)| **weight == 0) {
-            return Err(QuorumError::Weightless { node });
+            return Err(QuorumError::ZeroWeight { node });
         }
         if self.voters.is_empty() {
             return Err(QuorumError::NoVoters);
@@ -421,10 +421,10 @@ impl Half<'_> {
             return Err(QuorumError::Unreachable { size, total });
         }
         if election * 2 <= total {
-            return Err(QuorumError::ElectionsApart { election, total });
+            return Err(QuorumError::DisjointElections { election, total });
         }
         if election + commit <= total {
-            return Err(QuorumError::PhasesApart { election, commit, total });
+            return Err(QuorumError::DisjointPhases { election, commit, total });
         }
         let found = self.zones_of(|node| self.voters.contains(&node) && !system.witnesses.contains(&node));
         if found < usize::from(system.commit_zones) {

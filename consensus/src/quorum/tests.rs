@@ -94,7 +94,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow: .ci/run has it"]
-    fn quorums_that_must_meet_do(config in valid()) {
+    fn required_quorums_intersect(config in valid()) {
         let counted = |those: &BTreeSet<NodeId>| {
             let has = |node: NodeId| those.contains(&node);
             (config.is_election_quorum(has), config.is_commit_quorum(has), config.is_read_quorum(has))
@@ -128,7 +128,7 @@ proptest! {
 
     /// Every election quorum on one side of a change intersects every quorum on the other.
     #[test]
-    fn a_change_never_lets_two_sides_decide_apart(from in valid(), to in configuration()) {
+    fn quorums_intersect_across_a_change(from in valid(), to in configuration()) {
         let from = from.left();
         prop_assume!(from.validate().is_ok());
         let next = Configuration { outgoing: BTreeSet::new(), ..to };
@@ -191,17 +191,17 @@ fn the_size_that_elects_follows_from_the_one_that_commits() {
 #[test]
 fn invalid_settings_are_rejected_with_a_reason() {
     let checks = [
-        (sized(3, 2), QuorumError::PhasesApart { election: 3, commit: 2, total: 5 }),
-        (sized(2, 4), QuorumError::ElectionsApart { election: 2, total: 5 }),
+        (sized(3, 2), QuorumError::DisjointPhases { election: 3, commit: 2, total: 5 }),
+        (sized(2, 4), QuorumError::DisjointElections { election: 2, total: 5 }),
         (sized(6, 0), QuorumError::Unreachable { size: 6, total: 5 }),
         (sized(0, 6), QuorumError::Unreachable { size: 6, total: 5 }),
         (
             QuorumSystem { weights: [(NodeId(2), 0)].into(), ..QuorumSystem::default() },
-            QuorumError::Weightless { node: NodeId(2) },
+            QuorumError::ZeroWeight { node: NodeId(2) },
         ),
         (
             QuorumSystem { zones: zones(&[(6, 1)]), ..QuorumSystem::default() },
-            QuorumError::Stranger { node: NodeId(6) },
+            QuorumError::UnknownNode { node: NodeId(6) },
         ),
         (QuorumSystem { witnesses: nodes(1..=5), ..QuorumSystem::default() }, QuorumError::NoPayload),
         (
@@ -221,7 +221,7 @@ fn invalid_settings_are_rejected_with_a_reason() {
 }
 
 #[test]
-fn weights_are_added_up_and_heads_are_not_counted() {
+fn a_quorum_is_a_sum_of_weights() {
     let config = five(QuorumSystem { weights: [(NodeId(1), 5)].into(), ..QuorumSystem::default() });
     assert!(config.is_commit_quorum(|node| node.0 == 1), "5 of 9");
     assert!(!config.is_election_quorum(|node| node.0 > 1), "four heads weigh 4 of 9");

@@ -70,7 +70,7 @@ impl Raft {
             assert_eq!(self.vote, Some(self.cfg.node), "a candidate votes for itself");
         }
 
-        self.check_sleep();
+        self.check_quiescence();
         for peer in self.lead.iter().flat_map(|lead| lead.peers.values()) {
             peer.check_invariants(&self.cfg, self.log.last().index);
         }
@@ -110,9 +110,9 @@ impl Raft {
     pub(crate) fn summary(&self) -> String {
         let vote = self.vote.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
         let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let asleep = if self.asleep { " asleep" } else { "" };
+        let quiescent = if self.quiescent { " asleep" } else { "" };
         format!(
-            "{:?} {:?} vote={vote} leader={leader} last={:?} commit={} applied={}{asleep}",
+            "{:?} {:?} vote={vote} leader={leader} last={:?} commit={} applied={}{quiescent}",
             self.visible_role(),
             self.term,
             self.log.last(),
@@ -121,8 +121,8 @@ impl Raft {
         )
     }
 
-    fn check_sleep(&self) {
-        if self.asleep {
+    fn check_quiescence(&self) {
+        if self.quiescent {
             assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate does not sleep");
             assert!(self.reads.is_empty(), "a sleeping replica has waiting requests");
             assert!(self.leader.is_some(), "a sleeping replica must know its leader");

@@ -88,7 +88,7 @@ impl Raft {
         if may_win {
             // A voter that was sticky has ignored the request, and may be free by now.
             let msg = RaftMsg::Vote { term: self.term, last: self.log.last(), transfer: false };
-            self.ask_voters(&msg, self.after_hard_state(), out);
+            self.send_to_voters(&msg, self.after_hard_state(), out);
         } else {
             self.on_election_timeout(out);
         }
@@ -140,7 +140,7 @@ impl Raft {
     /// depose a working leader (thesis 9.6).
     fn become_pre_candidate(&mut self, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
-        self.asleep = false;
+        self.quiescent = false;
         tracing::debug!(term = ?self.term.next(), last = ?self.log.last(), "campaigning: requesting pre-votes");
         self.role = Role::PreCandidate;
         self.leader = None;
@@ -151,7 +151,7 @@ impl Raft {
             return;
         }
         let msg = RaftMsg::PreVote { term: self.term.next(), last: self.log.last() };
-        self.ask_voters(&msg, self.io.hard_state_write(), out);
+        self.send_to_voters(&msg, self.io.hard_state_write(), out);
     }
 
     /// Begins a new term and requests votes.
@@ -159,7 +159,7 @@ impl Raft {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         let transfer = kind == CampaignKind::Transfer;
         debug_assert!(transfer || !self.is_sticky(), "a candidate promised a leader its silence");
-        self.asleep = false;
+        self.quiescent = false;
         self.role = Role::Candidate;
         self.leader = None;
         self.term = self.term.next();
@@ -181,11 +181,11 @@ impl Raft {
         }
 
         let msg = RaftMsg::Vote { term: self.term, last: self.log.last(), transfer };
-        self.ask_voters(&msg, after, out);
+        self.send_to_voters(&msg, after, out);
         self.count_own_vote(out);
     }
 
-    fn ask_voters(&self, msg: &RaftMsg, after: IoSeq, out: &mut Effects<RaftMsg>) {
+    fn send_to_voters(&self, msg: &RaftMsg, after: IoSeq, out: &mut Effects<RaftMsg>) {
         for node in self.config().members() {
             if node != self.cfg.node && self.config().is_voter(node) {
                 self.send(node, Channel::Vote, msg.clone(), after, out);
@@ -284,7 +284,7 @@ impl Raft {
 
     /// Whether a recent message from a leader prevents voting for another.
     pub(super) fn is_sticky(&self) -> bool {
-        self.role == Role::Leader || self.asleep || self.now < self.failover.no_vote_until(&self.cfg)
+        self.role == Role::Leader || self.quiescent || self.now < self.failover.no_vote_until(&self.cfg)
     }
 
     /// Moves to a message's newer term if required (thesis 3.3). Returns whether to process the message.

@@ -25,7 +25,7 @@ impl Hashed for Raft {
             vote_grace_until,
             election: _,
             failover,
-            asleep,
+            quiescent,
             votes,
             // Only `AdminOp::Campaign` reads it, which no search sends.
             supporters: _,
@@ -72,7 +72,7 @@ impl Hashed for Raft {
         hash.option(repair.as_ref(), |hash, repair| repair.hash_into(hash));
         hash.flag(*stopped);
         hash.flag(*amnesia);
-        hash.flag(*asleep);
+        hash.flag(*quiescent);
     }
 }
 

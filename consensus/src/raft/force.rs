@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn done_twice_it_is_done_once() {
+    fn forcing_is_idempotent() {
         let before = survivor();
         let batch = force(&before).batch.unwrap();
         let after = written(GROUP, &before, &batch);

@@ -51,7 +51,7 @@ impl Raft {
             return Err(AdminError::NotReady);
         }
         let (index, config) = self.configs.latest();
-        if *index > self.commit || config.is_joint() || lead.change.is_some() || self.transfer.is_under_way() {
+        if *index > self.commit || config.is_joint() || lead.change.is_some() || self.transfer.is_in_progress() {
             return Err(AdminError::InProgress);
         }
         let peer = |node: NodeId| lead.peers.get(&node);

@@ -70,7 +70,8 @@ pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, LeaseDemand, Log, Progress,
     Reads, Receiver, Repair, Replicates, Rounds, SendContext, ServesReads, Snapshots, Transfer, Uncommitted,
-    answer_step_down, check_state, explain, recover_applied, recover_configs, recover_log, reject_stopped, report_role,
+    check_state, explain, recover_applied, recover_configs, recover_log, reject_stopped, report_role,
+    respond_to_step_down,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Effect, Effects, Input, Protocol, RecoverError, Recovered, Role, RoleChange,
@@ -95,7 +96,7 @@ pub struct Raft {
     /// Leader stickiness, the promises behind a lease, and the turns to campaign after a crash hint.
     failover: Failover,
     /// Whether the group is idle and this replica's timer is stopped (see `quiescence`).
-    asleep: bool,
+    quiescent: bool,
     /// The answers to this replica's pre-vote or vote: whether each voter granted it.
     votes: BTreeMap<NodeId, bool>,
     /// The voters whose pre-votes made this replica a candidate.
@@ -219,7 +220,7 @@ impl Protocol for Raft {
             vote_grace_until: Nanos::ZERO,
             election: ElectionTimer::new(&cfg),
             failover: Failover::recover(vote_delay, now),
-            asleep: false,
+            quiescent: false,
             votes: BTreeMap::new(),
             supporters: Vec::new(),
             self_vote: IoSeq::NONE,
@@ -259,7 +260,7 @@ impl Protocol for Raft {
             return;
         }
 
-        if self.asleep {
+        if self.quiescent {
             self.wake_on_input(&input);
         }
         match input {
@@ -272,7 +273,7 @@ impl Protocol for Raft {
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
             Input::Compact { upto } => self.on_compact(upto, out),
-            Input::Squeeze { upto } => self.on_squeeze(upto, out),
+            Input::ForceCompact { upto } => self.on_force_compact(upto, out),
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
@@ -293,7 +294,7 @@ impl Protocol for Raft {
             return None;
         }
         let role = match &self.lead {
-            _ if self.asleep => None,
+            _ if self.quiescent => None,
             Some(lead) => Some(lead.heartbeat_at),
             None => Some(self.election.at()),
         };
@@ -303,8 +304,8 @@ impl Protocol for Raft {
         [role, turn, self.batch_deadline(), transfer, reads].into_iter().flatten().min()
     }
 
-    fn is_asleep(&self) -> bool {
-        self.asleep
+    fn is_quiescent(&self) -> bool {
+        self.quiescent
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -357,14 +358,14 @@ impl Raft {
                 self.on_heartbeat_reply(from, term, round, vote_delay, out);
             }
             RaftMsg::ReadIndex { ctx } if self.role == Role::Leader => {
-                self.note_active();
+                self.record_activity();
                 self.on_read_index(from, ctx, out);
             }
             RaftMsg::ReadIndex { .. } => {}
             RaftMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             RaftMsg::TimeoutNow { term } if term == self.term => self.on_timeout_now(out),
             RaftMsg::TimeoutNow { .. } => {}
-            RaftMsg::Sleep { term, last } => self.on_sleep(from, term, last, out),
+            RaftMsg::Quiesce { term, last } => self.on_quiesce(from, term, last, out),
             RaftMsg::SnapshotRequest { term, at_least } => self.on_snapshot_request(from, term, at_least),
             RaftMsg::Offer { term, meta } => self.on_offer(from, term, *meta, out),
             RaftMsg::Chunk { term, position, offset, data } => self.on_chunk(from, term, position, offset, data, out),
@@ -372,13 +373,13 @@ impl Raft {
             RaftMsg::Suffix { term, last, ctx, prev, entries } => {
                 self.on_suffix(from, Suffix { term, last, ctx, prev, entries }, out);
             }
-            RaftMsg::SuffixAsk { term: _, at, ctx, kind } => self.on_suffix_ask(from, at, ctx, kind, out),
+            RaftMsg::SuffixRequest { term: _, at, ctx, kind } => self.on_suffix_request(from, at, ctx, kind, out),
         }
     }
 
     fn on_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         self.transfer.expire(self.now, out);
-        if self.asleep {
+        if self.quiescent {
             return;
         }
         if let Some(heartbeat_at) = self.lead.as_ref().map(|lead| lead.heartbeat_at) {
@@ -404,7 +405,7 @@ impl Raft {
         };
         if self.config().is_commit_quorum(heard) {
             self.drop_unused_snapshots(out);
-            let has_fallen_asleep = self.fall_asleep(out);
+            let has_fallen_asleep = self.try_quiesce(out);
             if !has_fallen_asleep {
                 self.broadcast_heartbeat(out);
             }
@@ -418,7 +419,7 @@ impl Raft {
     }
 
     fn on_admin(&mut self, id: AdminId, op: AdminOp, out: &mut Effects<RaftMsg>) {
-        self.note_active();
+        self.record_activity();
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
             AdminOp::Campaign => {
@@ -426,7 +427,7 @@ impl Raft {
                 out.push(Effect::Admin { id, outcome: Ok(()) });
             }
             AdminOp::StepDown => {
-                let must_step_down = answer_step_down(id, self.role, self.leader, out);
+                let must_step_down = respond_to_step_down(id, self.role, self.leader, out);
                 if must_step_down {
                     self.become_follower(self.term, None, out);
                 }

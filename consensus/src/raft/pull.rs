@@ -9,7 +9,7 @@
 //!   PreVote or Vote (its last) ───────────────►    refuses, because the candidate's log is older
 //!                              ◄───────────────    Suffix: the entries after the last possible match
 //!   stops campaigning, appends them
-//!   SuffixAsk (its last)       ───────────────►    one message at a time, while the voter's log is newer
+//!   SuffixRequest (its last)       ───────────────►    one message at a time, while the voter's log is newer
 //!                              ◄───────────────    Suffix
 //!   has all entries: campaigns in a new term
 //! ```
@@ -94,7 +94,7 @@ impl Raft {
     }
 
     /// Answers a request for the entries after `at`: as a leader for a repair, otherwise for a pull.
-    pub(super) fn on_suffix_ask(
+    pub(super) fn on_suffix_request(
         &mut self,
         from: NodeId,
         at: Position,
@@ -200,7 +200,7 @@ impl Raft {
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         if !self.log.matches(prev) {
             // The piece does not continue this log. Ask again from the last position where both logs may agree.
-            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, PullKind::Entries, out);
+            self.request_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, PullKind::Entries, out);
             return;
         }
 
@@ -216,7 +216,7 @@ impl Raft {
 
         if self.log.last() < last {
             self.restart_election_timer();
-            self.ask_for_suffix(from, self.log.last(), PULL_CTX, PullKind::Entries, out);
+            self.request_suffix(from, self.log.last(), PULL_CTX, PullKind::Entries, out);
         } else if !self.awaits_other_candidate() {
             // The copy is complete, so campaign at once.
             self.election.set(self.now);
@@ -229,7 +229,7 @@ impl Raft {
         self.vote.is_some_and(|node| node != self.cfg.node) && self.log.last().epoch < self.term
     }
 
-    pub(super) fn ask_for_suffix(
+    pub(super) fn request_suffix(
         &self,
         of: NodeId,
         at: Position,
@@ -237,7 +237,7 @@ impl Raft {
         kind: PullKind,
         out: &mut Effects<RaftMsg>,
     ) {
-        let msg = RaftMsg::SuffixAsk { term: self.term, at, ctx, kind };
+        let msg = RaftMsg::SuffixRequest { term: self.term, at, ctx, kind };
         self.send(of, Channel::Log, msg, self.after_hard_state(), out);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! | replica | falls asleep | wakes |
 //! |--|--|--|
-//! | leader | after `sleep_after` idle heartbeats; it sends `Sleep` to the peers that have the whole log | on a request; when a peer campaigns, asks for entries or probes; when a peer's node goes silent or returns |
-//! | follower | on `Sleep`, if its log equals the leader's | on a read; on a message from its leader; when the leader's node goes silent or returns |
+//! | leader | after `quiesce_after` idle heartbeats; it sends `Quiesce` to the peers that have the whole log | on a request; when a peer campaigns, asks for entries or probes; when a peer's node goes silent or returns |
+//! | follower | on `Quiesce`, if its log equals the leader's | on a read; on a message from its leader; when the leader's node goes silent or returns |
 //!
 //! 1. Safety does not depend on sleep. It only stops the timer; state and promises are unchanged.
 //! 2. A sleeping leader has no lease and confirms nothing: a read or proposal wakes it first. Once awake it has the
@@ -13,7 +13,7 @@
 //!    leader's node goes silent. The follower then counts that time towards its election timeout, so failover is as
 //!    fast as in a group that is awake.
 //! 4. A replica that sleeps alone is woken: a leader by a follower's campaign, a follower by the next heartbeat. That
-//!    is the only cost of a lost `Sleep`.
+//!    is the only cost of a lost `Quiesce`.
 //! 5. A peer that has been silent for the maximum election timeout does not keep the group awake. It catches up when
 //!    its node is heard again, its link reconnects, or it campaigns or probes the leader.
 //!
@@ -31,8 +31,8 @@ use crate::{Effects, Input, Wake};
 
 impl Raft {
     /// Puts an idle group to sleep instead of sending a heartbeat. Returns whether it did.
-    pub(super) fn fall_asleep(&mut self, out: &mut Effects<RaftMsg>) -> bool {
-        if self.cfg.sleep_after == 0 {
+    pub(super) fn try_quiesce(&mut self, out: &mut Effects<RaftMsg>) -> bool {
+        if self.cfg.quiesce_after == 0 {
             return false;
         }
 
@@ -42,14 +42,14 @@ impl Raft {
         // Heartbeats come faster under a brief lease. Counting them would shorten the time until the group sleeps.
         let active = std::mem::replace(&mut lead.active, false) || lead.lease_demand.needs_brief(self.now);
         lead.idle_heartbeats = if idle && !active { lead.idle_heartbeats + 1 } else { 0 };
-        if lead.idle_heartbeats < self.cfg.sleep_after {
+        if lead.idle_heartbeats < self.cfg.quiesce_after {
             return false;
         }
 
-        self.asleep = true;
+        self.quiescent = true;
         for (&node, peer) in self.lead.iter().flat_map(|lead| &lead.peers) {
             if peer.matched == last.index {
-                self.send(node, Channel::Heartbeat, RaftMsg::Sleep { term: self.term, last }, IoSeq::NONE, out);
+                self.send(node, Channel::Heartbeat, RaftMsg::Quiesce { term: self.term, last }, IoSeq::NONE, out);
             }
         }
         true
@@ -77,26 +77,26 @@ impl Raft {
             && !self.config().is_joint()
             && self.reads.is_empty()
             && self.batch_deadline().is_none()
-            && !self.transfer.is_under_way()
+            && !self.transfer.is_in_progress()
             && lead.peers.values().all(needs_nothing)
             && !lead.peers.values().any(Progress::has_lost_state)
     }
 
     /// Follows the leader into sleep if this log is up to date.
-    pub(super) fn on_sleep(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
-        let is_following = self.hear_leader(from, term, last.index, out);
+    pub(super) fn on_quiesce(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
+        let is_following = self.accept_leader(from, term, last.index, out);
         if !is_following || self.repair.is_some() || self.receiver.is_installing() || self.log.last() != last {
             return;
         }
         // The same end in the same term: the logs are equal, and the leader had committed all of it.
         self.commit_to(last.index, out);
-        let busy = !self.reads.is_empty() || self.transfer.is_under_way() || self.apply.has_lost_state();
-        self.asleep = self.cfg.sleep_after > 0 && self.commit == last.index && !busy;
+        let busy = !self.reads.is_empty() || self.transfer.is_in_progress() || self.apply.has_lost_state();
+        self.quiescent = self.cfg.quiesce_after > 0 && self.commit == last.index && !busy;
     }
 
     /// Wakes a sleeping replica if the input involves its peers.
     pub(super) fn wake_on_input(&mut self, input: &Input<RaftMsg>) {
-        debug_assert!(self.asleep, "woke a replica that was not asleep");
+        debug_assert!(self.quiescent, "woke a replica that was not asleep");
         let leads = self.lead.is_some();
         let monitored = |node: &NodeId| match &self.lead {
             Some(lead) => lead.peers.contains_key(node),
@@ -105,17 +105,19 @@ impl Raft {
         let wakes = match input {
             Input::Propose(_) | Input::Admin { .. } | Input::Lease(_) => leads,
             Input::Read(_) => true,
-            Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && has_bug!(self.cfg, SleepDeaf) => {
+            Input::Message { .. } | Input::Link { .. } | Input::Wake(_)
+                if leads && has_bug!(self.cfg, QuiescentLeaderIgnoresPeers) =>
+            {
                 false
             }
             // A follower also wakes when its leader's link ends. A leader wakes only for a new link.
             Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
             Input::CrashHint(peer) => !leads && monitored(peer),
-            Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, SleepThroughSilence) => false,
+            Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, QuiescentFollowerNeverWakes) => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
             // Answer any requester, including a former peer.
             Input::Message { msg: RaftMsg::ReadIndex { .. }, .. } => leads,
-            Input::Message { from, msg, .. } => monitored(from) && self.ends_sleep(msg),
+            Input::Message { from, msg, .. } => monitored(from) && self.ends_quiescence(msg),
             _ => false,
         };
         if !wakes {
@@ -130,9 +132,9 @@ impl Raft {
     }
 
     /// Whether a message from a monitored peer wakes this replica.
-    fn ends_sleep(&self, msg: &RaftMsg) -> bool {
+    fn ends_quiescence(&self, msg: &RaftMsg) -> bool {
         match msg {
-            RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixAsk { .. } => true,
+            RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixRequest { .. } => true,
             // Late replies to messages from before the sleep are ignored. A leader wakes only for another term, a probe
             // (round zero) or a rejected append.
             RaftMsg::HeartbeatReply { term, round, .. } => {
@@ -148,10 +150,10 @@ impl Raft {
 
     /// Ends the sleep, if any. A leader sends a heartbeat immediately, and other replicas restart their election timer.
     pub(super) fn wake(&mut self) {
-        if !self.asleep {
+        if !self.quiescent {
             return;
         }
-        self.asleep = false;
+        self.quiescent = false;
         match self.lead.as_mut() {
             Some(lead) => {
                 lead.awake_at = self.now;
@@ -163,7 +165,7 @@ impl Raft {
     }
 
     /// Records activity, which postpones sleep.
-    pub(super) fn note_active(&mut self) {
+    pub(super) fn record_activity(&mut self) {
         if let Some(lead) = self.lead.as_mut() {
             lead.active = true;
         }
@@ -172,7 +174,7 @@ impl Raft {
     /// Sends a heartbeat reply without a round, which wakes `to` if it is a sleeping leader. A learner needs this,
     /// because it cannot wake the leader by campaigning.
     pub(super) fn probe_leader(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
-        if self.cfg.sleep_after > 0 {
+        if self.cfg.quiesce_after > 0 {
             let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), vote_delay: Nanos::ZERO };
             self.send(to, Channel::Heartbeat, msg, self.after_hard_state(), out);
         }

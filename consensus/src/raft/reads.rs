@@ -18,7 +18,7 @@ impl ReadMsg for RaftMsg {
         Self::ReadIndex { ctx }
     }
 
-    fn answer(ctx: RoundId, index: Index) -> Self {
+    fn response(ctx: RoundId, index: Index) -> Self {
         Self::ReadIndexReply { ctx, index }
     }
 }
@@ -32,7 +32,7 @@ impl ServesReads for Raft {
     fn read_role(&self) -> ReadRole {
         match (self.role, self.leader) {
             (Role::Leader, _) if self.has_committed_in_term() => {
-                ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() }
+                ReadRole::Leader { commit: self.commit, is_immediate: self.may_read_immediately() }
             }
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
@@ -43,7 +43,7 @@ impl ServesReads for Raft {
         self.send_heartbeats(round, audience, out);
     }
 
-    fn quorum_answered(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
         self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
@@ -52,7 +52,7 @@ impl ServesReads for Raft {
 
 impl Raft {
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<RaftMsg>) {
-        self.note_active();
+        self.record_activity();
         if self.config().is_witness(self.cfg.node) {
             for id in ids {
                 out.push(Effect::Read { id, outcome: Err(ReadError::Witness) });
@@ -63,7 +63,7 @@ impl Raft {
     }
 
     /// Whether reads need no heartbeat round: this leader knows the commit index, and is the only voter or has a lease.
-    fn may_read_at_once(&self) -> bool {
+    fn may_read_immediately(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         self.has_committed_in_term() && (alone || leased)
@@ -71,12 +71,12 @@ impl Raft {
 
     /// The end of this leader's lease, by its own clock. No other leader can be elected before then.
     pub(super) fn lease_end(&self) -> Option<Nanos> {
-        let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.asleep)?;
+        let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.quiescent)?;
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
     }
 
     pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<RaftMsg>) {
-        self.note_active();
+        self.record_activity();
         let Some(lead) = self.lead.as_mut() else { return };
         let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
         if is_round_due {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   replica with a damaged log                     its leader
-//!   SuffixAsk (last intact position, boot) ──►
+//!   SuffixRequest (last intact position, boot) ──►
 //!                                          ◄──     Suffix, or a snapshot if the entries are released
 //!   appends without acknowledging, and asks again
 //! ```
@@ -30,7 +30,7 @@ impl Raft {
             return;
         };
         if let Some(kind) = repair.try_begin_request(self.now, timeout) {
-            self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, kind, out);
+            self.request_suffix(leader, self.log.last(), self.cfg.boot, kind, out);
         }
     }
 
@@ -39,7 +39,7 @@ impl Raft {
         if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
             for node in others {
-                self.ask_for_suffix(node, self.log.last(), self.cfg.boot, PullKind::Entries, out);
+                self.request_suffix(node, self.log.last(), self.cfg.boot, PullKind::Entries, out);
             }
         }
     }
@@ -53,7 +53,7 @@ impl Raft {
             return;
         }
         if !self.log.matches(prev) {
-            self.ask_for_suffix(
+            self.request_suffix(
                 from,
                 self.log.last_at_most(prev.index, prev.epoch),
                 self.cfg.boot,

@@ -59,7 +59,7 @@ impl Raft {
             return;
         }
 
-        self.note_active();
+        self.record_activity();
         if let Some(mut lead) = self.lead.take() {
             self.append_proposals(&mut proposals, self.term, &mut lead.uncommitted, out);
             self.lead = Some(lead);
@@ -157,13 +157,13 @@ impl Raft {
         let Some(peer) = peers.get_mut(&from) else {
             return;
         };
-        peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
+        peer.on_round_reply(round, vote_delay, rounds, self.now, &self.cfg);
         if let Some(prev) = peer.begin_loss_probe(&self.log, self.now, &self.cfg) {
             let msg = RaftMsg::Append { term, prev, commit: Index::ZERO, matched: peer.matched, entries: Vec::new() };
             self.send(from, Channel::Log, msg, IoSeq::NONE, out);
         }
         self.confirm_reads(out);
-        let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
+        let must_repeat = self.transfer.should_resend_to(from, &self.cfg, self.now);
         if must_repeat {
             self.drive_transfer(out);
         }
@@ -224,7 +224,7 @@ impl Raft {
 impl Raft {
     /// Follows the sender of a leader message. `matched` is what that leader believes this replica has acknowledged.
     /// Returns false if the sender is deposed, or this replica has lost acknowledged entries.
-    pub(super) fn hear_leader(
+    pub(super) fn accept_leader(
         &mut self,
         from: NodeId,
         term: Epoch,
@@ -245,7 +245,7 @@ impl Raft {
         }
 
         self.become_follower(term, Some(from), out);
-        self.asleep = false;
+        self.quiescent = false;
         self.failover.on_leader_contact(from, self.now);
         self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
         self.restart_election_timer();
@@ -256,7 +256,7 @@ impl Raft {
         if known_last < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
-            out.push(Effect::Forgot);
+            out.push(Effect::LogLost);
         }
         !self.amnesia
     }
@@ -272,7 +272,7 @@ impl Raft {
         lease: Nanos,
         out: &mut Effects<RaftMsg>,
     ) {
-        let is_following = self.hear_leader(from, term, matched, out);
+        let is_following = self.accept_leader(from, term, matched, out);
         if !is_following {
             return;
         }
@@ -300,7 +300,7 @@ impl Raft {
         entries: Vec<Entry>,
         out: &mut Effects<RaftMsg>,
     ) {
-        let is_following = self.hear_leader(from, term, matched, out);
+        let is_following = self.accept_leader(from, term, matched, out);
         if !is_following || self.receiver.is_installing() {
             return;
         }
@@ -404,7 +404,7 @@ impl Raft {
             Fetched::Taken => return,
             // Committed entries are missing from the disk, so this replica cannot continue.
             Fetched::Gone => return self.on_io_failed(out),
-            Fetched::NotAsked(entries) => entries,
+            Fetched::NotRequested(entries) => entries,
         };
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -428,12 +428,12 @@ impl Raft {
     }
 
     /// Releases more of the log, because the disk is full.
-    pub(super) fn on_squeeze(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
+    pub(super) fn on_force_compact(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let heard = peers.filter(|peer| self.now.since(peer.heard_at) < self.cfg.election_max);
         let in_step = heard.filter_map(Progress::matched_if_replicating);
-        let target = self.log.squeeze_target(&self.cfg, upto, in_step);
+        let target = self.log.forced_release_target(&self.cfg, upto, in_step);
         release(&mut self.log, &mut self.configs, target, out);
     }
 }

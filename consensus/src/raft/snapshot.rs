@@ -4,7 +4,7 @@
 //!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not append, commit or campaign.
 //!
-//! A snapshot's *mark* is its last position and the configuration there. `hear_leader` gets index 0 here, because
+//! A snapshot's *mark* is its last position and the configuration there. `accept_leader` gets index 0 here, because
 //! snapshot messages do not say what the follower has acknowledged.
 
 use bytes::Bytes;
@@ -87,13 +87,13 @@ impl InstallsSnapshots for Raft {
 // The follower.
 impl Raft {
     pub(super) fn on_offer(&mut self, from: NodeId, term: Epoch, meta: SnapshotMeta, out: &mut Effects<RaftMsg>) {
-        let is_following = self.hear_leader(from, term, Index::ZERO, out);
+        let is_following = self.accept_leader(from, term, Index::ZERO, out);
         if !is_following {
             return;
         }
         let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after };
-        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
+        let is_repeated = self.receiver.respond_to_duplicate_offer(&send_context, from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;
         }
@@ -124,7 +124,7 @@ impl Raft {
         data: Bytes,
         out: &mut Effects<RaftMsg>,
     ) {
-        if self.hear_leader(from, term, Index::ZERO, out) {
+        if self.accept_leader(from, term, Index::ZERO, out) {
             self.receiver.on_chunk(position, offset, data, out);
         }
     }
@@ -179,7 +179,7 @@ mod tests {
     use crate::{Input, Protocol as _};
 
     #[test]
-    fn of_two_snapshots_asked_for_none_is_forgotten() {
+    fn neither_of_two_requested_snapshots_leaks() {
         let formed = Some(crate::Configuration::of([NodeId(1)]));
         let from = crate::Recovered { formed, ..crate::Recovered::default() };
         let cfg = crate::Config::new(triune_transport::GroupId(0), NodeId(1), 1);

@@ -4,13 +4,13 @@
 //! |--|--|--|--|
 //! | `PreVote` | vote | thesis 9.6 | |
 //! | `Vote` | vote | figure 2 | `transfer` lifts the voters' stickiness (thesis 4.2.3, 3.10) |
-//! | `Sleep` | heartbeat | ours: an idle group stops its timers | |
+//! | `Quiesce` | heartbeat | ours: an idle group stops its timers | |
 //! | `SnapshotRequest` | heartbeat | – | from a follower that has lost its state |
 //! | `TimeoutNow` | vote | thesis 3.10 | |
 //! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
 //! | `ReadIndex` | heartbeat | thesis 6.4 | |
-//! | `Suffix`, `SuffixAsk` | log | ours: log transfer outside replication | |
+//! | `Suffix`, `SuffixRequest` | log | ours: log transfer outside replication | |
 //! | `Offer`, `Chunk` | bulk | figure 5.3 | the receiver chooses the offset |
 //!
 //! All protocols share the field encodings in `parts::wire`.
@@ -108,7 +108,7 @@ pub enum RaftMsg {
     /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
     /// The leader is going to sleep with a fully committed log. A follower with the same log sleeps too.
-    Sleep {
+    Quiesce {
         /// The leader's term.
         term: Epoch,
         /// The end of the sender's log.
@@ -148,7 +148,7 @@ pub enum RaftMsg {
         term: Epoch,
         /// The end of the sender's log.
         last: Position,
-        /// Copied from the `SuffixAsk`. 0 if a voter sends it unasked, with its refusal of a vote.
+        /// Copied from the `SuffixRequest`. 0 if a voter sends it unasked, with its refusal of a vote.
         ctx: u64,
         /// The position before the first entry, which the receiver's log must contain.
         prev: Position,
@@ -156,7 +156,7 @@ pub enum RaftMsg {
         entries: Vec<Entry>,
     },
     /// Requests the entries after a position where both logs may match.
-    SuffixAsk {
+    SuffixRequest {
         /// The sender's term.
         term: Epoch,
         /// The end of the requester's log, or an earlier position after a mismatch.
@@ -188,12 +188,12 @@ impl RaftMsg {
             | Self::Heartbeat { term, .. }
             | Self::HeartbeatReply { term, .. }
             | Self::TimeoutNow { term }
-            | Self::Sleep { term, .. }
+            | Self::Quiesce { term, .. }
             | Self::SnapshotRequest { term, .. }
             | Self::Offer { term, .. }
             | Self::Chunk { term, .. }
             | Self::Suffix { term, .. }
-            | Self::SuffixAsk { term, .. }
+            | Self::SuffixRequest { term, .. }
             | Self::ChunkReply { term, .. } => Some(*term),
             Self::ReadIndex { .. } | Self::ReadIndexReply { .. } => None,
         }
@@ -214,9 +214,9 @@ const TIMEOUT_NOW: u8 = 11;
 const OFFER: u8 = 12;
 const CHUNK: u8 = 13;
 const CHUNK_REPLY: u8 = 14;
-const SLEEP: u8 = 15;
+const QUIESCE: u8 = 15;
 const SUFFIX: u8 = 16;
-const SUFFIX_ASK: u8 = 17;
+const SUFFIX_REQUEST: u8 = 17;
 const SNAPSHOT_REQUEST: u8 = 18;
 
 impl Wire for RaftMsg {
@@ -272,8 +272,8 @@ impl Wire for RaftMsg {
                 buf.put_u64_le(index.0);
             }
             Self::TimeoutNow { term } => put_head(buf, TIMEOUT_NOW, *term),
-            Self::Sleep { term, last } => {
-                put_head(buf, SLEEP, *term);
+            Self::Quiesce { term, last } => {
+                put_head(buf, QUIESCE, *term);
                 put_position(buf, *last);
             }
             Self::SnapshotRequest { term, at_least } => {
@@ -297,8 +297,8 @@ impl Wire for RaftMsg {
                 put_position(buf, *prev);
                 put_entries(buf, entries, put_section);
             }
-            Self::SuffixAsk { term, at, ctx, kind } => {
-                put_head(buf, SUFFIX_ASK, *term);
+            Self::SuffixRequest { term, at, ctx, kind } => {
+                put_head(buf, SUFFIX_REQUEST, *term);
                 put_position(buf, *at);
                 buf.put_u64_le(*ctx);
                 buf.put_u8(*kind as u8);
@@ -366,7 +366,7 @@ impl Wire for RaftMsg {
             READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             TIMEOUT_NOW => Self::TimeoutNow { term: cursor.epoch()? },
-            SLEEP => Self::Sleep { term: cursor.epoch()?, last: cursor.position()? },
+            QUIESCE => Self::Quiesce { term: cursor.epoch()?, last: cursor.position()? },
             SNAPSHOT_REQUEST => Self::SnapshotRequest { term: cursor.epoch()?, at_least: cursor.index()? },
             OFFER => Self::Offer { term: cursor.epoch()?, meta: Box::new(cursor.meta()?) },
             CHUNK => Self::Chunk {
@@ -382,7 +382,7 @@ impl Wire for RaftMsg {
                 let prev = cursor.position()?;
                 Self::Suffix { term, last, ctx, prev, entries: cursor.entries(prev, spare)? }
             }
-            SUFFIX_ASK => Self::SuffixAsk {
+            SUFFIX_REQUEST => Self::SuffixRequest {
                 term: cursor.epoch()?,
                 at: cursor.position()?,
                 ctx: cursor.u64()?,
@@ -450,9 +450,9 @@ mod tests {
                 6 => RaftMsg::Heartbeat { term, commit: index, matched: index, round, lease: Nanos(index.0) },
                 7 => RaftMsg::ReadIndexReply { ctx: round, index },
                 8 => RaftMsg::TimeoutNow { term },
-                11 => RaftMsg::Sleep { term, last },
+                11 => RaftMsg::Quiesce { term, last },
                 9 => RaftMsg::Chunk { term, position: last, offset: n, data },
-                12 => RaftMsg::SuffixAsk { term, at: last, ctx: n, kind: PullKind::Probe },
+                12 => RaftMsg::SuffixRequest { term, at: last, ctx: n, kind: PullKind::Probe },
                 _ => RaftMsg::ChunkReply { term, position: last, upto: n },
             }
         })
@@ -471,7 +471,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_message_is_rejected(msg in prop_oneof![append(), offer(), small()], cut in any::<prop::sample::Index>()) {
+        fn a_truncated_message_is_rejected(msg in prop_oneof![append(), offer(), small()], cut in any::<prop::sample::Index>()) {
             let bytes = encoded(&msg);
             prop_assert!(RaftMsg::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
         }

@@ -103,8 +103,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
             self.saved = position.index;
             Some(SnapshotEvent::Installed(self.mark.clone()))
         };
-        self.forget_skipped(out);
-        self.answer_ready(out);
+        self.fail_skipped(out);
+        self.serve_ready_reads(out);
         installed
     }
 
@@ -122,14 +122,14 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 
     /// Tells the protocol that the oldest state in `saving` is durable. That ends an install, or lets the log be
-    /// compacted. On a full disk, `Squeeze` compacts it further than usual.
+    /// compacted. On a full disk, `ForceCompact` compacts it further than usual.
     pub(super) fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let Some(Saving { mark, is_received }) = self.saving.pop_front() else { return };
         self.saved = mark.position.index;
         let input = if is_received {
             Input::Snapshot(SnapshotEvent::Installed(mark))
         } else if self.full {
-            Input::Squeeze { upto: self.saved }
+            Input::ForceCompact { upto: self.saved }
         } else {
             Input::Compact { upto: self.saved }
         };

@@ -1,6 +1,6 @@
 //! The simulated workload (writes, reads, checkpoints, transfers and membership changes) and its linearizability check.
 //!
-//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
 //! require it over many seeds.
 
 use bytes::Bytes;
@@ -11,11 +11,11 @@ use triune_sim::checker::wgl::{Limits, check_by_key};
 use triune_transport::NodeId;
 
 use super::setup::one_of;
-use super::{Call, KEYS, PendingRead, World, put};
+use super::{Call, KEYS, PendingRead, Simulation, put};
 use crate::invariants::{Cluster, Subject};
 use crate::{AdminId, AdminOp, ConfigChange, Input, LeaseNeed, Proposal, ProposalId, QuorumSystem, ReadId, Role};
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     /// Sends one random request to the cluster.
     pub(super) fn on_client(&mut self) {
         if self.are_clients_stopped {
@@ -39,7 +39,7 @@ impl<S: Subject> World<S> {
         let coin = self.rng.coin();
         match self.rng.below(100) {
             0..50 => self.put(node),
-            83..85 if self.leases => self.ask_for_lease(node),
+            83..85 if self.leases => self.request_lease(node),
             50..85 => self.read(if coin { node } else { anybody }),
             85..92 => self.checkpoint(anybody),
             92..95 if self.transfers => self.admin(node, AdminOp::Transfer { to: coin.then_some(anybody) }),
@@ -73,8 +73,8 @@ impl<S: Subject> World<S> {
     }
 
     /// A standing lease hides the brief ones for the rest of the epoch, so it is rare.
-    fn ask_for_lease(&mut self, node: NodeId) {
-        let need = if self.rng.below(8) == 0 { LeaseNeed::Standing } else { LeaseNeed::Brief };
+    fn request_lease(&mut self, node: NodeId) {
+        let need = if self.rng.below(8) == 0 { LeaseNeed::Continuous } else { LeaseNeed::Brief };
         self.counters.hit("leases asked for");
         self.step(node, Input::Lease(need));
     }

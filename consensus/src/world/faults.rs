@@ -2,16 +2,16 @@
 //!
 //! `triune_sim::Chaos` decides which fault comes when. This file applies each one to the members and the network.
 //!
-//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
 //! require it over many seeds.
 //!
-//! A member's `image` is the durable contents of its disk, and `life` counts its crashes, so that events from before
+//! A member's `image` is the durable contents of its disk, and `incarnation` counts its crashes, so that events from before
 //! one are ignored.
 
 use triune_sim::{Arrival, Fault, NetEvent};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Event, Member, World, trace};
+use super::{Event, Member, Simulation, trace};
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Image, Model, Subject};
 use crate::{Config, Configuration, Index};
@@ -29,7 +29,7 @@ pub(super) enum Crash {
     PowerLoss,
 }
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     pub(super) fn on_fault(&mut self, fault: Fault) {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
         if let Some(trace_sink) = &mut self.trace_sink {
@@ -56,8 +56,8 @@ impl<S: Subject> World<S> {
             Fault::Heal => self.net.heal(self.now, &mut deliveries),
             Fault::Clog { from, to, until } => {
                 self.net.clog(from, to, until);
-                if self.feigns_crashes {
-                    self.feign_crash_of_leader(until);
+                if self.fakes_crashes {
+                    self.fake_leader_crash(until);
                 }
             }
             Fault::Drift(id, ppm) => {
@@ -77,7 +77,7 @@ impl<S: Subject> World<S> {
     ///
     /// The network's own hints seldom do this. They need a partition around the leader, and arrive up to 200 ms after
     /// it, when most of a lease has passed.
-    fn feign_crash_of_leader(&mut self, until: Nanos) {
+    fn fake_leader_crash(&mut self, until: Nanos) {
         let Some(leader) = self.leader() else { return };
         let has_lease = leader.node.up().lease().is_some_and(|end| leader.clock.now_at(self.now) < end);
         let from = leader.node.id();
@@ -163,8 +163,8 @@ impl<S: Subject> World<S> {
         // The surviving writes were made durable above, so none of the rest is kept.
         member.node.crash(0);
         member.beat = HeartbeatBatcher::new(member.node.cfg.heartbeat, member.node.cfg.election_min);
-        member.asleep = false;
-        member.life += 1;
+        member.quiescent = false;
+        member.incarnation += 1;
         member.timer_at = None;
         member.syncing = false;
         member.locals = 0;
@@ -185,9 +185,9 @@ impl<S: Subject> World<S> {
         }
 
         self.boots += 1;
-        // `differ` varies the settings and borrows the whole world, so they are swapped for a placeholder meanwhile.
+        // `vary_settings` varies the settings and borrows the whole world, so they are swapped for a placeholder meanwhile.
         let mut cfg = std::mem::replace(&mut member.node.cfg, Config::new(GroupId(0), NodeId(1), 1));
-        self.differ(&mut cfg);
+        self.vary_settings(&mut cfg);
         let member = self.members.at_mut(id);
         member.node.cfg = cfg;
         member.node.restart(member.clock.now_at(self.now), self.boots).expect("what it wrote it can read");

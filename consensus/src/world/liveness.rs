@@ -3,7 +3,7 @@
 //! Some runs then stop all members except a quorum, which must still make progress. If idle groups sleep, all members
 //! must fall asleep, and wake when their leader dies.
 //!
-//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
 //! require it over many seeds.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use triune_storage::{Entry, Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
 use super::faults::Crash;
-use super::{Member, World};
+use super::{Member, Simulation};
 use crate::invariants::{Cluster, Subject};
 use crate::{Configuration, EntryKind, Role};
 
@@ -24,19 +24,19 @@ const BARE_QUORUM_ONE_IN: u64 = 4;
 /// How far behind the leader's commit a member may be to count as caught up, since clients go on writing.
 const LAG_MAX: u64 = 20;
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     /// Ends the faults; the cluster must then elect, commit and converge.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         for fault in self.chaos.finish(None) {
             self.on_fault(fault);
         }
-        let calm = Swarm::calm();
-        let net = if self.net.config().sessions { calm.session_net() } else { calm.datagram_net() };
+        let fault_free = Swarm::calm();
+        let net = if self.net.config().sessions { fault_free.session_net() } else { fault_free.datagram_net() };
         self.net.set_config(net);
         self.sync_mean = Nanos::from_micros(200);
         let acked = self.counters.of("writes acknowledged");
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.has_converged(acked));
+        self.run_until(|sim| sim.now >= end || sim.has_converged(acked));
         if self.has_converged(acked) {
             Ok(())
         } else {
@@ -74,7 +74,7 @@ impl<S: Subject> World<S> {
 
         let acked = self.counters.of("writes acknowledged") + WRITES_MIN;
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.counters.of("writes acknowledged") >= acked);
+        self.run_until(|sim| sim.now >= end || sim.counters.of("writes acknowledged") >= acked);
         if self.counters.of("writes acknowledged") < acked {
             return Err(format!("liveness: a quorum alone makes no progress in 60 s\n{}", self.states()));
         }
@@ -84,7 +84,7 @@ impl<S: Subject> World<S> {
         }
 
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.has_converged(acked));
+        self.run_until(|sim| sim.now >= end || sim.has_converged(acked));
         if self.has_converged(acked) { Ok(()) } else { Err(format!("liveness: not whole in 60 s\n{}", self.states())) }
     }
 
@@ -100,13 +100,13 @@ impl<S: Subject> World<S> {
 
     /// Stops the clients and waits for sleep, restarts a member and waits again, then kills the leader and waits for an
     /// election.
-    pub(super) fn disturb_sleepers(&mut self) -> Result<(), String> {
-        if !self.sleeps {
+    pub(super) fn disturb_quiescent_group(&mut self) -> Result<(), String> {
+        if !self.quiesces {
             return Ok(());
         }
 
         self.are_clients_stopped = true;
-        let leader = self.await_sleep()?;
+        let leader = self.await_quiescence()?;
         let (_, config) = self.members.at(leader).node.up().configuration();
         let others: Vec<NodeId> = config.members().into_iter().filter(|node| *node != leader).collect();
         if let Some(other) = self.rng.pick(&others).copied() {
@@ -115,7 +115,7 @@ impl<S: Subject> World<S> {
             self.start(other);
         }
 
-        let leader = self.await_sleep()?;
+        let leader = self.await_quiescence()?;
         let replica = self.members.at(leader).node.up();
         let epoch = replica.state().epoch;
         if !can_elect_and_commit(replica.configuration().1, |node| node != leader) {
@@ -124,25 +124,25 @@ impl<S: Subject> World<S> {
 
         self.counters.hit("leaders that died asleep");
         self.crash(leader, Crash::Kill);
-        let elected = |world: &Self| world.leader().is_some_and(|member| epoch_of(member) > epoch);
+        let elected = |sim: &Self| sim.leader().is_some_and(|member| epoch_of(member) > epoch);
         let end = self.now.after(Nanos::from_secs(15));
-        self.run_until(|world| world.now >= end || elected(world));
+        self.run_until(|sim| sim.now >= end || elected(sim));
         if elected(self) { Ok(()) } else { Err(format!("no election after a sleeping leader died\n{}", self.states())) }
     }
 
     /// Waits until the whole group sleeps, and returns its leader.
-    fn await_sleep(&mut self) -> Result<NodeId, String> {
+    fn await_quiescence(&mut self) -> Result<NodeId, String> {
         let end = self.now.after(Nanos::from_secs(20));
-        self.run_until(|world| world.now >= end || world.sleeper().is_some());
-        self.sleeper().ok_or_else(|| format!("an idle group is awake after 20 s\n{}", self.states()))
+        self.run_until(|sim| sim.now >= end || sim.quiescent_leader().is_some());
+        self.quiescent_leader().ok_or_else(|| format!("an idle group is awake after 20 s\n{}", self.states()))
     }
 
     /// The leader that sleeps, if its whole group does.
-    fn sleeper(&self) -> Option<NodeId> {
+    fn quiescent_leader(&self) -> Option<NodeId> {
         let leader = self.leader()?;
         let (_, config) = leader.node.up().configuration();
-        let asleep = |id: &NodeId| self.members.replica(*id).is_some_and(S::is_asleep);
-        config.members().iter().all(asleep).then(|| leader.node.id())
+        let quiescent = |id: &NodeId| self.members.replica(*id).is_some_and(S::is_quiescent);
+        config.members().iter().all(quiescent).then(|| leader.node.id())
     }
 
     /// The leader of the newest epoch.

@@ -83,7 +83,7 @@ const SOMETIMES: [&str; 24] = [
 ];
 
 /// Further events that must occur in protocols whose idle groups sleep.
-const SOMETIMES_ASLEEP: [&str; 9] = [
+const SOMETIMES_QUIESCENT: [&str; 9] = [
     "members restarted among sleepers",
     "leaders that died asleep",
     "woken by a change of members",
@@ -138,8 +138,8 @@ impl Plan {
 /// Everything that must have happened over many seeds of `S`.
 pub fn sometimes<S: Subject>() -> Vec<&'static str> {
     let mut events = SOMETIMES.to_vec();
-    if S::SLEEPS {
-        events.extend(SOMETIMES_ASLEEP);
+    if S::QUIESCES {
+        events.extend(SOMETIMES_QUIESCENT);
     }
     if !S::NEEDS_SESSIONS {
         events.push("networks without sessions");
@@ -153,7 +153,7 @@ pub fn sometimes<S: Subject>() -> Vec<&'static str> {
 /// # Errors
 /// Describes a failed final check. A violation during the run panics; [`triune_sim::Plan`] handles both.
 pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
-    World::<S>::new(seed, plan).play(plan)
+    Simulation::<S>::new(seed, plan).play(plan)
 }
 
 /// Runs one seed and reports each event as it happens.
@@ -161,9 +161,9 @@ pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
 /// # Errors
 /// As [`run`].
 pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(TraceEvent) + 'static) -> Result<SeedRun, String> {
-    let mut world = World::<S>::new(seed, plan);
-    world.trace_sink = Some(Box::new(sink));
-    world.play(plan)
+    let mut sim = Simulation::<S>::new(seed, plan);
+    sim.trace_sink = Some(Box::new(sink));
+    sim.play(plan)
 }
 
 /// A replica's message or a node heartbeat.
@@ -173,7 +173,7 @@ enum Frame<M> {
     Beat,
 }
 
-/// An entry of the event queue. The number in a member's own events is its [`Member::life`].
+/// An entry of the event queue. The number in a member's own events is its [`Member::incarnation`].
 #[derive(Clone, Debug)]
 enum Event<M> {
     Net(Delivery<Frame<M>>),
@@ -190,10 +190,10 @@ struct Member<S: Subject> {
     node: Node<S>,
     /// Tracks the liveness of other nodes while the replica sleeps and sends no heartbeats.
     beat: HeartbeatBatcher,
-    asleep: bool,
+    quiescent: bool,
     clock: Clock,
     /// Counts the crashes. Events that were scheduled before the last one are ignored.
-    life: u64,
+    incarnation: u64,
     /// When the earliest scheduled timer fires.
     timer_at: Option<Nanos>,
     /// Whether a sync is scheduled.
@@ -247,7 +247,7 @@ struct PendingRead {
 type Call = Operation<(u64, RegisterOp<u64>), RegisterRet<u64>>;
 
 /// The whole simulation: members, network, faults, clients and checkers.
-struct World<S: Subject> {
+struct Simulation<S: Subject> {
     now: Nanos,
     rng: Rng,
     queue: EventQueue<Event<S::Msg>>,
@@ -284,13 +284,13 @@ struct World<S: Subject> {
     /// Whether clients ask for leases.
     leases: bool,
     /// Whether each clog also makes the leader seem to have crashed.
-    feigns_crashes: bool,
+    fakes_crashes: bool,
     /// Whether clients request membership changes.
     changes: bool,
     /// Whether idle groups sleep.
-    sleeps: bool,
+    quiesces: bool,
     /// Whether members get different settings at each start.
-    differ: bool,
+    varies_settings: bool,
     /// Whether messages are encoded and decoded on their way.
     uses_codec: bool,
     /// Whether the clients have stopped.
@@ -302,7 +302,7 @@ struct World<S: Subject> {
 /// Receives the trace.
 type TraceSink = Box<dyn FnMut(TraceEvent)>;
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     fn new(seed: u64, plan: &Plan) -> Self {
         let mut rng = Rng::new(seed).fork("world");
         let setup = Setup::draw::<S>(&mut rng, plan);
@@ -313,7 +313,7 @@ impl<S: Subject> World<S> {
         let root = Rng::new(seed);
         let size = setup.voters;
         let voters: Vec<NodeId> = (1..=size).map(NodeId).collect();
-        let mut world = Self {
+        let mut sim = Self {
             now: Nanos::from_millis(1),
             rng,
             queue: EventQueue::new(),
@@ -338,35 +338,35 @@ impl<S: Subject> World<S> {
             sync_mean: setup.sync_mean,
             transfers: setup.transfers,
             leases: setup.leases,
-            feigns_crashes: setup.net.crash_hints == Ppm::ALWAYS,
+            fakes_crashes: setup.net.crash_hints == Ppm::ALWAYS,
             changes: setup.changes,
-            sleeps: S::SLEEPS && setup.config.sleep_after > 0,
-            differ: setup.differ,
+            quiesces: S::QUIESCES && setup.config.quiesce_after > 0,
+            varies_settings: setup.varies_settings,
             uses_codec: setup.uses_codec,
             are_clients_stopped: false,
             out: Output::default(),
             trace_sink: None,
         };
-        world.counters.hit(if setup.net.sessions { "networks with sessions" } else { "networks without sessions" });
+        sim.counters.hit(if setup.net.sessions { "networks with sessions" } else { "networks without sessions" });
         if setup.quorums != QuorumSystem::default() {
-            world.counters.hit("quorums other than majorities");
+            sim.counters.hit("quorums other than majorities");
         }
 
         let config = Configuration::of(voters.iter().copied()).with_quorums(setup.quorums.clone());
         for id in (1..=size + setup.spares).map(NodeId) {
             // A spare starts outside the configuration, and joins only through a membership change.
             let formed = (id.0 <= size).then(|| config.clone());
-            world.add(id, formed, &setup.config);
+            sim.add(id, formed, &setup.config);
         }
-        world.queue.push(world.now, Event::Client);
-        world
+        sim.queue.push(sim.now, Event::Client);
+        sim
     }
 
     fn play(mut self, plan: &Plan) -> Result<SeedRun, String> {
-        self.run_until(|world| world.steps >= plan.steps);
+        self.run_until(|sim| sim.steps >= plan.steps);
         self.finish()?;
         self.run_with_bare_quorum()?;
-        self.disturb_sleepers()?;
+        self.disturb_quiescent_group()?;
         self.check_history()?;
         let faults = self.chaos.drawn();
         Ok(SeedRun { steps: self.steps, faults, hash: self.trace.hash(), counters: self.counters })
@@ -375,16 +375,16 @@ impl<S: Subject> World<S> {
     fn add(&mut self, id: NodeId, formed: Option<Configuration>, base: &Config) {
         self.boots += 1;
         let mut cfg = Config { node: id, boot: self.boots, ..base.clone() };
-        self.differ(&mut cfg);
+        self.vary_settings(&mut cfg);
         let skew = self.rng.span(Nanos::ZERO, Nanos::from_secs(1_000));
         let clock = Clock::new(skew, 0);
         let beat = HeartbeatBatcher::new(cfg.heartbeat, cfg.election_min);
         let member = Member {
             node: Node::new(cfg, formed, clock.now_at(self.now)),
             beat,
-            asleep: false,
+            quiescent: false,
             clock,
-            life: 0,
+            incarnation: 0,
             timer_at: None,
             syncing: false,
             locals: 0,
@@ -400,9 +400,9 @@ impl<S: Subject> World<S> {
     }
 
     /// Varies a member's settings, in runs where members differ.
-    fn differ(&mut self, cfg: &mut Config) {
-        if self.differ {
-            setup::differ(&mut self.rng, cfg);
+    fn vary_settings(&mut self, cfg: &mut Config) {
+        if self.varies_settings {
+            setup::vary_settings(&mut self.rng, cfg);
             self.counters.hit("settings differ");
         }
     }
@@ -449,11 +449,11 @@ impl<S: Subject> World<S> {
                     self.on_arrival(arrival);
                 }
             }
-            Event::Timer(id, life) | Event::Sync(id, life) | Event::Local(id, life) => {
+            Event::Timer(id, incarnation) | Event::Sync(id, incarnation) | Event::Local(id, incarnation) => {
                 let member = self.members.at(id);
-                if member.life == life && member.paused {
+                if member.incarnation == incarnation && member.paused {
                     self.defer(id, event);
-                } else if member.life == life {
+                } else if member.incarnation == incarnation {
                     self.on_own(id, &event);
                 }
             }
@@ -461,7 +461,7 @@ impl<S: Subject> World<S> {
                 self.on_client();
                 let gap = self.rng.exponential(self.client_mean);
                 // Clients pause occasionally, so that the group can sleep.
-                let rests = self.sleeps && self.rng.chance(Ppm(15_000));
+                let rests = self.quiesces && self.rng.chance(Ppm(15_000));
                 let rest = if rests { self.rng.span(Nanos::ZERO, Nanos::from_secs(6)) } else { Nanos::ZERO };
                 self.queue.push(self.now.after(gap).after(rest), Event::Client);
             }

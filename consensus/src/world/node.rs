@@ -42,7 +42,7 @@ pub enum Notification {
     /// The role, leader or epoch changed.
     Role(RoleChange),
     /// The replica reports that its disk lost acknowledged entries.
-    Forgot,
+    LogLost,
     /// The log up to here is gone.
     Released(Index),
 }
@@ -190,9 +190,9 @@ impl<S: Subject> Node<S> {
     }
 
     /// Checkpoints the state machine as on a full disk.
-    pub fn squeeze(&mut self) {
+    pub fn force_compact(&mut self) {
         let upto = self.save();
-        self.local.push_back(Input::Squeeze { upto });
+        self.local.push_back(Input::ForceCompact { upto });
     }
 
     /// Makes the state machine durable, and returns its index.
@@ -248,7 +248,7 @@ impl<S: Subject> Node<S> {
                 out.notifications.push(Notification::Released(upto));
             }
             Effect::Role(change) => out.notifications.push(Notification::Role(change)),
-            Effect::Forgot => out.notifications.push(Notification::Forgot),
+            Effect::LogLost => out.notifications.push(Notification::LogLost),
         }
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use triune_sim::{Rng, Topology};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Setup, World};
+use super::{Setup, Simulation};
 use crate::invariants::Subject;
 
 /// A partial partition.
@@ -52,38 +52,37 @@ const ALONE: Nanos = Nanos::from_secs(5);
 /// # Errors
 /// When no write is acknowledged in that time.
 pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
-    let setup = Setup::calm(if shape == Shape::Chained { 3 } else { 5 });
+    let setup = Setup::fault_free(if shape == Shape::Chained { 3 } else { 5 });
     let trace_lines_max = 0;
-    let mut world = World::<S>::build(seed, Rng::new(seed).fork("world"), &setup, trace_lines_max);
-    let middle = world.cut(shape)?;
-    let cut_at = world.now;
-    let elections = world.counters.of("leader changes");
+    let mut sim = Simulation::<S>::build(seed, Rng::new(seed).fork("world"), &setup, trace_lines_max);
+    let middle = sim.cut(shape)?;
+    let cut_at = sim.now;
+    let elections = sim.counters.of("leader changes");
     // Writes are numbered upwards, so those above `first` were made after the partition. `acked_max` is the highest
     // number that was acknowledged.
-    let first = world.next_id;
+    let first = sim.next_id;
     let end = cut_at.after(Nanos(setup.config.election_max.0 * WATCHED));
     let mut last = cut_at;
     let mut first_ack = None;
     let mut longest_gap = Nanos::ZERO;
-    while world.now < end {
-        let seen = world.acked_max;
-        world.run_until(|world| world.acked_max > seen.max(first) || world.now >= end);
-        let gap = world.now.since(last);
+    while sim.now < end {
+        let seen = sim.acked_max;
+        sim.run_until(|sim| sim.acked_max > seen.max(first) || sim.now >= end);
+        let gap = sim.now.since(last);
         match first_ack {
-            None if world.acked_max > first => first_ack = Some(gap),
+            None if sim.acked_max > first => first_ack = Some(gap),
             None => {}
             Some(_) => longest_gap = longest_gap.max(gap),
         }
-        last = world.now;
+        last = sim.now;
     }
 
-    let elections = world.counters.of("leader changes") - elections;
-    let first_ack =
-        first_ack.ok_or_else(|| format!("nothing is acknowledged around {middle:?}\n{}", world.states()))?;
+    let elections = sim.counters.of("leader changes") - elections;
+    let first_ack = first_ack.ok_or_else(|| format!("nothing is acknowledged around {middle:?}\n{}", sim.states()))?;
     Ok(Outage { first_ack, longest_gap, elections })
 }
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     /// Waits for a leader, then partitions the cluster around another member, which it returns.
     fn cut(&mut self, shape: Shape) -> Result<NodeId, String> {
         self.await_acks(50)?;
@@ -97,7 +96,7 @@ impl<S: Subject> World<S> {
                 self.net.apply(self.now, &Topology::Isolate(middle), &mut deliveries);
                 self.schedule(std::mem::take(&mut deliveries));
                 let end = self.now.after(ALONE);
-                self.run_until(|world| world.now >= end);
+                self.run_until(|sim| sim.now >= end);
                 // The leader may have changed meanwhile, as long as it is not the one that is alone.
                 let leader = self.leader().ok_or("there is no leader")?.node.id();
                 self.net.heal(self.now, &mut deliveries);
@@ -116,7 +115,7 @@ impl<S: Subject> World<S> {
 
     fn await_acks(&mut self, count: u64) -> Result<(), String> {
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.counters.of("writes acknowledged") >= count);
+        self.run_until(|sim| sim.now >= end || sim.counters.of("writes acknowledged") >= count);
         if self.now < end { Ok(()) } else { Err(format!("no progress in 60 s\n{}", self.states())) }
     }
 }

@@ -6,21 +6,21 @@
 use triune_sim::Delivery;
 use triune_transport::{Channel, GroupId, NodeId};
 
-use super::{Frame, World};
+use super::{Frame, Simulation};
 use crate::heartbeat::{HeartbeatEffect, Monitored};
 use crate::invariants::Subject;
 use crate::{Input, Role};
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     /// Updates the node heartbeat when the replica sleeps or wakes.
-    pub(super) fn track_sleep(&mut self, id: NodeId, woken_by: Option<&'static str>) {
+    pub(super) fn track_quiescence(&mut self, id: NodeId, woken_by: Option<&'static str>) {
         let member = self.members.at_mut(id);
         let Some(replica) = member.node.replica.as_ref() else { return };
-        let asleep = replica.is_asleep();
-        if std::mem::replace(&mut member.asleep, asleep) == asleep {
+        let quiescent = replica.is_quiescent();
+        if std::mem::replace(&mut member.quiescent, quiescent) == quiescent {
             return;
         }
-        if !asleep {
+        if !quiescent {
             member.beat.awake(GroupId(0));
             self.counters.hit(woken_by.unwrap_or("woken by a message"));
             return;
@@ -33,7 +33,7 @@ impl<S: Subject> World<S> {
         };
         self.counters.hit(if state.role == Role::Leader { "leaders that slept" } else { "followers that slept" });
         let mut effects = Vec::new();
-        member.beat.asleep(member.clock.now_at(self.now), GroupId(0), monitored, &mut effects);
+        member.beat.on_quiesce(member.clock.now_at(self.now), GroupId(0), monitored, &mut effects);
         self.execute_heartbeat_effects(id, effects);
     }
 

@@ -31,7 +31,7 @@ pub(super) struct Setup {
     /// Whether clients request membership changes.
     pub(super) changes: bool,
     /// Whether members get different settings.
-    pub(super) differ: bool,
+    pub(super) varies_settings: bool,
     /// Whether messages are encoded and decoded on their way.
     pub(super) uses_codec: bool,
     pub(super) quorums: QuorumSystem,
@@ -50,7 +50,7 @@ impl Setup {
         let sync_mean = Nanos(rng.range(100_000, 5_000_000) + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50);
         let client_mean = rng.span(Nanos::from_millis(2), Nanos::from_millis(60));
         let changes = rng.coin();
-        let differ = rng.below(3) == 0;
+        let varies_settings = rng.below(3) == 0;
         let queue_frames_max = one_of(rng, &[4_096, 4_096, 8]);
         let uses_codec = rng.below(4) == 0;
         let batches = rng.below(4) == 0;
@@ -77,14 +77,14 @@ impl Setup {
             transfers: true,
             leases: !plan.is_pinned,
             changes,
-            differ,
+            varies_settings,
             uses_codec,
             quorums,
         }
     }
 
     /// No faults, and default settings.
-    pub(super) fn calm(voters: u64) -> Self {
+    pub(super) fn fault_free(voters: u64) -> Self {
         let swarm = Swarm::calm();
         Self {
             voters,
@@ -97,7 +97,7 @@ impl Setup {
             transfers: false,
             leases: true,
             changes: false,
-            differ: false,
+            varies_settings: false,
             uses_codec: false,
             quorums: QuorumSystem::default(),
         }
@@ -133,7 +133,7 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
     cfg.keep_entries = one_of(rng, &[0, 4, 100]);
     cfg.promote_lag_max = 10;
     cfg.election_max = Nanos::from_millis(one_of(rng, &[1_020, 1_300, 2_000]));
-    cfg.sleep_after = one_of(rng, &[0, 1, 2, 5]);
+    cfg.quiesce_after = one_of(rng, &[0, 1, 2, 5]);
     cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::ReadIndex, ReadMode::Lease]);
     #[cfg(feature = "mutants")]
     {
@@ -143,7 +143,7 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
 }
 
 /// Varies a member's read mode and vote delay. The timeouts that bound an election are shared.
-pub(super) fn differ(rng: &mut Rng, cfg: &mut Config) {
+pub(super) fn vary_settings(rng: &mut Rng, cfg: &mut Config) {
     cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::Lease, ReadMode::Lease]);
     cfg.election_min = Nanos::from_millis(one_of(rng, &[300, 700, 1_000]));
     cfg.priority = one_of(rng, &[0, 128, u8::MAX]);

@@ -3,7 +3,7 @@
 //! It also schedules what the replica then waits for, and records the results of client calls for the linearizability
 //! check.
 //!
-//! `World` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
+//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
 //! require it over many seeds.
 //!
 //! The *observer* checks the cluster-wide invariants, and the *model* checks that each step is an action of the
@@ -14,13 +14,13 @@ use triune_sim::Rejected;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Call, Event, Frame, Member, Notification, World, trace, value_of};
+use super::{Call, Event, Frame, Member, Notification, Simulation, trace, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{
     AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake, Wire,
 };
 
-impl<S: Subject> World<S> {
+impl<S: Subject> Simulation<S> {
     /// Gives one input to a member, checks the result, and sends its messages.
     pub(super) fn step(&mut self, id: NodeId, input: Input<S::Msg>) {
         let Some(member) = self.members.0.get_mut(&id).filter(|member| member.node.is_up()) else {
@@ -96,7 +96,7 @@ impl<S: Subject> World<S> {
         self.schedule(deliveries);
         self.out = out;
         self.serve_applied_reads(id);
-        self.track_sleep(id, woken_by);
+        self.track_quiescence(id, woken_by);
         self.schedule_member(id);
     }
 
@@ -148,23 +148,23 @@ impl<S: Subject> World<S> {
             return;
         };
 
-        let life = member.life;
+        let incarnation = member.incarnation;
         if let Some(deadline) = replica.next_deadline().into_iter().chain(member.beat.next_deadline()).min() {
             let at = member.clock.true_time_of(deadline).max(self.now);
             if member.timer_at.is_none_or(|armed| at < armed) {
                 member.timer_at = Some(at);
-                self.queue.push(at, Event::Timer(id, life));
+                self.queue.push(at, Event::Timer(id, incarnation));
             }
         }
         if !member.syncing && !member.node.pending.is_empty() {
             member.syncing = true;
-            self.queue.push(self.now.after(self.rng.exponential(self.sync_mean)), Event::Sync(id, life));
+            self.queue.push(self.now.after(self.rng.exponential(self.sync_mean)), Event::Sync(id, incarnation));
         }
 
         while member.locals < member.node.local.len() {
             member.locals += 1;
             let delay = self.rng.exponential(Nanos::from_micros(100));
-            self.queue.push(self.now.after(delay), Event::Local(id, life));
+            self.queue.push(self.now.after(delay), Event::Local(id, incarnation));
         }
     }
 
@@ -198,7 +198,7 @@ impl<S: Subject> World<S> {
                 self.counters.hit("removals refused for want of a quorum");
             }
             // Simulated disks never lose durable writes, so this report is false.
-            Notification::Forgot => panic!("{id:?} believes that its disk forgot"),
+            Notification::LogLost => panic!("{id:?} believes that its disk forgot"),
             Notification::Role(_)
             | Notification::Admin(..)
             | Notification::Installed(_)
@@ -276,7 +276,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
         Input::Persisted(_) => "persisted",
         Input::Applied { .. } => "applied",
         Input::Compact { .. } => "compact",
-        Input::Squeeze { .. } => "squeeze",
+        Input::ForceCompact { .. } => "squeeze",
         Input::Entries { .. } => "entries",
         Input::Snapshot(_) => "snapshot",
         Input::Link { .. } => "link",

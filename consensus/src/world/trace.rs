@@ -79,7 +79,7 @@ pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static
         Input::Read(ids) => (None, format!("{ids:?}")),
         Input::Admin { op, .. } => (None, format!("{op:?}")),
         Input::Persisted(seq) => (None, format!("{seq:?}")),
-        Input::Applied { upto } | Input::Compact { upto } | Input::Squeeze { upto } => {
+        Input::Applied { upto } | Input::Compact { upto } | Input::ForceCompact { upto } => {
             (None, format!("up to {upto:?}"))
         }
         Input::Entries { req, entries } => (None, format!("{req:?}: {} entries", entries.as_ref().map_or(0, Vec::len))),
@@ -110,7 +110,7 @@ pub(super) fn trace_outputs<M: fmt::Debug>(
         Notification::Reply(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Read(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Admin(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
-        Notification::Forgot => own("forgot", String::new()),
+        Notification::LogLost => own("forgot", String::new()),
     });
     let sends = out.sends.iter().map(move |(to, channel, msg)| TraceEvent {
         at,

@@ -64,7 +64,7 @@ impl Replicates for Zab {
     }
 
     fn on_config_appended(&mut self, index: Index, head: Bytes) {
-        self.note_config(index, head);
+        self.record_config(index, head);
     }
 }
 
@@ -347,16 +347,16 @@ impl Zab {
         };
 
         *known = commit.max(*known);
-        progress.heard_round(round, vote_delay, &lead.rounds, now, &self.cfg);
+        progress.on_round_reply(round, vote_delay, &lead.rounds, now, &self.cfg);
         // Resend a commit that the transport may have dropped.
         progress.commit_sent = progress.commit_sent.min(commit);
         self.probe_if_stalled(from, out);
         self.confirm_reads(out);
-        let must_repeat = self.transfer.repeat_to(from, &self.cfg, self.now);
+        let must_repeat = self.transfer.should_resend_to(from, &self.cfg, self.now);
         if must_repeat {
             self.drive_transfer(out);
         }
-        self.hand_over_if_removed(out);
+        self.transfer_if_removed(out);
     }
 
     /// Sends a loss probe if the peer's acknowledgements are overdue: a message without entries that continues its
@@ -368,7 +368,7 @@ impl Zab {
         let Some(peer) = lead.peers.get_mut(&node) else { return };
         let Some(sync) = peer.sync else { return };
         let awaits_ack_leader = peer.announced && !peer.up_to_date;
-        let is_overdue = awaits_ack_leader && self.now.since(peer.progress.moved_at) >= timeout;
+        let is_overdue = awaits_ack_leader && self.now.since(peer.progress.progressed_at) >= timeout;
         if !is_overdue && !peer.progress.is_stalled(self.now, timeout) {
             return;
         }
@@ -378,7 +378,7 @@ impl Zab {
             return;
         };
 
-        peer.progress.moved_at = self.now;
+        peer.progress.progressed_at = self.now;
         let msg = if awaits_ack_leader {
             ZabMsg::NewLeader { epoch, sync, last: prev, round: self.reads.last_round() }
         } else if peer.announced {
@@ -462,7 +462,7 @@ impl Zab {
         if let Some(follow) = self.follow.as_mut() {
             follow.stage = Stage::Broadcast;
             follow.leader_phase = LeaderPhase::Established;
-            follow.moved_at = now;
+            follow.progressed_at = now;
         }
         self.commit_to(commit, out);
         self.on_leader_known(out);
@@ -490,7 +490,7 @@ impl Zab {
         lease: Nanos,
         out: &mut Effects<ZabMsg>,
     ) {
-        let is_following = self.hear_leader(from, epoch, leader_phase, out);
+        let is_following = self.accept_leader(from, epoch, leader_phase, out);
         if !is_following {
             return;
         }
@@ -499,7 +499,7 @@ impl Zab {
         if self.last_before_corruption() < matched && !self.amnesia && !self.receiver.is_installing() {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
-            out.push(Effect::Forgot);
+            out.push(Effect::LogLost);
         }
         if self.amnesia {
             return;
@@ -527,7 +527,7 @@ impl Zab {
     }
 
     /// Follows the sender if its epoch allows it. Returns whether it is the followed leader.
-    fn hear_leader(
+    fn accept_leader(
         &mut self,
         from: NodeId,
         epoch: Epoch,
@@ -535,12 +535,12 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) -> bool {
         if epoch < self.accepted {
-            self.answer_older_leader(from, leader_phase, out);
+            self.respond_to_older_leader(from, leader_phase, out);
             return false;
         }
         if let Some(follow) = self.follow.as_mut().filter(|follow| follow.is(from, epoch)) {
             follow.leader_phase = follow.leader_phase.max(leader_phase);
-            self.note_leader_contact(from);
+            self.record_leader_contact(from);
             return true;
         }
         // The leader goes on pinging after it has asked this replica to take over. Following it again would end the
@@ -564,7 +564,7 @@ impl Zab {
 
     /// Answers a ping from an epoch below the promised one: deposes its sender if a newer leader exists, and otherwise
     /// asks it to start a newer epoch.
-    fn answer_older_leader(&mut self, from: NodeId, leader_phase: LeaderPhase, out: &mut Effects<ZabMsg>) {
+    fn respond_to_older_leader(&mut self, from: NodeId, leader_phase: LeaderPhase, out: &mut Effects<ZabMsg>) {
         let has_newer_leader =
             self.follow.as_ref().is_some_and(|f| f.leader != from && f.leader_phase >= LeaderPhase::Elected);
         if has_newer_leader || self.is_elected() {
@@ -575,7 +575,7 @@ impl Zab {
             && !self.amnesia
         {
             // The later epoch failed. This leader must start a new one before we can follow it.
-            self.ask_to_follow(from, out);
+            self.request_to_follow(from, out);
         }
     }
 
@@ -589,8 +589,8 @@ impl Zab {
         self.look = None;
         self.stop_following(out);
         self.follow = Some(Following { leader_phase, ..Following::new(from, epoch, self.now) });
-        self.note_leader_contact(from);
-        self.ask_to_follow(from, out);
+        self.record_leader_contact(from);
+        self.request_to_follow(from, out);
     }
 
     /// Restarts a synchronization that has stalled or disagrees with the leader's view.
@@ -600,7 +600,7 @@ impl Zab {
         let Some(follow) = self.follow.as_ref() else {
             return;
         };
-        let waited = now.since(follow.moved_at);
+        let waited = now.since(follow.progressed_at);
         let must_restart = match follow.stage {
             Stage::Asked => waited >= Nanos(self.cfg.heartbeat.0 * 2),
             // Once the leader has begun this synchronization, its probes find any loss. A DIFF may take long.

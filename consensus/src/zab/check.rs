@@ -123,7 +123,7 @@ impl Zab {
     }
 
     /// The id of the election round in progress. Replies must carry it.
-    pub fn question(&self) -> Option<crate::RoundId> {
+    pub fn look_round(&self) -> Option<crate::RoundId> {
         self.look.as_ref().map(|look| look.round)
     }
 

@@ -81,12 +81,12 @@ impl Zab {
         let promise_write = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
         let lead = Leader::new(epoch, promise_write, self.now, self.now.after(self.cfg.heartbeat));
         self.lead = Some(Box::new(Leader { lifted: kind == CampaignKind::Transfer, ..lead }));
-        self.ask_for_promises(out);
+        self.request_promises(out);
         self.choose_history(out);
     }
 
     /// Sends NEWEPOCH to all voters that did not answer yet.
-    pub(super) fn ask_for_promises(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn request_promises(&mut self, out: &mut Effects<ZabMsg>) {
         let mut voters = self.possible_voters();
         let Some(lead) = self.lead.as_ref() else {
             return;
@@ -94,11 +94,11 @@ impl Zab {
         voters.extend(lead.asked.iter().copied());
         voters.retain(|node| !lead.epoch_acks.contains_key(node));
         for node in voters {
-            self.ask_for_promise(node, out);
+            self.request_promise(node, out);
         }
     }
 
-    pub(super) fn ask_for_promise(&self, node: NodeId, out: &mut Effects<ZabMsg>) {
+    pub(super) fn request_promise(&self, node: NodeId, out: &mut Effects<ZabMsg>) {
         if let Some(lead) = self.lead.as_ref() {
             // Once a quorum has promised, this is the only leader of the epoch, so a late follower need not wait
             // either.
@@ -111,7 +111,7 @@ impl Zab {
     pub(super) fn on_cepoch(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
         if self.look.is_some() {
             // CEPOCH is also the answer to this replica's pre-vote (`Look`).
-            self.on_look_answer(from, cepoch, out);
+            self.on_look_response(from, cepoch, out);
             return;
         }
         let Some(lead) = self.lead.as_ref() else {
@@ -125,7 +125,7 @@ impl Zab {
         if accepted <= lead.epoch {
             // In discovery all voters were asked, and are asked again with each ping.
             if self.is_elected() {
-                self.ask_for_promise(from, out);
+                self.request_promise(from, out);
             }
         } else {
             // The peer promised a failed leader and cannot follow in this epoch, so start a new one. This includes an
@@ -205,7 +205,7 @@ impl Zab {
         if !needed.iter().all(suffices) {
             let voters: BTreeSet<NodeId> =
                 needed.iter().flat_map(|(_, config)| &config.voters).copied().filter(|node| *node != me).collect();
-            self.ask_new_voters(&voters, out);
+            self.request_promises_from_new_voters(&voters, out);
             return;
         }
 
@@ -222,7 +222,7 @@ impl Zab {
     }
 
     /// Requests promises from the voters of configurations that were learned from the responses.
-    fn ask_new_voters(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
+    fn request_promises_from_new_voters(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
         let known = self.possible_voters();
         let Some(lead) = self.lead.as_mut() else {
             return;
@@ -231,7 +231,7 @@ impl Zab {
             voters.iter().copied().filter(|node| !known.contains(node) && !lead.asked.contains(node)).collect();
         lead.asked.extend(&new);
         for node in new {
-            self.ask_for_promise(node, out);
+            self.request_promise(node, out);
         }
     }
 
@@ -243,8 +243,12 @@ impl Zab {
             self.truncate_from(common.index.next());
         }
         if let Some(lead) = self.lead.as_mut() {
-            lead.phase =
-                Phase::Pulling(Pulling { source, last: summary.last, moved_at: self.now, request: PullKind::Entries });
+            lead.phase = Phase::Pulling(Pulling {
+                source,
+                last: summary.last,
+                progressed_at: self.now,
+                request: PullKind::Entries,
+            });
             lead.since = self.now;
         }
         self.track_members();
@@ -271,7 +275,7 @@ impl Zab {
             self.begin_synchronization(out);
             return;
         }
-        pulling.moved_at = now;
+        pulling.progressed_at = now;
         pulling.request = kind;
         let source = pulling.source;
         let epoch = lead.epoch;
@@ -294,11 +298,11 @@ impl Zab {
         let Phase::Pulling(pulling) = lead.phase else {
             return;
         };
-        let piece_end = entries.last().map_or(prev, |entry| entry.position);
-        let is_next_piece = pulling.source == from && prev == last && piece_end <= pulling.last;
+        let batch_end = entries.last().map_or(prev, |entry| entry.position);
+        let is_next_batch = pulling.source == from && prev == last && batch_end <= pulling.last;
         // Of several probes that have found one loss, only the first repeats the request.
         let is_late_probe = entries.is_empty() && pulling.request != PullKind::Probe;
-        if !is_next_piece || is_late_probe || self.receiver.is_installing() {
+        if !is_next_batch || is_late_probe || self.receiver.is_installing() {
             return;
         }
         if self.append_received(entries) {
@@ -418,7 +422,7 @@ impl Zab {
         self.role = Role::Follower;
         self.look = None;
         let sync = SyncId(self.next_round());
-        self.note_leader_contact(leader);
+        self.record_leader_contact(leader);
         let leader_phase =
             self.follow.as_ref().filter(|f| f.leader == leader && f.epoch == epoch).map(|f| f.leader_phase);
         let leader_phase = leader_phase.unwrap_or(LeaderPhase::Prospective);

@@ -60,7 +60,7 @@ pub(super) struct Look {
     pub(super) round: RoundId,
     pub(super) kind: CampaignKind,
     /// The replicas that would follow, including this one, with their promised epochs.
-    pub(super) answers: BTreeMap<NodeId, Epoch>,
+    pub(super) responses: BTreeMap<NodeId, Epoch>,
     /// The newest committed configuration that any answer has reported, with its log index.
     pub(super) newest: (Index, Configuration),
 }
@@ -93,7 +93,7 @@ impl Zab {
         match &self.look {
             // A voter that was in its vote delay may be free by now. A new round would void the answers on their way.
             Some(look) if look.kind == CampaignKind::Election => {
-                for node in self.possible_voters().into_iter().filter(|node| !look.answers.contains_key(node)) {
+                for node in self.possible_voters().into_iter().filter(|node| !look.responses.contains_key(node)) {
                     let msg = ZabMsg::Look { round: look.round, transfer: false };
                     self.send(node, Channel::Vote, msg, self.io.hard_state_write(), out);
                 }
@@ -111,7 +111,7 @@ impl Zab {
     fn log_election_timeout(&self) {
         if let Some(look) = &self.look {
             tracing::debug!(
-                silent = ?explain::voters(&look.newest.1, |node| !look.answers.contains_key(&node)),
+                silent = ?explain::voters(&look.newest.1, |node| !look.responses.contains_key(&node)),
                 "no quorum: the campaign timed out"
             );
         } else if let Some(lead) = &self.lead {
@@ -154,8 +154,8 @@ impl Zab {
         self.stop_following(out);
         let round = self.next_round();
         let newest = self.configs.at(self.commit).clone();
-        let answers = BTreeMap::from([(self.cfg.node, self.accepted)]);
-        self.look = Some(Look { round, kind, answers, newest });
+        let responses = BTreeMap::from([(self.cfg.node, self.accepted)]);
+        self.look = Some(Look { round, kind, responses, newest });
         if self.try_to_lead(out) {
             return;
         }
@@ -201,7 +201,7 @@ impl Zab {
     }
 
     /// Handles CEPOCH (step f.1.1) during a pre-vote round.
-    pub(super) fn on_look_answer(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
+    pub(super) fn on_look_response(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
         let Cepoch { round, accepted, config_index, config } = cepoch;
         let me = self.cfg.node;
         let known = self.possible_voters();
@@ -214,12 +214,12 @@ impl Zab {
             return;
         }
 
-        look.answers.insert(from, accepted);
+        look.responses.insert(from, accepted);
         let transfer = look.kind == CampaignKind::Transfer;
         // The answer names a newer configuration, whose voters must be asked too (invariant 3).
         if config_index > look.newest.0 {
             let new = config.voters.iter().filter(|node| **node != me && !known.contains(node));
-            let new: Vec<NodeId> = new.filter(|node| !look.answers.contains_key(node)).copied().collect();
+            let new: Vec<NodeId> = new.filter(|node| !look.responses.contains_key(node)).copied().collect();
             look.newest = (config_index, config);
             for node in new {
                 self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard_state_write(), out);
@@ -240,10 +240,10 @@ impl Zab {
         // committed.
         let is_voter_later = self.possible_configs().any(|(index, config)| index > newest_index && config.is_voter(me));
         let is_voter = is_voter_later || newest.is_voter(me);
-        if !is_voter || !newest.is_election_quorum(|node| look.answers.contains_key(&node)) {
+        if !is_voter || !newest.is_election_quorum(|node| look.responses.contains_key(&node)) {
             return false;
         }
-        let epoch_max = look.answers.values().copied().max().unwrap_or_default().max(self.accepted);
+        let epoch_max = look.responses.values().copied().max().unwrap_or_default().max(self.accepted);
         let kind = look.kind;
         self.become_prospective(epoch_max.next(), kind, out);
         true

@@ -77,22 +77,22 @@ impl Hashed for Zab {
 }
 
 fn hash_look(hash: &mut StateHash<'_>, look: &Look) {
-    let Look { round, kind, answers, newest } = look;
+    let Look { round, kind, responses, newest } = look;
     hash.round(*round);
     hash.number(*kind as u64);
-    hash.by_node(answers, |hash, epoch| hash.epoch(*epoch));
+    hash.by_node(responses, |hash, epoch| hash.epoch(*epoch));
     hash.index(newest.0);
     hash.config(&newest.1);
 }
 
 fn hash_following(hash: &mut StateHash<'_>, follow: &Following) {
-    let Following { leader, epoch, stage, sync, leader_phase, moved_at, round } = follow;
+    let Following { leader, epoch, stage, sync, leader_phase, progressed_at, round } = follow;
     hash.node(*leader);
     hash.epoch(*epoch);
     hash.number(*stage as u64);
     hash.round(sync.0);
     hash.number(*leader_phase as u64);
-    hash.age(*moved_at);
+    hash.age(*progressed_at);
     hash.number(*round);
 }
 
@@ -119,12 +119,12 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     hash.epoch(*epoch);
     match phase {
         Phase::Discovery => hash.number(0),
-        Phase::Pulling(Pulling { source, last, moved_at, request }) => {
+        Phase::Pulling(Pulling { source, last, progressed_at, request }) => {
             hash.number(1);
             hash.number(*request as u64);
             hash.node(*source);
             hash.position(*last);
-            hash.age(*moved_at);
+            hash.age(*progressed_at);
         }
         Phase::Synchronization => hash.number(2),
         Phase::Broadcast => hash.number(3),

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocols_directory_is_named_and_a_cut_one_is_rejected() {
+    fn a_foreign_or_truncated_state_is_rejected() {
         let bytes = state().encode();
         assert_eq!(HardState::decode(bytes.slice(..20)), Err(RecoverError::BadState));
         assert_eq!(HardState::decode(Bytes::from_static(&[1, 2])), Err(RecoverError::OtherProtocol { found: 1 }));

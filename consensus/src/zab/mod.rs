@@ -91,8 +91,8 @@ pub use self::wire::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Failover, Fetches, InstallsSnapshots, Io, Log, Reads, Receiver,
-    Repair, Replicates, SendContext, ServesReads, Transfer, answer_step_down, check_state, explain, recover_applied,
-    recover_configs, recover_log, reject_stopped, release, report_role,
+    Repair, Replicates, SendContext, ServesReads, Transfer, check_state, explain, recover_applied, recover_configs,
+    recover_log, reject_stopped, release, report_role, respond_to_step_down,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, PullKind, RecoverError,
@@ -255,7 +255,7 @@ impl Protocol for Zab {
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
             Input::Compact { upto } => self.on_compact(upto, out),
-            Input::Squeeze { upto } => self.on_squeeze(upto, out),
+            Input::ForceCompact { upto } => self.on_force_compact(upto, out),
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
@@ -384,21 +384,21 @@ impl Zab {
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         match lead.phase {
             Phase::Discovery => {
-                self.ask_for_promises(out);
+                self.request_promises(out);
                 self.broadcast_ping(out);
             }
-            Phase::Pulling(Pulling { source, moved_at, .. })
+            Phase::Pulling(Pulling { source, progressed_at, .. })
                 if heard(source) && self.config().is_commit_quorum(heard) =>
             {
                 self.broadcast_ping(out);
-                if self.now.since(moved_at) >= Nanos(self.cfg.heartbeat.0 * 2) {
+                if self.now.since(progressed_at) >= Nanos(self.cfg.heartbeat.0 * 2) {
                     self.pull_next(PullKind::Probe, out);
                 }
             }
             Phase::Synchronization | Phase::Broadcast if self.config().is_commit_quorum(heard) => {
                 self.drop_unused_snapshots(out);
                 self.broadcast_ping(out);
-                self.hand_over_if_removed(out);
+                self.transfer_if_removed(out);
             }
             Phase::Pulling(Pulling { source, .. }) if !heard(source) => {
                 tracing::debug!(peer = %source, "campaign abandoned: the peer with the newest history does not answer");
@@ -422,7 +422,7 @@ impl Zab {
                 out.push(Effect::Admin { id, outcome: Ok(()) });
             }
             AdminOp::StepDown => {
-                let must_step_down = answer_step_down(id, self.role, self.leader(), out);
+                let must_step_down = respond_to_step_down(id, self.role, self.leader(), out);
                 if must_step_down {
                     self.become_leaderless(out);
                 }
@@ -478,14 +478,14 @@ impl Zab {
     }
 
     /// Releases more of the log, because the disk is full.
-    fn on_squeeze(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
+    fn on_force_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| &peer.progress);
         let heard = peers.filter(|progress| self.now.since(progress.heard_at) < self.cfg.election_max);
         let upload = self.upload.iter().filter_map(|upload| upload.sending_position());
         let in_step =
             heard.filter_map(|progress| progress.matched_if_replicating()).chain(upload.map(|position| position.index));
-        let target = self.log.squeeze_target(&self.cfg, upto, in_step);
+        let target = self.log.forced_release_target(&self.cfg, upto, in_step);
         release(&mut self.log, &mut self.configs, target, out);
     }
 
@@ -560,7 +560,7 @@ impl Zab {
     }
 
     /// Records a leader contact, which delays votes for others.
-    fn note_leader_contact(&mut self, leader: NodeId) {
+    fn record_leader_contact(&mut self, leader: NodeId) {
         self.failover.on_leader_contact(leader, self.now);
         self.timer.restart(self.now, &self.cfg);
     }
@@ -607,10 +607,10 @@ impl Zab {
     }
 
     /// Records that the synchronization has made progress, which postpones its timeout.
-    fn note_sync_progress(&mut self) {
+    fn record_sync_progress(&mut self) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
-            follow.moved_at = now;
+            follow.progressed_at = now;
         }
     }
 

@@ -24,7 +24,7 @@ impl ReadMsg for ZabMsg {
         Self::Sync { ctx }
     }
 
-    fn answer(ctx: RoundId, index: Index) -> Self {
+    fn response(ctx: RoundId, index: Index) -> Self {
         Self::SyncReply { ctx, index }
     }
 }
@@ -37,7 +37,7 @@ impl ServesReads for Zab {
 
     fn read_role(&self) -> ReadRole {
         match (self.role, self.leader()) {
-            (Role::Leader, _) => ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() },
+            (Role::Leader, _) => ReadRole::Leader { commit: self.commit, is_immediate: self.may_read_immediately() },
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
         }
@@ -47,7 +47,7 @@ impl ServesReads for Zab {
         self.send_pings(round, audience, out);
     }
 
-    fn quorum_answered(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64) -> bool {
         // A prospective leader also has peers, but does not know what is committed.
         let Some(lead) = self.lead.as_ref().filter(|_| self.role == Role::Leader) else { return false };
         let answered = |node: NodeId| {
@@ -59,7 +59,7 @@ impl ServesReads for Zab {
 
 impl Zab {
     /// Whether no round is needed: the only voter, or a leader within its lease.
-    fn may_read_at_once(&self) -> bool {
+    fn may_read_immediately(&self) -> bool {
         let alone = self.possible_configs().all(|(_, config)| config.is_read_quorum(|node| node == self.cfg.node));
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         alone || leased

@@ -9,7 +9,7 @@
 //! | function | does |
 //! |--|--|
 //! | `on_change` | proposes it, if the one before is committed |
-//! | `note_config` | a change enters the history |
+//! | `record_config` | a change enters the history |
 //! | `on_configs_committed` | activates it, notifies removed members, and transfers leadership if needed |
 //!
 //! 1. The newest committed configuration is active. A proposing leader has at most one uncommitted configuration.
@@ -86,7 +86,7 @@ impl Zab {
             return Err(AdminError::NotLeader { leader: self.leader() });
         };
         let pending = self.configs.latest().0 > self.commit;
-        if pending || lead.change.is_some() || self.transfer.is_under_way() {
+        if pending || lead.change.is_some() || self.transfer.is_in_progress() {
             return Err(AdminError::InProgress);
         }
         if self.zxids_left(lead.initial) == 0 {
@@ -98,9 +98,9 @@ impl Zab {
         let cfg = &self.cfg;
         // A live peer has adopted the history. Its acknowledged index proves nothing, because it is 0 while the log is
         // empty.
-        let answers = |peer: &Peer| peer.has_history && now.since(peer.progress.heard_at) < cfg.election_min;
-        let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(answers);
-        let near = |peer: &Peer| answers(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;
+        let is_responsive = |peer: &Peer| peer.has_history && now.since(peer.progress.heard_at) < cfg.election_min;
+        let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(is_responsive);
+        let near = |peer: &Peer| is_responsive(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;
         let caught_up = |node: NodeId| lead.peers.get(&node).is_some_and(near);
         let next = config_after(self.config(), change, caught_up, alive)?;
         // The change's own transaction is the joint step (invariant 2).
@@ -110,7 +110,7 @@ impl Zab {
     }
 
     /// Records the configuration appended at `index`.
-    pub(super) fn note_config(&mut self, index: Index, head: Bytes) {
+    pub(super) fn record_config(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
         self.batch.hard_state_changed = true;
@@ -148,7 +148,7 @@ impl Zab {
         if let Some((id, _)) = done {
             out.push(Effect::Admin { id, outcome: Ok(()) });
         }
-        self.hand_over_if_removed(out);
+        self.transfer_if_removed(out);
     }
 
     /// Notifies removed replicas, so that they stop campaigning. Best effort.
@@ -182,7 +182,7 @@ impl Zab {
 
     /// Ends a removed leader's epoch (invariant 7). It announces the commit of its removal, and once a quorum has
     /// confirmed that in ping replies, it asks a successor to campaign and steps down.
-    pub(super) fn hand_over_if_removed(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn transfer_if_removed(&mut self, out: &mut Effects<ZabMsg>) {
         if self.role != Role::Leader || self.is_possible_voter(self.cfg.node) {
             return;
         }

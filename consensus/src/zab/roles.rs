@@ -40,7 +40,7 @@ pub(super) struct Following {
     /// The leader's last reported phase.
     pub(super) leader_phase: LeaderPhase,
     /// When the synchronization last made progress.
-    pub(super) moved_at: Nanos,
+    pub(super) progressed_at: Nanos,
     /// Pings up to this round were sent before NEWLEADER.
     pub(super) round: u64,
 }
@@ -53,7 +53,7 @@ impl Following {
             stage: Stage::Asked,
             sync: SyncId::default(),
             leader_phase: LeaderPhase::default(),
-            moved_at: now,
+            progressed_at: now,
             round: 0,
         }
     }
@@ -173,7 +173,7 @@ pub(super) struct Pulling {
     /// The end of the history that is being copied.
     pub(super) last: Position,
     /// When the last piece came, or was asked for.
-    pub(super) moved_at: Nanos,
+    pub(super) progressed_at: Nanos,
     /// The latest request to `source`.
     pub(super) request: PullKind,
 }

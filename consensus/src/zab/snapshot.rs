@@ -209,9 +209,9 @@ impl Zab {
         if !self.accepts_snapshot_from(from, epoch, meta.mark.position.index) {
             return;
         }
-        self.note_sync_progress();
+        self.record_sync_progress();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard_state() };
-        let is_repeated = self.receiver.answer_repeated_offer(&send_context, from, &meta, out);
+        let is_repeated = self.receiver.respond_to_duplicate_offer(&send_context, from, &meta, out);
         if is_repeated || self.receiver.is_installing() {
             return;
         }
@@ -241,7 +241,7 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         if self.accepts_snapshot_from(from, epoch, position.index) {
-            self.note_sync_progress();
+            self.record_sync_progress();
             self.receiver.on_chunk(position, offset, data, out);
         }
     }
@@ -261,7 +261,7 @@ impl Zab {
         self.unapplied_removal = None;
         // A follower acknowledges the snapshot. A prospective leader pulls the entries after it.
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
-            self.note_sync_progress();
+            self.record_sync_progress();
             self.acknowledge(out);
         }
         self.pull_next(PullKind::Entries, out);
@@ -311,7 +311,7 @@ impl Zab {
                 self.on_io_failed(out);
                 return;
             }
-            Fetched::NotAsked(entries) => entries,
+            Fetched::NotRequested(entries) => entries,
         };
         if self.on_history_read(req, &mut entries, out) {
             return;

@@ -169,7 +169,7 @@ impl Zab {
         let msg = ZabMsg::NewLeader { epoch, sync, last, round };
         self.send(node, Channel::Log, msg, IoSeq::NONE, out);
         peer.announced = true;
-        peer.progress.moved_at = self.now;
+        peer.progress.progressed_at = self.now;
         if has_bug!(self.cfg, ZabProposalsOvertake) {
             peer.progress.next = self.log.last().index.next();
         }
@@ -230,7 +230,7 @@ impl Zab {
         lead.phase = Phase::Broadcast;
         lead.lifted = false;
         self.track_members();
-        let peers: Vec<(NodeId, SyncId)> = self.peers_that_took_history();
+        let peers: Vec<(NodeId, SyncId)> = self.peers_with_history();
         for (node, sync) in peers {
             self.send_up_to_date(node, sync, index, out);
         }
@@ -245,7 +245,7 @@ impl Zab {
         self.broadcast_ping(out);
     }
 
-    fn peers_that_took_history(&self) -> Vec<(NodeId, SyncId)> {
+    fn peers_with_history(&self) -> Vec<(NodeId, SyncId)> {
         let peers = self.lead.iter().flat_map(|lead| &lead.peers);
         let took = |(node, peer): (&NodeId, &Peer)| peer.sync.filter(|_| peer.has_history).map(|sync| (*node, sync));
         peers.filter_map(took).collect()
@@ -286,7 +286,7 @@ impl Zab {
         if !self.is_receiving_history(from, epoch, sync) {
             return;
         }
-        self.note_sync_progress();
+        self.record_sync_progress();
         let cuts_committed = to.index < self.commit && !has_bug!(self.cfg, ZabTruncCommitted);
         if cuts_committed || !self.log.matches(to) {
             tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: the leader requested truncation at a committed or unknown position");
@@ -306,7 +306,7 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         if self.is_receiving_history(from, epoch, sync) {
-            self.note_sync_progress();
+            self.record_sync_progress();
             self.accept(prev, entries, out);
         }
     }
@@ -364,7 +364,7 @@ impl Zab {
 
     /// Sends ACK-LD for the whole history, once that and the adopted epoch are durable.
     pub(super) fn ack_leader(&mut self, out: &mut Effects<ZabMsg>) {
-        self.note_sync_progress();
+        self.record_sync_progress();
         let Some(Following { leader, epoch, sync, .. }) = self.follow else {
             return;
         };
@@ -379,13 +379,13 @@ impl Zab {
             return;
         };
         follow.stage = Stage::Asked;
-        follow.moved_at = now;
+        follow.progressed_at = now;
         let leader = follow.leader;
-        self.ask_to_follow(leader, out);
+        self.request_to_follow(leader, out);
     }
 
     /// Sends CEPOCH (step f.1.1) to an active leader. It answers no pre-vote, so its round is zero.
-    pub(super) fn ask_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
+    pub(super) fn request_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }
 

@@ -31,7 +31,7 @@ fn ms_until_replaced<S: Subject>(pump: &mut Pump<S>, old: NodeId) -> u64 {
     (1..5_000).find(is_replaced).unwrap()
 }
 
-fn the_first_survivor_is_elected_at_once<S: Subject>() {
+fn the_first_survivor_is_elected_immediately<S: Subject>() {
     for size in [3, 5] {
         let mut pump = Pump::<S>::new(size);
         let (leader, followers) = led(&mut pump);
@@ -116,7 +116,7 @@ fn a_hint_about_a_follower_changes_nothing<S: Subject>() {
 fn false_hints_at_all_followers_wait_for_the_lease<S: Subject>() {
     let cases = [
         (ReadMode::Lease, None, 250),
-        (ReadMode::ReadIndex, Some(LeaseNeed::Standing), 250),
+        (ReadMode::ReadIndex, Some(LeaseNeed::Continuous), 250),
         (ReadMode::ReadIndex, Some(LeaseNeed::Brief), 84),
     ];
     for (read, need, lease_ms_max) in cases {
@@ -143,7 +143,7 @@ fn a_lease_is_renewed_only_while_it_is_needed<S: Subject>() {
     let (leader, _) = led(&mut pump);
     let has_lease = |pump: &Pump<S>| pump.view(leader).lease.is_some_and(|until| pump.now < until);
     assert!(!has_lease(&pump));
-    for (need, is_kept) in [(LeaseNeed::Brief, false), (LeaseNeed::Standing, true)] {
+    for (need, is_kept) in [(LeaseNeed::Brief, false), (LeaseNeed::Continuous, true)] {
         pump.step(leader, Input::Lease(need));
         pump.settle();
         for _ in 0..LeaseNeed::BRIEF_FOR.as_millis() {
@@ -194,7 +194,7 @@ macro_rules! tests {
 }
 
 tests!(
-    the_first_survivor_is_elected_at_once,
+    the_first_survivor_is_elected_immediately,
     a_rejected_turn_is_followed_by_others,
     turns_that_overlap_do_not_split_the_vote,
     a_survivor_with_an_older_log_does_not_delay_the_election,

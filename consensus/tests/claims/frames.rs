@@ -113,7 +113,7 @@ fn a_busy_leader_sends_two_frames_and_a_quarter_for_an_entry<S: Subject>() {
     assert_eq!(cluster.followers().map(|id| cluster.lag(id)), [0, 0]);
 }
 
-fn a_single_write_reaches_all_at_once<S: Subject>() {
+fn a_single_write_is_not_delayed<S: Subject>() {
     let mut cluster = Cluster::<S>::busy();
     cluster.pass(DELAY);
     for _ in 0..10 {
@@ -255,7 +255,7 @@ macro_rules! on_each_protocol {
 
 on_each_protocol!(
     a_busy_leader_sends_two_frames_and_a_quarter_for_an_entry,
-    a_single_write_reaches_all_at_once,
+    a_single_write_is_not_delayed,
     a_follower_with_clients_does_not_wait,
     the_spare_follower_replaces_a_late_one_after_one_delay,
     the_spare_follower_keeps_up_if_its_window_is_smaller_than_a_batch,

@@ -6,7 +6,7 @@ use triune_consensus::paxos::{Paxos, PaxosMsg};
 use triune_consensus::{ConfigChange, Index, Input, Position};
 use triune_transport::{Nanos, NodeId};
 
-use crate::paxos_repair::{assert_repaired, hear, lead};
+use crate::paxos_repair::{assert_repaired, inject, lead};
 use crate::pump::{InFlight, Pump};
 
 const A: NodeId = NodeId(1);
@@ -29,7 +29,7 @@ fn acknowledged_to_a_deposed_leader() -> (Pump<Paxos>, NodeId, PaxosMsg) {
 
     let lost = |flying: &InFlight<PaxosMsg>| flying.to != C && matches!(flying.msg, PaxosMsg::Accept(_));
     let ballot = pump.view(B).epoch;
-    hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
+    inject(&mut pump, A, B, PaxosMsg::Lead { ballot });
     pump.settle_until(lost);
     for value in 3..6 {
         pump.put(B, 0, value);
@@ -61,7 +61,7 @@ fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
             pump.slow.insert(C);
         }
         let after = Position { epoch: pump.view(A).last.epoch, index: Index(1) };
-        hear(&mut pump, C, source, PaxosMsg::Missing { after });
+        inject(&mut pump, C, source, PaxosMsg::Missing { after });
         pump.settle();
         if restart {
             pump.crash(C, 0);
@@ -69,7 +69,7 @@ fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
             pump.restart(C);
         }
         assert_eq!((pump.view(C).last.index, pump.view(C).base.index == Index(2)), (Index(2), by_snapshot));
-        hear(&mut pump, B, C, late);
+        inject(&mut pump, B, C, late);
         assert!(!pump.view(C).detail.amnesia, "by snapshot: {by_snapshot}, restart: {restart}");
         pump.cut.clear();
         assert_repaired(&mut pump, C);

@@ -24,7 +24,7 @@ const D: NodeId = NodeId(4);
 /// The longest election timeout.
 const T: Nanos = Nanos::from_secs(2);
 
-fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
+fn inject(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
     pump.step(to, Input::Message { from, link: LinkSession(1), msg });
 }
 
@@ -32,7 +32,7 @@ fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
 fn start_campaign(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
-    hear(pump, other, id, PaxosMsg::Lead { ballot });
+    inject(pump, other, id, PaxosMsg::Lead { ballot });
 }
 
 /// Has `id` lead.
@@ -43,20 +43,20 @@ fn lead(pump: &mut Pump, id: NodeId) {
 }
 
 /// A fully connected cluster in which no replica has picked a ballot yet.
-fn met(mut pump: Pump) -> Pump {
+fn connected_cluster(mut pump: Pump) -> Pump {
     pump.pass(Nanos::from_millis(400));
     assert_eq!(pump.leader(), None);
     pump
 }
 
 fn led_by(size: u64, leader: NodeId) -> Pump {
-    let mut pump = met(Pump::new(size));
+    let mut pump = connected_cluster(Pump::new(size));
     lead(&mut pump, leader);
     pump
 }
 
 /// Cuts all links until there is no leader.
-fn part_all(pump: &mut Pump) {
+fn partition_all(pump: &mut Pump) {
     let ids: Vec<_> = pump.nodes.keys().copied().collect();
     ids.iter().for_each(|id| pump.isolate(*id));
     pump.pass(T);
@@ -86,7 +86,7 @@ fn admin(pump: &Pump, id: triune_consensus::AdminId) -> Option<Result<(), AdminE
     })
 }
 
-fn said<R>(pump: &Pump, from: NodeId, pick: impl Fn(&PaxosMsg) -> Option<R>) -> Vec<R> {
+fn sent_by<R>(pump: &Pump, from: NodeId, pick: impl Fn(&PaxosMsg) -> Option<R>) -> Vec<R> {
     pump.net.iter().filter(|flying| flying.from == from).filter_map(|flying| pick(&flying.msg)).collect()
 }
 
@@ -100,15 +100,15 @@ fn p1a_nothing_is_accepted_below_the_promise() {
     pump.isolate(A);
     lead(&mut pump, B);
     assert!(pump.view(C).epoch > old);
-    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: old, transfer: Some(old) });
-    assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::Promise { .. }).then_some(())), []);
-    assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::NotAccepted { led: true, .. }).then_some(())), [()]);
+    inject(&mut pump, A, C, PaxosMsg::Prepare { ballot: old, transfer: Some(old) });
+    assert_eq!(sent_by(&pump, C, |msg| matches!(msg, PaxosMsg::Promise { .. }).then_some(())), []);
+    assert_eq!(sent_by(&pump, C, |msg| matches!(msg, PaxosMsg::NotAccepted { led: true, .. }).then_some(())), [()]);
 }
 
 /// *Paxos Made Simple* 2.5: an acceptor records its response in stable storage before it sends it.
 #[test]
 fn a_promise_is_durable_before_it_is_sent() {
-    let mut pump = met(Pump::new(3));
+    let mut pump = connected_cluster(Pump::new(3));
     pump.slow.extend([B, C]);
     start_campaign(&mut pump, A);
     pump.settle();
@@ -121,7 +121,7 @@ fn a_promise_is_durable_before_it_is_sent() {
 /// *Paxos Made Simple* 2.5: a proposer never uses a number twice: it is durable here before it is sent.
 #[test]
 fn a_ballot_is_durable_before_it_is_sent() {
-    let mut pump = met(Pump::new(3));
+    let mut pump = connected_cluster(Pump::new(3));
     pump.slow.insert(A);
     start_campaign(&mut pump, A);
     pump.settle();
@@ -145,7 +145,7 @@ fn p2c_the_log_of_the_highest_ballot_is_taken_over_not_the_longest() {
     lead(&mut pump, B);
     pump.put(B, 0, 9);
     pump.settle();
-    part_all(&mut pump);
+    partition_all(&mut pump);
     pump.cut.clear();
     pump.crash(B, 0);
     // It learns of B's ballot, and draws one above it.
@@ -173,8 +173,8 @@ fn a_leader_with_an_older_log_takes_over_the_newer_one() {
 
 /// Deviation: the suffix is fetched, in pieces of bounded size, from the disk as well.
 #[test]
-fn a_long_suffix_is_taken_over_in_pieces_from_disk() {
-    let mut pump = met(Pump::with(3, |cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (300, 1)));
+fn a_long_suffix_is_adopted_in_batches_from_disk() {
+    let mut pump = connected_cluster(Pump::with(3, |cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (300, 1)));
     lead(&mut pump, A);
     pump.isolate(C);
     for value in 0..40 {
@@ -234,13 +234,13 @@ fn log_adoption_continues_with_another_source_when_the_first_dies() {
 /// Sequence Paxos, AcceptSync: an adopted log counts only when a quorum holds all of it (Raft's figure 8).
 #[test]
 fn an_adopted_log_is_decided_only_as_a_whole() {
-    let mut pump = met(Pump::with(3, |cfg| cfg.append_bytes_max = 1));
+    let mut pump = connected_cluster(Pump::with(3, |cfg| cfg.append_bytes_max = 1));
     lead(&mut pump, A);
     pump.isolate(A);
     pump.put(A, 0, 1);
     pump.put(A, 0, 2);
     pump.settle();
-    part_all(&mut pump);
+    partition_all(&mut pump);
     pump.cut.clear();
     pump.cut.extend([(A, B), (B, A)]);
     start_campaign(&mut pump, A);
@@ -264,7 +264,7 @@ fn an_adopted_log_is_decided_only_as_a_whole() {
 /// Sequence Paxos: an acceptor that missed phase 1 may accept: it promises by accepting.
 #[test]
 fn phase_2_may_reach_an_acceptor_that_missed_phase_1() {
-    let mut pump = met(Pump::new(3));
+    let mut pump = connected_cluster(Pump::new(3));
     pump.isolate(C);
     lead(&mut pump, A);
     pump.put(A, 0, 7);
@@ -317,7 +317,7 @@ fn a_lost_disk_is_noticed_and_silent() {
     assert!(
         pump.notifications
             .iter()
-            .any(|(node, notification)| *node == C && matches!(notification, Notification::Forgot))
+            .any(|(node, notification)| *node == C && matches!(notification, Notification::LogLost))
     );
     start_campaign(&mut pump, C);
     assert_eq!(pump.role(C), Role::Follower);
@@ -446,7 +446,7 @@ fn proposals_wait_behind_a_stop_sign() {
 
 /// A leader that its stop-sign removes names a successor.
 #[test]
-fn a_removed_leader_hands_over() {
+fn a_removed_leader_transfers_leadership() {
     let mut pump = led_by(3, A);
     pump.put(A, 0, 1);
     pump.settle();
@@ -487,13 +487,17 @@ fn a_minority_that_missed_the_stop_sign_does_not_undo_it() {
 #[test]
 fn a_ballot_of_an_unknown_configuration_is_not_promised() {
     let mut pump = led_by(3, A);
-    part_all(&mut pump);
+    partition_all(&mut pump);
     pump.cut.clear();
     pump.net.clear();
     let promised = pump.view(C).epoch;
-    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: Epoch(2 << 44 | 1 << 8), transfer: Some(Epoch(2 << 44)) });
+    inject(&mut pump, A, C, PaxosMsg::Prepare { ballot: Epoch(2 << 44 | 1 << 8), transfer: Some(Epoch(2 << 44)) });
     assert_eq!(pump.view(C).epoch, promised);
-    assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::Missing { .. }).then_some(())).len(), 1, "it asks first");
+    assert_eq!(
+        sent_by(&pump, C, |msg| matches!(msg, PaxosMsg::Missing { .. }).then_some(())).len(),
+        1,
+        "it asks first"
+    );
 }
 
 // The services.
@@ -505,7 +509,7 @@ fn a_leader_reads_only_what_it_knows_decided() {
     pump.isolate(A);
     pump.put(A, 0, 1);
     pump.settle();
-    part_all(&mut pump);
+    partition_all(&mut pump);
     pump.cut.clear();
     lead_slowly(&mut pump, A);
     let read = pump.read(A);
@@ -541,8 +545,8 @@ fn lead_slowly(pump: &mut Pump, id: NodeId) {
 
 /// A lease ends with the `Lead` that lifts the acceptors' promise of silence.
 #[test]
-fn a_leader_that_hands_over_has_no_lease() {
-    let mut pump = met(Pump::with(3, |cfg| cfg.read = ReadMode::Lease));
+fn a_transferring_leader_has_no_lease() {
+    let mut pump = connected_cluster(Pump::with(3, |cfg| cfg.read = ReadMode::Lease));
     lead(&mut pump, A);
     pump.pass(Nanos::from_millis(500));
     assert!(pump.view(A).lease.is_some());
@@ -558,7 +562,7 @@ fn a_leader_that_hands_over_has_no_lease() {
 
 /// A transfer to a dead target ends at its deadline, and proposals are taken again (openraft#1747).
 #[test]
-fn a_transfer_to_the_dead_is_given_up() {
+fn a_transfer_to_a_dead_target_times_out() {
     let mut pump = led_by(3, A);
     pump.pass(Nanos::from_millis(500));
     pump.crash(B, 0);
@@ -583,7 +587,7 @@ fn a_leader_does_not_outbid_its_successor() {
     assert!(promised > old_ballot);
 
     let stopped = pump.view(C).base;
-    hear(&mut pump, C, A, PaxosMsg::NotAccepted { promised, led: false, stopped });
+    inject(&mut pump, C, A, PaxosMsg::NotAccepted { promised, led: false, stopped });
     pump.settle();
     assert_eq!(pump.leader(), Some(B));
     assert_eq!(pump.view(B).epoch, promised);
@@ -593,7 +597,7 @@ fn a_leader_does_not_outbid_its_successor() {
 /// A replica that is far behind is sent a snapshot, and the log after it.
 #[test]
 fn a_lagging_replica_gets_a_snapshot() {
-    let mut pump = met(Pump::with(3, |cfg| (cfg.keep_entries, cfg.keep_bytes) = (0, 0)));
+    let mut pump = connected_cluster(Pump::with(3, |cfg| (cfg.keep_entries, cfg.keep_bytes) = (0, 0)));
     lead(&mut pump, A);
     pump.isolate(C);
     for value in 0..50 {
@@ -622,9 +626,9 @@ fn a_stale_accepted_is_not_counted() {
     pump.put(A, 0, 1);
     pump.settle();
     let outcome = AcceptOutcome::Matched(Index(1));
-    hear(&mut pump, B, A, PaxosMsg::Accepted { ballot: Epoch(old.0 - 1), outcome });
+    inject(&mut pump, B, A, PaxosMsg::Accepted { ballot: Epoch(old.0 - 1), outcome });
     assert_eq!(pump.view(A).commit, Index::ZERO);
-    hear(&mut pump, B, A, PaxosMsg::Accepted { ballot: old, outcome });
+    inject(&mut pump, B, A, PaxosMsg::Accepted { ballot: old, outcome });
     assert_eq!(pump.view(A).commit, Index(1), "that it counts otherwise is what makes this a test");
 }
 

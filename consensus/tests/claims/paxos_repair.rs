@@ -19,7 +19,7 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
-pub(crate) fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
+pub(crate) fn inject(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
     pump.step(to, Input::Message { from, link: LinkSession(1), msg });
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
 pub(crate) fn lead(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
-    hear(pump, other, id, PaxosMsg::Lead { ballot });
+    inject(pump, other, id, PaxosMsg::Lead { ballot });
     pump.settle();
     assert_eq!(pump.role(id), Role::Leader, "{}", pump.nodes[&id].up().summary());
 }
@@ -66,7 +66,7 @@ pub(crate) fn assert_repaired(pump: &mut Pump, id: NodeId) {
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
     assert!(
-        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::LogLost)),
         "wrongly reported a lost disk"
     );
 }
@@ -83,7 +83,7 @@ fn a_hole_is_filled_by_the_leader() {
 }
 
 #[test]
-fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
+fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let mut pump = written(|cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0));
     corrupt_entries(&mut pump, B, 3, 3);
     pump.restart(B);
@@ -205,7 +205,7 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 }
 
 #[test]
-fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
     let mut pump = written(|cfg| cfg.keep_entries = 0);
     pump.checkpoint(A);
     let base = pump.view(A).base.index;
@@ -219,14 +219,14 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.settle_until(|flying| flying.from == C);
     assert_eq!((pump.view(B).last.index, repairing(&pump, B)), (base, Some(base.next())));
     pump.settle();
-    pump.nodes.get_mut(&A).unwrap().squeeze();
+    pump.nodes.get_mut(&A).unwrap().force_compact();
     pump.finish_all_io(A);
     assert_eq!(pump.view(A).base.index, base.next());
     assert_repaired(&mut pump, B);
 }
 
 #[test]
-fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+fn a_migration_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
     let mut pump = written(|cfg| cfg.keep_entries = 0);
     pump.cut.extend([(A, C), (C, A)]);
     pump.put(A, 0, 11);
@@ -234,11 +234,11 @@ fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.checkpoint(B);
     let request = |flying: &pump::InFlight<PaxosMsg>| matches!(flying.msg, PaxosMsg::Missing { .. });
     let after = pump.view(C).last;
-    hear(&mut pump, C, B, PaxosMsg::Missing { after });
+    inject(&mut pump, C, B, PaxosMsg::Missing { after });
     pump.settle_until(request);
     pump.put(A, 0, 12);
     pump.settle_until(request);
-    pump.nodes.get_mut(&B).unwrap().squeeze();
+    pump.nodes.get_mut(&B).unwrap().force_compact();
     pump.finish_all_io(B);
     assert_eq!((pump.view(C).commit, pump.view(B).base.index), (Index(11), Index(12)));
     pump.pass(Nanos::from_secs(3));
@@ -273,7 +273,7 @@ fn a_candidate_does_without_a_log_that_was_corrupted_since_it_was_promised() {
     pump.settle();
     pump.cut.clear();
     let ballot = pump.view(C).epoch;
-    hear(&mut pump, A, C, PaxosMsg::Lead { ballot });
+    inject(&mut pump, A, C, PaxosMsg::Lead { ballot });
     let takes_over = |msg: &PaxosMsg| matches!(msg, PaxosMsg::Pull { .. });
     pump.cut.extend([(C, A), (A, C)]);
     pump.settle_until(|flying| takes_over(&flying.msg));
@@ -325,13 +325,13 @@ fn a_candidate_of_an_ended_configuration_campaigns_in_the_next() {
     pump.settle_until(|flying| flying.from == C);
     assert_eq!((pump.view(C).last.index, pump.view(C).commit), (Index(11), Index(10)));
     let ballot = pump.view(C).epoch;
-    hear(&mut pump, A, C, PaxosMsg::Lead { ballot });
+    inject(&mut pump, A, C, PaxosMsg::Lead { ballot });
     assert_eq!(pump.role(C), Role::Candidate);
     let View { last: position, config, .. } = pump.view(C);
     let mark = SnapshotMark { position, config, config_index: position.index };
     let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
     pump.now = pump.now.after(Nanos::from_secs(5)); // No leader was heard of late.
-    hear(&mut pump, B, C, PaxosMsg::Offer { ballot: Epoch::ZERO, meta });
+    inject(&mut pump, B, C, PaxosMsg::Offer { ballot: Epoch::ZERO, meta });
     assert_eq!((pump.role(C), pump.view(C).commit), (Role::Follower, Index(11)));
     pump.cut.clear();
     pump.elect();
@@ -378,25 +378,25 @@ fn a_late_accept_repairs_nothing() {
         probe: true,
         entries: Vec::new(),
     };
-    hear(&mut pump, A, B, PaxosMsg::Accept(accept));
+    inject(&mut pump, A, B, PaxosMsg::Accept(accept));
     pump.settle();
     assert_eq!(repairing(&pump, B), Some(Index(10)));
 }
 
 /// B leads a new ballot and decides entry 11. C gets that entry from A by handover. Returns B's `AcceptSync` for C, which
 /// ends at entry 10 and has not been delivered.
-fn handed_over() -> (Pump, PaxosMsg) {
+fn migrated() -> (Pump, PaxosMsg) {
     let mut pump = written(|_| {});
     let delayed = |flying: &pump::InFlight<PaxosMsg>| flying.to == C && matches!(flying.msg, PaxosMsg::Accept(_));
     let ballot = pump.view(B).epoch;
-    hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
+    inject(&mut pump, A, B, PaxosMsg::Lead { ballot });
     pump.settle_until(delayed);
     pump.put(B, 0, 77);
     pump.settle_until(delayed);
     let sync = pump.net.pop_front().unwrap().msg;
     pump.net.clear();
     let after = pump.view(C).last;
-    hear(&mut pump, C, A, PaxosMsg::Missing { after });
+    inject(&mut pump, C, A, PaxosMsg::Missing { after });
     pump.settle();
     assert_eq!((pump.view(C).commit, pump.view(C).detail.accepted), (Index(11), ballot));
     (pump, sync)
@@ -404,7 +404,7 @@ fn handed_over() -> (Pump, PaxosMsg) {
 
 /// C answers `msg` by acknowledging entry 11, and receives nothing more.
 fn acknowledge(pump: &mut Pump, msg: PaxosMsg) {
-    hear(pump, B, C, msg);
+    inject(pump, B, C, msg);
     pump.settle_until(|flying| flying.to == C);
     pump.net.clear();
     assert!(pump.view(B).detail.peers.iter().any(|peer| (peer.node, peer.matched) == (C, Index(11))));
@@ -412,36 +412,36 @@ fn acknowledge(pump: &mut Pump, msg: PaxosMsg) {
 
 #[test]
 fn a_late_sync_does_not_end_the_repair_of_an_acknowledged_entry() {
-    let (mut pump, sync) = handed_over();
+    let (mut pump, sync) = migrated();
     acknowledge(&mut pump, sync.clone());
     corrupt_entries(&mut pump, C, 11, 11);
     pump.restart(C);
-    hear(&mut pump, B, C, sync);
+    inject(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
     assert_repaired(&mut pump, C);
 }
 
 #[test]
 fn a_late_sync_does_not_truncate_an_acknowledged_entry_after_a_restart() {
-    let (mut pump, sync) = handed_over();
+    let (mut pump, sync) = migrated();
     acknowledge(&mut pump, sync.clone());
     pump.crash(C, 0);
     pump.restart(C);
-    hear(&mut pump, B, C, sync);
+    inject(&mut pump, B, C, sync);
     assert_eq!(pump.view(C).last.index, Index(11));
     assert_repaired(&mut pump, C);
 }
 
 #[test]
 fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
-    let (mut pump, sync) = handed_over();
+    let (mut pump, sync) = migrated();
     let View { last: position, config, epoch: ballot, .. } = pump.view(B);
     let mark = SnapshotMark { position, config, config_index: Index::ZERO };
     let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
     acknowledge(&mut pump, PaxosMsg::Offer { ballot, meta });
     corrupt_entries(&mut pump, C, 11, 11);
     pump.restart(C);
-    hear(&mut pump, B, C, sync);
+    inject(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
     assert_repaired(&mut pump, C);
 }

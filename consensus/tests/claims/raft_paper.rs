@@ -21,7 +21,7 @@ use common::Notification;
 type Pump = pump::Pump<Raft>;
 
 /// Hands `to` a message as if `from` had sent it.
-fn hand(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
+fn inject(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
     pump.step(NodeId(to), Input::Message { from: NodeId(from), link: LinkSession(1), msg });
 }
 
@@ -153,10 +153,10 @@ fn a_snapshot_overtaken_by_the_log_is_not_installed_over_it() {
     let mark =
         SnapshotMark { position: Position::new(5, 10), config: common::voters(1..=3), config_index: Index::ZERO };
     let meta = SnapshotMeta { mark, bytes: data.len() as u64, crc: 0 };
-    hand(&mut pump, 1, 3, RaftMsg::Offer { term: Epoch(5), meta: Box::new(meta) });
-    hand(&mut pump, 1, 3, RaftMsg::Chunk { term: Epoch(5), position: Position::new(5, 10), offset: 0, data });
+    inject(&mut pump, 1, 3, RaftMsg::Offer { term: Epoch(5), meta: Box::new(meta) });
+    inject(&mut pump, 1, 3, RaftMsg::Chunk { term: Epoch(5), position: Position::new(5, 10), offset: 0, data });
     // Before the disk has kept the chunk, the next leader sends the entries themselves.
-    hand(&mut pump, 2, 3, append(6, Position::ZERO, 0, entries(1, &[5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 6, 6])));
+    inject(&mut pump, 2, 3, append(6, Position::ZERO, 0, entries(1, &[5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 6, 6])));
     sync(&mut pump, 3);
     let outcome = AppendOutcome::Matched(Index(12));
     assert!(sent(&mut pump, 3).contains(&(2, RaftMsg::AppendReply { term: Epoch(6), outcome })));
@@ -173,17 +173,17 @@ fn a_snapshot_overtaken_by_the_log_is_not_installed_over_it() {
 fn a_newer_term_does_not_lift_the_promise_a_lease_rests_on() {
     let mut pump = Pump::with(5, |cfg| cfg.read = ReadMode::Lease);
     pump.now = pump.now.after(Nanos::from_millis(1_001));
-    hand(&mut pump, 1, 3, heartbeat(5));
+    inject(&mut pump, 1, 3, heartbeat(5));
     sync(&mut pump, 3);
     // The answer to a message of this replica's own, older leadership.
-    hand(
+    inject(
         &mut pump,
         4,
         3,
         RaftMsg::HeartbeatReply { term: Epoch(6), round: RoundId::default(), vote_delay: Nanos::ZERO },
     );
-    hand(&mut pump, 4, 3, vote(6, Position::new(4, 9)));
-    hand(&mut pump, 5, 3, RaftMsg::PreVote { term: Epoch(7), last: Position::new(4, 9) });
+    inject(&mut pump, 4, 3, vote(6, Position::new(4, 9)));
+    inject(&mut pump, 5, 3, RaftMsg::PreVote { term: Epoch(7), last: Position::new(4, 9) });
     sync(&mut pump, 3);
     let granted = |msg: &RaftMsg| {
         matches!(msg, RaftMsg::VoteReply { granted: true, .. } | RaftMsg::PreVoteReply { granted: true, .. })
@@ -217,10 +217,10 @@ fn read_outcome(pump: &Pump, id: triune_consensus::ReadId) -> Option<bool> {
 #[test]
 fn a_message_of_an_older_term_changes_nothing() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 2, 3, heartbeat(4));
+    inject(&mut pump, 2, 3, heartbeat(4));
     sync(&mut pump, 3);
     sent(&mut pump, 3);
-    hand(&mut pump, 1, 3, append(3, Position::ZERO, 0, entries(1, &[3])));
+    inject(&mut pump, 1, 3, append(3, Position::ZERO, 0, entries(1, &[3])));
     assert_eq!((pump.view(NodeId(3)).last, pump.view(NodeId(3)).leader), (Position::ZERO, Some(NodeId(2))));
     let answer = sent(&mut pump, 3);
     assert!(answer.iter().all(|(to, msg)| *to == 1 && msg.term() == Some(Epoch(4))), "{answer:?}");
@@ -232,7 +232,7 @@ fn a_message_of_an_older_term_changes_nothing() {
 fn a_leader_that_sees_a_newer_term_steps_down() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
-    hand(
+    inject(
         &mut pump,
         2,
         1,
@@ -272,7 +272,7 @@ fn an_idle_leader_sends_heartbeats() {
 fn one_vote_a_term() {
     let mut pump = Pump::new(3);
     for (from, expected) in [(1, true), (2, false), (1, true)] {
-        hand(&mut pump, from, 3, vote(1, Position::ZERO));
+        inject(&mut pump, from, 3, vote(1, Position::ZERO));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), expected, "to {from}");
     }
@@ -282,12 +282,12 @@ fn one_vote_a_term() {
 #[test]
 fn a_vote_survives_a_crash() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, vote(1, Position::ZERO));
+    inject(&mut pump, 1, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(granted(&mut pump, 3));
     pump.crash(NodeId(3), 0);
     pump.restart(NodeId(3));
-    hand(&mut pump, 2, 3, vote(1, Position::ZERO));
+    inject(&mut pump, 2, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(!granted(&mut pump, 3));
 }
@@ -296,12 +296,12 @@ fn a_vote_survives_a_crash() {
 #[test]
 fn a_vote_is_durable_before_it_is_sent() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, vote(1, Position::ZERO));
+    inject(&mut pump, 1, 3, vote(1, Position::ZERO));
     assert!(!granted(&mut pump, 3), "before the sync");
     pump.crash(NodeId(3), 0);
     pump.restart(NodeId(3));
     assert_eq!((pump.view(NodeId(3)).epoch, pump.view(NodeId(3)).detail.vote), (Epoch(0), None));
-    hand(&mut pump, 2, 3, vote(1, Position::ZERO));
+    inject(&mut pump, 2, 3, vote(1, Position::ZERO));
     sync(&mut pump, 3);
     assert!(granted(&mut pump, 3), "free to vote again");
 }
@@ -312,11 +312,11 @@ fn a_candidate_yields_to_a_leader_of_its_term_and_to_no_older_one() {
     let mut pump = Pump::new(3);
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(3), Input::Timeout);
-    hand(&mut pump, 1, 3, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
+    inject(&mut pump, 1, 3, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
     assert_eq!(pump.role(NodeId(3)), Role::Candidate);
-    hand(&mut pump, 2, 3, heartbeat(0));
+    inject(&mut pump, 2, 3, heartbeat(0));
     assert_eq!(pump.role(NodeId(3)), Role::Candidate);
-    hand(&mut pump, 2, 3, heartbeat(1));
+    inject(&mut pump, 2, 3, heartbeat(1));
     assert_eq!((pump.role(NodeId(3)), pump.view(NodeId(3)).leader), (Role::Follower, Some(NodeId(2))));
 }
 
@@ -330,12 +330,12 @@ fn a_candidate_needs_more_than_half() {
         let quorum = size / 2 + 1;
         for voter in 2..=quorum {
             assert_eq!(pump.role(NodeId(1)), Role::PreCandidate, "size {size}");
-            hand(&mut pump, voter, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
+            inject(&mut pump, voter, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
         }
         sync(&mut pump, 1);
         for voter in 2..=quorum {
             assert_eq!(pump.role(NodeId(1)), Role::Candidate, "size {size}");
-            hand(&mut pump, voter, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
+            inject(&mut pump, voter, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
         }
         assert_eq!(pump.role(NodeId(1)), Role::Leader, "size {size}");
     }
@@ -348,11 +348,11 @@ fn repeated_votes_and_rejections_count_for_nothing() {
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(1), Input::Timeout);
     for voter in [2, 3] {
-        hand(&mut pump, voter, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
+        inject(&mut pump, voter, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
     }
     sync(&mut pump, 1);
     for (voter, granted) in [(2, true), (2, true), (3, false), (2, true)] {
-        hand(&mut pump, voter, 1, RaftMsg::VoteReply { term: Epoch(1), granted });
+        inject(&mut pump, voter, 1, RaftMsg::VoteReply { term: Epoch(1), granted });
     }
     assert_eq!(pump.role(NodeId(1)), Role::Candidate);
 }
@@ -376,11 +376,11 @@ fn election_timeouts_are_randomised_within_their_range() {
 #[test]
 fn a_follower_rejects_entries_after_a_gap_or_a_conflict() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, &[1, 1])));
+    inject(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, &[1, 1])));
     sync(&mut pump, 3);
     assert_eq!(outcome(&mut pump, 3), Some(AppendOutcome::Matched(Index(2))));
     for prev in [(2, 2), (1, 3), (2, 5)] {
-        hand(&mut pump, 1, 3, append(2, Position::new(prev.0, prev.1), 0, entries(prev.1 + 1, &[2])));
+        inject(&mut pump, 1, 3, append(2, Position::new(prev.0, prev.1), 0, entries(prev.1 + 1, &[2])));
         sync(&mut pump, 3);
         assert!(matches!(outcome(&mut pump, 3), Some(AppendOutcome::Rejected { .. })), "after {prev:?}");
         assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 2));
@@ -412,13 +412,13 @@ fn every_follower_of_figure_3_6_ends_with_the_leaders_log() {
     ];
     for (case, follower) in ('a'..).zip(followers) {
         let mut pump = Pump::new(3);
-        hand(&mut pump, 3, 1, append(6, Position::ZERO, 0, entries(1, &leader)));
-        hand(&mut pump, 3, 2, append(7, Position::ZERO, 0, entries(1, follower)));
+        inject(&mut pump, 3, 1, append(6, Position::ZERO, 0, entries(1, &leader)));
+        inject(&mut pump, 3, 2, append(7, Position::ZERO, 0, entries(1, follower)));
         sync(&mut pump, 1);
         sync(&mut pump, 2);
         pump.net.clear();
         // 3 holds what the leader holds, and gives it its vote.
-        hand(&mut pump, 1, 3, append(6, Position::ZERO, 0, entries(1, &leader)));
+        inject(&mut pump, 1, 3, append(6, Position::ZERO, 0, entries(1, &leader)));
         sync(&mut pump, 3);
         pump.net.clear();
         for _ in 0..2 {
@@ -442,10 +442,10 @@ fn every_follower_of_figure_3_6_ends_with_the_leaders_log() {
 #[test]
 fn a_late_append_does_not_shorten_the_log() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
-    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1])));
+    inject(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
+    inject(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1])));
     assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 3));
-    hand(&mut pump, 1, 3, append(1, Position::new(1, 1), 0, Vec::new()));
+    inject(&mut pump, 1, 3, append(1, Position::new(1, 1), 0, Vec::new()));
     assert_eq!(pump.view(NodeId(3)).last, Position::new(1, 3));
 }
 
@@ -453,8 +453,8 @@ fn a_late_append_does_not_shorten_the_log() {
 #[test]
 fn a_follower_commits_only_what_is_known_equal() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
-    hand(&mut pump, 2, 3, append(2, Position::new(1, 1), 3, Vec::new()));
+    inject(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1, 1])));
+    inject(&mut pump, 2, 3, append(2, Position::new(1, 1), 3, Vec::new()));
     assert_eq!(pump.view(NodeId(3)).commit, Index(1), "entries 2 and 3 may be others' there");
 }
 
@@ -462,7 +462,7 @@ fn a_follower_commits_only_what_is_known_equal() {
 #[test]
 fn a_follower_confirms_only_what_is_durable() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
+    inject(&mut pump, 1, 3, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
     assert_eq!(outcome(&mut pump, 3), None);
     sync(&mut pump, 3);
     assert_eq!(outcome(&mut pump, 3), Some(AppendOutcome::Matched(Index(2))));
@@ -475,10 +475,10 @@ fn a_vote_goes_only_to_a_log_at_least_as_new() {
     let cases = [((2, 3), true), ((2, 4), true), ((3, 1), true), ((2, 2), false), ((1, 9), false), ((0, 0), false)];
     for (last, expected) in cases {
         let mut pump = Pump::new(3);
-        hand(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, mine)));
+        inject(&mut pump, 1, 3, append(2, Position::ZERO, 0, entries(1, mine)));
         sync(&mut pump, 3);
         pump.now = pump.now.after(Nanos::from_secs(3));
-        hand(&mut pump, 2, 3, vote(5, Position::new(last.0, last.1)));
+        inject(&mut pump, 2, 3, vote(5, Position::new(last.0, last.1)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), expected, "to {last:?}");
     }
@@ -488,19 +488,19 @@ fn a_vote_goes_only_to_a_log_at_least_as_new() {
 #[test]
 fn an_entry_of_an_older_term_commits_only_with_one_of_the_leaders_own() {
     let mut pump = Pump::new(3);
-    hand(&mut pump, 3, 1, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
+    inject(&mut pump, 3, 1, append(1, Position::ZERO, 0, entries(1, &[1, 1])));
     sync(&mut pump, 1);
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(1), Input::Timeout);
-    hand(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(2), granted: true });
+    inject(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(2), granted: true });
     sync(&mut pump, 1);
-    hand(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(2), granted: true });
+    inject(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(2), granted: true });
     sync(&mut pump, 1);
     assert_eq!((pump.role(NodeId(1)), pump.view(NodeId(1)).last), (Role::Leader, Position::new(2, 3)));
     let matched = |index| RaftMsg::AppendReply { term: Epoch(2), outcome: AppendOutcome::Matched(Index(index)) };
-    hand(&mut pump, 2, 1, matched(2));
+    inject(&mut pump, 2, 1, matched(2));
     assert_eq!(pump.view(NodeId(1)).commit, Index(0), "on two of three, but of term 1");
-    hand(&mut pump, 2, 1, matched(3));
+    inject(&mut pump, 2, 1, matched(3));
     assert_eq!(pump.view(NodeId(1)).commit, Index(3), "all of it with the barrier of term 2");
 }
 
@@ -541,7 +541,7 @@ fn a_restarted_follower_is_brought_up_to_date() {
 
 /// 3.10: the target campaigns at once, voters follow it though they hear the old leader, and nothing is lost.
 #[test]
-fn a_transfer_hands_over_within_a_round_trip() {
+fn a_transfer_completes_within_a_round_trip() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     pump.put(leader, 0, 1);
@@ -616,9 +616,9 @@ fn a_change_waits_for_an_own_commit_and_for_the_change_before() {
     }
     pump.now = pump.now.after(Nanos::from_secs(3));
     pump.step(NodeId(1), Input::Timeout);
-    hand(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
+    inject(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
     sync(&mut pump, 1);
-    hand(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
+    inject(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
     assert_eq!(pump.role(NodeId(1)), Role::Leader);
     let early = pump.admin(NodeId(1), remove(3));
     assert!(pump.notifications.contains(&(NodeId(1), Notification::Admin(early, Err(AdminError::NotReady)))));
@@ -840,15 +840,15 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
         let mut pump = Pump::with(3, |cfg| cfg.read = mode);
         pump.now = pump.now.after(Nanos::from_secs(5));
         pump.step(NodeId(1), Input::Timeout);
-        hand(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
+        inject(&mut pump, 2, 1, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
         sync(&mut pump, 1);
-        hand(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
+        inject(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
         assert_eq!(pump.role(NodeId(1)), Role::Leader);
         let round = sent(&mut pump, 1).into_iter().find_map(|(_, msg)| match msg {
             RaftMsg::Heartbeat { round, .. } => Some(round),
             _ => None,
         });
-        hand(
+        inject(
             &mut pump,
             2,
             1,
@@ -858,7 +858,7 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
         assert_eq!(read_outcome(&pump, read), None, "{mode:?}");
         sync(&mut pump, 1);
         let outcome = AppendOutcome::Matched(Index(1));
-        hand(&mut pump, 2, 1, RaftMsg::AppendReply { term: Epoch(1), outcome });
+        inject(&mut pump, 2, 1, RaftMsg::AppendReply { term: Epoch(1), outcome });
         pump.settle();
         assert_eq!(read_outcome(&pump, read), Some(true), "{mode:?}");
     }
@@ -899,22 +899,22 @@ fn a_restarted_replica_keeps_the_promise_it_may_have_made() {
     for heard in [false, true] {
         let mut pump = Pump::with(3, |cfg| cfg.election_max = Nanos::from_secs(5));
         if heard {
-            hand(&mut pump, 1, 3, heartbeat(4));
+            inject(&mut pump, 1, 3, heartbeat(4));
         }
         sync(&mut pump, 3);
         pump.crash(NodeId(3), 0);
         // Its promise holds even with read-index reads and a shorter timeout after the restart.
         pump.configure(NodeId(3), |cfg| cfg.election_min = Nanos::from_millis(400));
         pump.restart(NodeId(3));
-        hand(&mut pump, 2, 3, vote(5, Position::new(4, 9)));
+        inject(&mut pump, 2, 3, vote(5, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), !heard);
         pump.now = pump.now.after(Nanos::from_millis(999));
-        hand(&mut pump, 2, 3, vote(6, Position::new(4, 9)));
+        inject(&mut pump, 2, 3, vote(6, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert_eq!(granted(&mut pump, 3), !heard);
         pump.now = pump.now.after(Nanos::from_millis(1));
-        hand(&mut pump, 2, 3, vote(7, Position::new(4, 9)));
+        inject(&mut pump, 2, 3, vote(7, Position::new(4, 9)));
         sync(&mut pump, 3);
         assert!(granted(&mut pump, 3));
     }
@@ -992,7 +992,7 @@ fn a_reconnected_replica_does_not_depose_the_leader() {
 fn a_pre_vote_is_not_binding() {
     let mut pump = Pump::new(3);
     for from in [1, 2] {
-        hand(&mut pump, from, 3, RaftMsg::PreVote { term: Epoch(1), last: Position::ZERO });
+        inject(&mut pump, from, 3, RaftMsg::PreVote { term: Epoch(1), last: Position::ZERO });
         let answer = (from, RaftMsg::PreVoteReply { term: Epoch(1), granted: true });
         assert_eq!(sent(&mut pump, 3), [answer]);
     }
@@ -1059,8 +1059,8 @@ fn a_replica_whose_disk_failed_answers_waiting_requests_and_stops() {
     pump.step(leader, Input::IoFailed);
     assert_eq!(read_outcome(&pump, read), Some(false));
     assert!(pump.notifications.contains(&(leader, Notification::Admin(transfer, Err(AdminError::Unknown)))));
-    hand(&mut pump, 2, 1, heartbeat(9));
-    hand(&mut pump, 2, 1, vote(9, Position::new(9, 9)));
+    inject(&mut pump, 2, 1, heartbeat(9));
+    inject(&mut pump, 2, 1, vote(9, Position::new(9, 9)));
     assert_eq!(sent(&mut pump, 1), []);
     assert_eq!(pump.nodes[&leader].up().next_deadline(), None);
 }
@@ -1077,25 +1077,25 @@ fn a_replica_that_lost_acknowledged_entries_stops_responding() {
         round: RoundId { boot: 9, count: 1 },
         lease: Nanos::ZERO,
     };
-    hand(&mut pump, 2, 3, known.clone());
-    hand(&mut pump, 2, 3, known);
+    inject(&mut pump, 2, 3, known.clone());
+    inject(&mut pump, 2, 3, known);
     sync(&mut pump, 3);
     let forgot = pump
         .notifications
         .iter()
-        .filter(|(of, notification)| *of == NodeId(3) && matches!(notification, Notification::Forgot))
+        .filter(|(of, notification)| *of == NodeId(3) && matches!(notification, Notification::LogLost))
         .count();
     assert_eq!(forgot, 1);
-    hand(&mut pump, 2, 3, append(4, Position::ZERO, 0, entries(1, &[4])));
-    hand(&mut pump, 1, 3, vote(5, Position::new(9, 9)));
+    inject(&mut pump, 2, 3, append(4, Position::ZERO, 0, entries(1, &[4])));
+    inject(&mut pump, 1, 3, vote(5, Position::new(9, 9)));
     sync(&mut pump, 3);
-    let said = sent(&mut pump, 3);
+    let sent_by = sent(&mut pump, 3);
     let harmless = |msg: &RaftMsg| match msg {
         RaftMsg::VoteReply { granted, .. } => !granted,
         RaftMsg::AppendReply { outcome, .. } => !matches!(outcome, AppendOutcome::Matched(_)),
         _ => false,
     };
-    assert!(said.iter().all(|(_, msg)| harmless(msg)), "{said:?}");
+    assert!(sent_by.iter().all(|(_, msg)| harmless(msg)), "{sent_by:?}");
 }
 
 #[test]
@@ -1127,7 +1127,7 @@ fn further_terms_after_a_rejection_by(rejecter: u64) -> u64 {
     assert_eq!(pump.role(candidate), Role::Candidate);
     let term = pump.view(candidate).epoch;
 
-    hand(&mut pump, rejecter, 1, RaftMsg::VoteReply { term, granted: false });
+    inject(&mut pump, rejecter, 1, RaftMsg::VoteReply { term, granted: false });
     pump.admin(candidate, AdminOp::Campaign);
     pump.settle();
     assert_eq!(pump.role(candidate), Role::Leader);

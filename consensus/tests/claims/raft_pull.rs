@@ -139,7 +139,7 @@ fn entries(first: u64, terms: &[u64]) -> Vec<Entry> {
     terms.iter().zip(first..).map(entry).collect()
 }
 
-fn hand(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
+fn inject(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
     pump.step(NodeId(to), Input::Message { from: NodeId(from), link: LinkSession(1), msg });
 }
 
@@ -155,10 +155,10 @@ fn append(term: u64, prev: Position, terms: &[u64]) -> RaftMsg {
 }
 
 /// A follower of three whose leader, 2, was not heard for long, with entries of these terms.
-fn forsaken(terms: &[u64]) -> Pump {
+fn leaderless_follower(terms: &[u64]) -> Pump {
     let mut pump = Pump::new(3);
     let term = *terms.last().unwrap();
-    hand(&mut pump, 2, 1, append(term, Position::ZERO, terms));
+    inject(&mut pump, 2, 1, append(term, Position::ZERO, terms));
     pump.finish_io(NodeId(1));
     pump.net.clear();
     pump.isolate(NodeId(1));
@@ -169,8 +169,8 @@ fn forsaken(terms: &[u64]) -> Pump {
 
 #[test]
 fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
-    let mut pump = forsaken(&[1, 1]);
-    hand(&mut pump, 3, 1, suffix(4, Position::new(1, 2), &[3, 4]));
+    let mut pump = leaderless_follower(&[1, 1]);
+    inject(&mut pump, 3, 1, suffix(4, Position::new(1, 2), &[3, 4]));
     let sent = |pump: &mut Pump| std::mem::take(&mut pump.net).into_iter().map(|flying| flying.msg).collect::<Vec<_>>();
     while pump.finish_io(NodeId(1)) {}
     assert!(!sent(&mut pump).iter().any(|msg| matches!(msg, RaftMsg::AppendReply { .. })));
@@ -187,12 +187,12 @@ fn a_replica_that_pulls_from_a_candidate_and_votes_for_it_does_not_depose_it() {
     let vote = RaftMsg::Vote { term: Epoch(2), last: Position::new(1, 3), transfer: false };
     let piece = suffix(2, Position::new(1, 2), &[1]);
     for messages in [[vote.clone(), piece.clone()], [piece, vote]] {
-        let mut pump = forsaken(&[1, 1]);
+        let mut pump = leaderless_follower(&[1, 1]);
         for msg in messages {
-            hand(&mut pump, 3, 1, msg);
+            inject(&mut pump, 3, 1, msg);
             pump.step(NodeId(1), Input::Timeout);
         }
-        hand(&mut pump, 3, 1, RaftMsg::PreVoteReply { term: Epoch(3), granted: true });
+        inject(&mut pump, 3, 1, RaftMsg::PreVoteReply { term: Epoch(3), granted: true });
         let view = pump.view(NodeId(1));
         assert_eq!((view.role, view.epoch, view.last), (Role::Follower, Epoch(2), Position::new(1, 3)));
     }
@@ -204,12 +204,12 @@ fn a_voter_gives_its_candidate_time_to_win_before_it_supports_a_rival() {
     let last = Position::new(1, 2);
     let grants_pre_vote = |pump: &mut Pump, to: u64| {
         pump.net.clear();
-        hand(pump, to, 1, RaftMsg::PreVote { term: Epoch(3), last });
+        inject(pump, to, 1, RaftMsg::PreVote { term: Epoch(3), last });
         pump.finish_all_io(NodeId(1));
         pump.net.iter().any(|flying| matches!(flying.msg, RaftMsg::PreVoteReply { granted: true, .. }))
     };
-    let mut pump = forsaken(&[1, 1]);
-    hand(&mut pump, 3, 1, RaftMsg::Vote { term: Epoch(2), last, transfer: false });
+    let mut pump = leaderless_follower(&[1, 1]);
+    inject(&mut pump, 3, 1, RaftMsg::Vote { term: Epoch(2), last, transfer: false });
     assert!(!grants_pre_vote(&mut pump, 2), "the rival waits");
     assert!(grants_pre_vote(&mut pump, 3), "the candidate itself may try again");
 
@@ -220,9 +220,9 @@ fn a_voter_gives_its_candidate_time_to_win_before_it_supports_a_rival() {
 
 #[test]
 fn an_older_log_is_not_pulled() {
-    let mut pump = forsaken(&[2, 2, 2]);
-    hand(&mut pump, 3, 1, suffix(2, Position::ZERO, &[1, 1, 1, 1]));
-    hand(&mut pump, 3, 1, suffix(2, Position::new(2, 1), &[2]));
+    let mut pump = leaderless_follower(&[2, 2, 2]);
+    inject(&mut pump, 3, 1, suffix(2, Position::ZERO, &[1, 1, 1, 1]));
+    inject(&mut pump, 3, 1, suffix(2, Position::new(2, 1), &[2]));
     assert_eq!(pump.view(NodeId(1)).last, Position::new(2, 3));
 }
 
@@ -230,13 +230,13 @@ fn an_older_log_is_not_pulled() {
 #[test]
 fn a_pull_that_cuts_goes_to_a_new_term() {
     for terms in [[3, 3, 3], [1, 3, 3]] {
-        let mut pump = forsaken(&[1, 2]);
-        hand(&mut pump, 3, 1, suffix(4, Position::ZERO, &terms));
+        let mut pump = leaderless_follower(&[1, 2]);
+        inject(&mut pump, 3, 1, suffix(4, Position::ZERO, &terms));
         let view = pump.view(NodeId(1));
         assert_eq!((view.last, view.epoch), (Position::new(3, 3), Epoch(5)));
     }
-    let mut pump = forsaken(&[1, 2]);
-    hand(&mut pump, 3, 1, suffix(2, Position::new(2, 2), &[2]));
+    let mut pump = leaderless_follower(&[1, 2]);
+    inject(&mut pump, 3, 1, suffix(2, Position::new(2, 2), &[2]));
     assert_eq!(pump.view(NodeId(1)).epoch, Epoch(2), "what only adds does not");
 }
 
@@ -245,19 +245,19 @@ fn a_leader_and_its_followers_do_not_pull() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     let before = pump.view(leader).last;
-    hand(&mut pump, 3, 1, suffix(1, Position::new(1, 1), &[1, 1]));
+    inject(&mut pump, 3, 1, suffix(1, Position::new(1, 1), &[1, 1]));
     assert_eq!(pump.view(leader).last, before);
-    hand(&mut pump, 3, 2, suffix(1, Position::new(1, 1), &[1, 1]));
+    inject(&mut pump, 3, 2, suffix(1, Position::new(1, 1), &[1, 1]));
     assert_eq!(pump.view(NodeId(2)).last, before);
 }
 
 #[test]
-fn a_follower_with_an_active_leader_hands_nothing_over() {
+fn a_follower_with_an_active_leader_serves_no_pull() {
     let mut pump = Pump::new(3);
     pump.elect_this(1);
     pump.net.clear();
     let ask = |pump: &mut Pump| {
-        hand(pump, 3, 2, RaftMsg::PreVote { term: Epoch(9), last: Position::ZERO });
+        inject(pump, 3, 2, RaftMsg::PreVote { term: Epoch(9), last: Position::ZERO });
         std::mem::take(&mut pump.net).iter().any(|flying| matches!(flying.msg, RaftMsg::Suffix { .. }))
     };
     assert!(!ask(&mut pump));
@@ -267,7 +267,7 @@ fn a_follower_with_an_active_leader_hands_nothing_over() {
 
 /// A log released beyond the candidate's end cannot help it, and the requests stop.
 #[test]
-fn a_log_that_does_not_reach_back_is_not_handed_over() {
+fn compacted_entries_cannot_be_pulled() {
     let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
     let leader = pump.elect_this(1);
     pump.isolate(NodeId(3));
@@ -289,11 +289,11 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
 /// A follower that truncates its log in a pull no longer counts for the old leader.
 #[test]
 fn an_old_leader_does_not_count_a_follower_that_pulled() {
-    let mut pump = forsaken(&[1, 2]);
-    hand(&mut pump, 3, 1, suffix(4, Position::ZERO, &[3, 3, 3]));
+    let mut pump = leaderless_follower(&[1, 2]);
+    inject(&mut pump, 3, 1, suffix(4, Position::ZERO, &[3, 3, 3]));
     while pump.finish_io(NodeId(1)) {}
     pump.net.clear();
-    hand(&mut pump, 2, 1, append(2, Position::new(2, 2), &[2]));
+    inject(&mut pump, 2, 1, append(2, Position::new(2, 2), &[2]));
     while pump.finish_io(NodeId(1)) {}
     let confirms = |msg: &RaftMsg| matches!(msg, RaftMsg::AppendReply { outcome: AppendOutcome::Matched(_), .. });
     assert!(!pump.net.iter().any(|flying| confirms(&flying.msg)));

@@ -64,24 +64,24 @@ impl Cluster {
     }
 
     /// A cluster that has a leader and sleeps.
-    fn sleeping() -> Self {
+    fn quiesced() -> Self {
         let mut cluster = Self::new(|_| ());
         cluster.run_for(ms(6_000));
-        assert!(cluster.all_asleep(), "{}", cluster.states());
+        assert!(cluster.all_quiescent(), "{}", cluster.states());
         cluster
     }
 
     fn add(&mut self, id: u64, formed: bool) {
         let mut cfg = common::config(id, 100 + id);
-        cfg.sleep_after = 5;
+        cfg.quiesce_after = 5;
         (self.tune)(&mut cfg);
         self.beats.insert(NodeId(id), (HeartbeatBatcher::new(cfg.heartbeat, cfg.election_min), false));
         let node = Node::new(cfg, formed.then(|| common::voters(1..=3)), self.now);
         self.nodes.insert(NodeId(id), node);
     }
 
-    fn all_asleep(&self) -> bool {
-        self.nodes.values().filter(|node| node.is_up()).all(|node| node.up().is_asleep())
+    fn all_quiescent(&self) -> bool {
+        self.nodes.values().filter(|node| node.is_up()).all(|node| node.up().is_quiescent())
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -117,32 +117,32 @@ impl Cluster {
         while let Some(input) = self.nodes.get_mut(&id).unwrap().local.pop_front() {
             self.step(id, input);
         }
-        self.track_sleep(id);
+        self.track_quiescence(id);
     }
 
-    fn track_sleep(&mut self, id: NodeId) {
+    fn track_quiescence(&mut self, id: NodeId) {
         let raft = self.nodes[&id].up();
-        let (asleep, leader) = (raft.is_asleep(), raft.state().leader);
+        let (quiescent, leader) = (raft.is_quiescent(), raft.state().leader);
         let members = raft.configuration().1.members();
         let (beat, was) = self.beats.get_mut(&id).unwrap();
-        if std::mem::replace(was, asleep) == asleep {
+        if std::mem::replace(was, quiescent) == quiescent {
             return;
         }
         let mut effects = Vec::new();
         match leader {
-            _ if !asleep => beat.awake(G),
-            Some(leader) if leader != id => beat.asleep(self.now, G, Monitored::Leader(leader), &mut effects),
-            _ => beat.asleep(
+            _ if !quiescent => beat.awake(G),
+            Some(leader) if leader != id => beat.on_quiesce(self.now, G, Monitored::Leader(leader), &mut effects),
+            _ => beat.on_quiesce(
                 self.now,
                 G,
                 Monitored::Peers(members.into_iter().filter(|n| *n != id).collect()),
                 &mut effects,
             ),
         }
-        self.carry_out(id, effects);
+        self.execute(id, effects);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
+    fn execute(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
         for effect in effects {
             match effect {
                 HeartbeatEffect::Send(to) => self.send(id, to, Frame::Beat),
@@ -173,7 +173,7 @@ impl Cluster {
             }
             let mut effects = Vec::new();
             self.beats.get_mut(&to).unwrap().0.heard(self.now, from, &mut effects);
-            self.carry_out(to, effects);
+            self.execute(to, effects);
             if let Frame::Raft(msg) = frame {
                 self.step(to, Input::Message { from, link: LinkSession(1), msg });
             }
@@ -188,7 +188,7 @@ impl Cluster {
         if self.beats[&id].0.next_deadline().is_some_and(|at| at <= self.now) {
             self.beats.get_mut(&id).unwrap().0.tick(self.now, &mut effects);
         }
-        self.carry_out(id, effects);
+        self.execute(id, effects);
         true
     }
 
@@ -219,19 +219,19 @@ impl Cluster {
 
 #[test]
 fn an_idle_group_has_no_timer_and_its_nodes_share_one_beat() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     assert!(c.nodes.values().all(|node| node.up().next_deadline().is_none()));
     c.run_for(ms(1_000));
     let before = c.sent;
     c.run_for(ms(10_000));
-    assert!(c.all_asleep());
+    assert!(c.all_quiescent());
     // The leader's node and each follower's send ten frames a second to each other; two followers none.
     assert!((380..=420).contains(&(c.sent - before)), "{}", c.sent - before);
 }
 
 #[test]
-fn a_group_that_is_used_does_not_sleep() {
-    let mut c = Cluster::sleeping();
+fn an_active_group_does_not_quiesce() {
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     for n in 0..100 {
         if n % 2 == 0 {
@@ -240,16 +240,16 @@ fn a_group_that_is_used_does_not_sleep() {
             c.step(leader, Input::Read(vec![ReadId(n)]))
         }
         c.run_for(ms(150));
-        assert!(!c.nodes[&leader].up().is_asleep());
+        assert!(!c.nodes[&leader].up().is_quiescent());
     }
     assert_eq!(c.leader(), Some(leader));
     c.run_for(ms(2_000));
-    assert!(c.all_asleep());
+    assert!(c.all_quiescent());
 }
 
 #[test]
 fn a_group_stays_awake_while_its_brief_lease_is_renewed() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     c.step(leader, Input::Lease(LeaseNeed::Brief));
     for _ in 0..LeaseNeed::BRIEF_FOR.as_millis() / 10 {
@@ -257,25 +257,25 @@ fn a_group_stays_awake_while_its_brief_lease_is_renewed() {
         assert!(c.nodes[&leader].up().view().lease.is_some_and(|until| c.now < until), "{}", c.states());
     }
     c.run_for(ms(2_000));
-    assert!(c.all_asleep());
+    assert!(c.all_quiescent());
 }
 
 #[test]
 fn a_proposal_wakes_the_leader_and_is_committed_by_all() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     let before = c.applied(leader);
     c.propose(leader);
     let took = c.run_until(ms(20), |c| c.nodes.keys().all(|id| c.applied(*id) > before));
     assert!(took <= ms(10), "{took:?}");
     c.run_for(ms(3_000));
-    assert!(c.all_asleep());
+    assert!(c.all_quiescent());
     assert_eq!(c.leader(), Some(leader));
 }
 
 #[test]
-fn a_read_on_a_sleeping_follower_is_proven_by_a_round() {
-    let mut c = Cluster::sleeping();
+fn a_read_on_a_quiescent_follower_is_confirmed_by_a_round() {
+    let mut c = Cluster::quiesced();
     let follower = c.others(c.leader().unwrap())[0];
     c.step(follower, Input::Read(vec![ReadId(7)]));
     c.run_for(ms(10));
@@ -286,10 +286,10 @@ fn a_read_on_a_sleeping_follower_is_proven_by_a_round() {
 }
 
 #[test]
-fn a_sleeping_leader_has_no_lease_and_asks_before_it_answers() {
+fn a_quiescent_leader_has_no_lease_and_confirms_reads_with_a_quorum() {
     let mut c = Cluster::new(|cfg| cfg.read = ReadMode::Lease);
     c.run_for(ms(6_000));
-    assert!(c.all_asleep());
+    assert!(c.all_quiescent());
     let leader = c.leader().unwrap();
     assert_eq!(c.nodes[&leader].up().view().lease, None);
     // Deposed while it was away, and it does not know.
@@ -305,7 +305,7 @@ fn a_sleeping_leader_has_no_lease_and_asks_before_it_answers() {
 #[test]
 fn a_dead_leader_is_replaced_within_twice_the_longest_timeout() {
     for seed in 0..20 {
-        let mut c = Cluster::sleeping();
+        let mut c = Cluster::quiesced();
         c.run_for(ms(37 * seed));
         let leader = c.leader().unwrap();
         c.down.insert(leader);
@@ -316,7 +316,7 @@ fn a_dead_leader_is_replaced_within_twice_the_longest_timeout() {
 
 #[test]
 fn a_paused_leader_that_comes_back_steps_down() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     let old = c.leader().unwrap();
     c.down.insert(old);
     c.run_for(Nanos(T.0 * 2));
@@ -325,12 +325,12 @@ fn a_paused_leader_that_comes_back_steps_down() {
     c.run_for(ms(4_000));
     assert_eq!(c.leader(), Some(new));
     assert_eq!(c.nodes[&old].up().state().role, Role::Follower);
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
 }
 
 #[test]
 fn a_leader_cut_off_from_its_quorum_wakes_and_steps_down() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     let rest = c.others(leader);
     c.cut.extend(rest.iter().flat_map(|other| [(leader, *other), (*other, leader)]));
@@ -340,74 +340,74 @@ fn a_leader_cut_off_from_its_quorum_wakes_and_steps_down() {
 }
 
 #[test]
-fn a_dead_follower_does_not_prevent_sleep_and_catches_up_on_return() {
-    let mut c = Cluster::sleeping();
+fn a_dead_follower_does_not_prevent_quiescence_and_catches_up_on_return() {
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     let dead = c.others(leader)[0];
     c.down.insert(dead);
     c.propose(leader);
     c.run_for(ms(5_000));
     let others = c.others(dead);
-    assert!(others.iter().all(|id| c.nodes[id].up().is_asleep()), "{}", c.states());
+    assert!(others.iter().all(|id| c.nodes[id].up().is_quiescent()), "{}", c.states());
     c.down.clear();
     c.run_for(ms(4_000));
     assert_eq!(c.applied(dead), c.applied(leader));
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
     assert_eq!(c.leader(), Some(leader), "its return does not depose the leader");
 }
 
 #[test]
-fn a_lost_sleep_costs_a_round_and_no_term() {
+fn a_lost_quiesce_message_causes_no_new_term() {
     let mut c = Cluster::new(|_| ());
     c.run_until(ms(9_000), |c| c.leader().is_some());
     c.run_for(ms(300));
     let (leader, term) = (c.leader().unwrap(), c.nodes[&c.leader().unwrap()].up().state().term);
     let deaf = c.others(leader)[0];
-    c.run_until(ms(9_000), |c| c.nodes[&leader].up().is_asleep());
-    c.net.retain(|(_, _, to, frame)| !(*to == deaf && matches!(frame, Frame::Raft(RaftMsg::Sleep { .. }))));
+    c.run_until(ms(9_000), |c| c.nodes[&leader].up().is_quiescent());
+    c.net.retain(|(_, _, to, frame)| !(*to == deaf && matches!(frame, Frame::Raft(RaftMsg::Quiesce { .. }))));
     c.run_for(ms(6_000));
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
     assert_eq!((c.leader(), c.nodes[&leader].up().state().term), (Some(leader), term));
 }
 
 #[test]
-fn a_late_sleep_of_an_earlier_idleness_is_undone_by_the_next_heartbeat() {
-    let mut c = Cluster::sleeping();
+fn a_stale_quiesce_message_is_undone_by_the_next_heartbeat() {
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     let follower = c.others(leader)[0];
     let state = c.nodes[&leader].up().state();
     c.propose(leader);
     c.run_for(ms(50));
-    let msg = RaftMsg::Sleep { term: state.term, last: state.last };
+    let msg = RaftMsg::Quiesce { term: state.term, last: state.last };
     c.step(follower, Input::Message { from: leader, link: LinkSession(1), msg });
-    assert!(!c.nodes[&follower].up().is_asleep(), "its log goes on");
+    assert!(!c.nodes[&follower].up().is_quiescent(), "its log goes on");
     let state = c.nodes[&leader].up().state();
-    let msg = RaftMsg::Sleep { term: state.term, last: state.last };
+    let msg = RaftMsg::Quiesce { term: state.term, last: state.last };
     c.step(follower, Input::Message { from: leader, link: LinkSession(1), msg });
-    assert!(c.nodes[&follower].up().is_asleep() && !c.nodes[&leader].up().is_asleep());
+    assert!(c.nodes[&follower].up().is_quiescent() && !c.nodes[&leader].up().is_quiescent());
     c.run_for(ms(150));
-    assert!(!c.nodes[&follower].up().is_asleep());
+    assert!(!c.nodes[&follower].up().is_quiescent());
 }
 
 #[test]
-fn a_restarted_member_starts_awake_and_the_group_sleeps_again_under_the_same_leader() {
-    let mut c = Cluster::sleeping();
+fn after_a_restart_the_group_quiesces_again_under_the_same_leader() {
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     for id in c.others(leader) {
         let node = c.nodes.get_mut(&id).unwrap();
         node.crash(0);
         node.restart(c.now, 900 + id.0).unwrap();
         c.beats.insert(id, (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
-        assert!(!c.nodes[&id].up().is_asleep());
+        assert!(!c.nodes[&id].up().is_quiescent());
         c.run_for(ms(5_000));
-        assert!(c.all_asleep(), "{}", c.states());
+        assert!(c.all_quiescent(), "{}", c.states());
         assert_eq!(c.leader(), Some(leader));
     }
 }
 
 #[test]
 fn a_leader_that_restarts_is_not_waited_for() {
-    let mut c = Cluster::sleeping();
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     let node = c.nodes.get_mut(&leader).unwrap();
     node.crash(0);
@@ -415,44 +415,44 @@ fn a_leader_that_restarts_is_not_waited_for() {
     c.beats.insert(leader, (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
     c.run_until(Nanos(T.0 * 2), |c| c.leader().is_some());
     c.run_for(ms(4_000));
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
 }
 
 /// No later append prompts the peer to acknowledge its log again. Found by simulation.
 #[test]
 fn a_new_link_wakes_the_group_and_does_not_keep_it_awake() {
-    let mut cluster = Cluster::sleeping();
+    let mut cluster = Cluster::quiesced();
     let leader = cluster.leader().unwrap();
     for peer in cluster.others(leader) {
         let session = LinkSession(9);
         cluster.step(leader, Input::Link { peer, session, up: true });
     }
-    assert!(!cluster.nodes[&leader].up().is_asleep());
-    cluster.run_until(T, Cluster::all_asleep);
+    assert!(!cluster.nodes[&leader].up().is_quiescent());
+    cluster.run_until(T, Cluster::all_quiescent);
     assert_eq!(cluster.leader(), Some(leader));
 }
 
 #[test]
-fn a_learner_that_restarts_under_a_sleeping_leader_knocks() {
-    let mut c = Cluster::sleeping();
+fn a_restarted_learner_probes_a_quiescent_leader() {
+    let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
     c.add(4, false);
     let change = ConfigChange::AddLearner(NodeId(4));
     c.step(leader, Input::Admin { id: AdminId(1), op: AdminOp::Change { change, context: bytes::Bytes::new() } });
     c.run_for(ms(4_000));
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
     let learner = c.nodes.get_mut(&NodeId(4)).unwrap();
     learner.crash(0);
     learner.restart(c.now, 901).unwrap();
     c.beats.insert(NodeId(4), (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
     c.run_for(ms(5_000));
     assert_eq!(c.nodes[&NodeId(4)].up().state().leader, Some(leader));
-    assert!(c.all_asleep(), "{}", c.states());
+    assert!(c.all_quiescent(), "{}", c.states());
 }
 
 #[test]
 fn waking_an_awake_replica_has_no_effect() {
-    let mut c = Cluster::new(|cfg| cfg.sleep_after = 0);
+    let mut c = Cluster::new(|cfg| cfg.quiesce_after = 0);
     c.run_for(ms(5_000));
     let leader = c.leader().unwrap();
     let follower = c.others(leader)[0];
@@ -460,5 +460,5 @@ fn waking_an_awake_replica_has_no_effect() {
     c.step(follower, Input::Wake(Wake::Silent(leader)));
     assert_eq!(c.nodes[&follower].up().next_deadline(), before);
     c.run_for(ms(5_000));
-    assert!(!c.all_asleep() && c.leader() == Some(leader));
+    assert!(!c.all_quiescent() && c.leader() == Some(leader));
 }

@@ -96,7 +96,7 @@ fn a_read_round_is_answered_by_a_commit_quorum() {
 
 /// Gifford 1979: the sum of the weights decides.
 #[test]
-fn weights_decide_and_not_heads() {
+fn quorums_count_weights_instead_of_voters() {
     let system = QuorumSystem { weights: [(NodeId(1), 3)].into(), ..QuorumSystem::default() };
     let mut pump = counted(3, system);
     let leader = pump.elect_this(1);
@@ -186,7 +186,7 @@ fn a_witness_holds_no_payload_and_serves_no_read() {
 }
 
 #[test]
-fn leadership_is_handed_to_no_witness() {
+fn leadership_is_not_transferred_to_a_witness() {
     let mut pump = counted(3, QuorumSystem { witnesses: [NodeId(3)].into(), ..QuorumSystem::default() });
     let leader = pump.elect_this(1);
     pump.put(leader, 0, 1);
@@ -257,7 +257,7 @@ fn a_system_that_cannot_decide_is_rejected() {
     let mut pump = Pump::new(5);
     let leader = pump.elect_this(1);
     let apart = QuorumSystem { election: 3, commit: 2, ..QuorumSystem::default() };
-    let error = QuorumError::PhasesApart { election: 3, commit: 2, total: 5 };
+    let error = QuorumError::DisjointPhases { election: 3, commit: 2, total: 5 };
     let rejected = change(&mut pump, leader, ConfigChange::Quorums(Box::new(apart.clone())));
     assert_eq!(rejected, Some(Err(AdminError::Quorums(error.clone()))));
     let formed = Some(common::voters(1..=5).with_quorums(apart));
@@ -268,14 +268,14 @@ fn a_system_that_cannot_decide_is_rejected() {
 
 /// Sizes chosen for five do not meet among six: the system changes first, then the voters.
 #[test]
-fn voters_come_and_go_as_far_as_the_sizes_meet() {
+fn voters_can_change_only_while_quorums_intersect() {
     let mut pump = counted(5, QuorumSystem { election: 4, ..committing(2) });
     pump.add(6, None, |_| {});
     let leader = pump.elect_this(1);
     assert_eq!(change(&mut pump, leader, ConfigChange::AddLearner(NodeId(6))), Some(Ok(())));
     pump.pass(Nanos::from_millis(500));
     let rejected = change(&mut pump, leader, ConfigChange::Promote(NodeId(6)));
-    assert!(matches!(rejected, Some(Err(AdminError::Quorums(QuorumError::PhasesApart { .. })))));
+    assert!(matches!(rejected, Some(Err(AdminError::Quorums(QuorumError::DisjointPhases { .. })))));
     let five = QuorumSystem { election: 5, ..committing(2) };
     assert_eq!(change(&mut pump, leader, ConfigChange::Quorums(Box::new(five.clone()))), Some(Ok(())));
     assert_eq!(change(&mut pump, leader, ConfigChange::Promote(NodeId(6))), Some(Ok(())));

@@ -45,7 +45,7 @@ fn assert_repaired(pump: &mut Pump, id: u64) {
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
     assert!(
-        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::LogLost)),
         "wrongly reported a lost disk"
     );
 }
@@ -62,7 +62,7 @@ fn a_hole_is_filled_by_the_leader() {
 }
 
 #[test]
-fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
+fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (200, 0);
     let mut pump = written(20, small);
     corrupt_entries(&mut pump, 2, 3, 3);
@@ -217,7 +217,7 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 }
 
 #[test]
-fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
     let [leader, corrupt, other] = [1, 2, 3].map(NodeId);
     let mut pump = written(10, |cfg| cfg.keep_entries = 0);
     pump.checkpoint(leader);
@@ -232,7 +232,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.settle_until(|flying| flying.from == other);
     assert_eq!((pump.view(corrupt).last.index, repairing(&pump, 2)), (base, Some(base.next())));
     pump.settle();
-    pump.nodes.get_mut(&leader).unwrap().squeeze();
+    pump.nodes.get_mut(&leader).unwrap().force_compact();
     pump.finish_all_io(leader);
     assert_eq!(pump.view(leader).base.index, base.next());
     assert_repaired(&mut pump, 2);

@@ -59,7 +59,7 @@ impl ScriptFormat for Raft {
                 let entries: Vec<_> = entries.iter().map(describe_entry).collect();
                 format!("Suffix term={} last={} prev={} [{}]", term.0, place(*last), place(*prev), entries.join(" "))
             }
-            RaftMsg::SuffixAsk { term, at, .. } => format!("SuffixAsk term={} at={}", term.0, place(*at)),
+            RaftMsg::SuffixRequest { term, at, .. } => format!("SuffixRequest term={} at={}", term.0, place(*at)),
             _ => format!("{msg:?}"),
         }
     }

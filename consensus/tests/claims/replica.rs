@@ -86,7 +86,7 @@ impl Follower {
         }
     }
 
-    fn hear(&mut self, msg: &RaftMsg) {
+    fn inject(&mut self, msg: &RaftMsg) {
         let mut frame = BytesMut::new();
         frame.put_u16_le(FRAME_VERSION);
         frame.put_u16_le(0);
@@ -97,15 +97,15 @@ impl Follower {
     }
 
     /// Submits the read `token`, to which the leader responds with `index`.
-    fn question_that_waits_for(&mut self, token: Token, index: Index) {
+    fn read_waiting_for(&mut self, token: Token, index: Index) {
         let (commit, matched) = (Index::ZERO, Index::ZERO);
         let round = RoundId { boot: 1, count: 1 };
-        self.hear(&RaftMsg::Heartbeat { term: TERM, commit, matched, round, lease: Nanos::ZERO });
+        self.inject(&RaftMsg::Heartbeat { term: TERM, commit, matched, round, lease: Nanos::ZERO });
         self.step(MachineInput::Request(ReplicaRequest::Read { token, query: () }));
         let asked = |msg: &RaftMsg| if let RaftMsg::ReadIndex { ctx } = msg { Some(*ctx) } else { None };
         let ctx = self.sent.iter().find_map(asked).unwrap();
         self.sent.clear();
-        self.hear(&RaftMsg::ReadIndexReply { ctx, index });
+        self.inject(&RaftMsg::ReadIndexReply { ctx, index });
     }
 
     /// The leader's state of `journal` at `index` arrives whole.
@@ -114,8 +114,8 @@ impl Follower {
         let position = Position { epoch: TERM, index };
         let mark = SnapshotMark { position, config, config_index: Index::ZERO };
         let meta = SnapshotMeta { mark, bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
-        self.hear(&RaftMsg::Offer { term: TERM, meta: Box::new(meta) });
-        self.hear(&RaftMsg::Chunk { term: TERM, position, offset: 0, data: state });
+        self.inject(&RaftMsg::Offer { term: TERM, meta: Box::new(meta) });
+        self.inject(&RaftMsg::Chunk { term: TERM, position, offset: 0, data: state });
     }
 
     fn outputs(&mut self) -> Vec<Output> {
@@ -128,9 +128,9 @@ impl Follower {
 }
 
 #[test]
-fn a_question_that_waits_is_answered_by_a_snapshot_once_that_was_handed_out() {
+fn a_snapshot_is_output_for_saving_before_it_serves_a_read() {
     let mut follower = Follower::of(ReplicaConfig::default());
-    follower.question_that_waits_for(Token(7), Index(5));
+    follower.read_waiting_for(Token(7), Index(5));
     assert!(follower.outputs().is_empty(), "nothing is applied yet");
     follower.receive(&Journal(vec![1, 2]), Index(5));
     // Only the snapshot can answer the read. The state must be handed out before the answer.
@@ -148,7 +148,7 @@ fn a_question_that_waits_is_answered_by_a_snapshot_once_that_was_handed_out() {
 #[test]
 fn a_read_is_answered_by_an_unsaved_snapshot() {
     let mut follower = Follower::of(ReplicaConfig { durable: false, ..ReplicaConfig::default() });
-    follower.question_that_waits_for(Token(7), Index(5));
+    follower.read_waiting_for(Token(7), Index(5));
     follower.receive(&Journal(vec![1, 2]), Index(5));
     let outputs = follower.outputs();
     assert!(matches!(outputs.as_slice(), [ReplicaOutput::Answer { token: Token(7), answer: Ok(_) }]), "{outputs:?}");
@@ -156,9 +156,9 @@ fn a_read_is_answered_by_an_unsaved_snapshot() {
 }
 
 #[test]
-fn a_question_that_waits_for_more_than_a_snapshot_holds_is_answered_by_the_entry() {
+fn a_read_beyond_a_snapshot_waits_for_its_entry() {
     let mut follower = Follower::of(ReplicaConfig::default());
-    follower.question_that_waits_for(Token(7), Index(6));
+    follower.read_waiting_for(Token(7), Index(6));
     follower.receive(&Journal(vec![1, 2]), Index(5));
     let outputs = follower.outputs();
     assert!(matches!(outputs.as_slice(), [ReplicaOutput::Save(_)]), "{outputs:?}");
@@ -167,7 +167,7 @@ fn a_question_that_waits_for_more_than_a_snapshot_holds_is_answered_by_the_entry
     let (prev, next) = (Position { epoch: TERM, index: Index(5) }, Position { epoch: TERM, index: Index(6) });
     let head = Bytes::copy_from_slice(&3_u64.to_be_bytes());
     let entries = vec![Entry { position: next, kind: EntryKind::Command as u8, head, sections: Vec::new() }];
-    follower.hear(&RaftMsg::Append { term: TERM, prev, commit: Index(6), matched: Index(5), entries });
+    follower.inject(&RaftMsg::Append { term: TERM, prev, commit: Index(6), matched: Index(5), entries });
     match follower.outputs().as_slice() {
         [ReplicaOutput::Answer { token: Token(7), answer: Ok(journal) }] => assert_eq!(journal, &[1, 2, 3]),
         other => panic!("{other:?}"),

@@ -246,7 +246,7 @@ fn l_1_2_of_one_current_epoch_the_longer_history_is_taken() {
 }
 
 #[test]
-fn the_pull_is_repeated_and_goes_piece_by_piece() {
+fn the_pull_is_retried_and_proceeds_in_batches() {
     let mut pump = Pump::with(3, |cfg| cfg.append_bytes_max = 1);
     pump.elect_this(1);
     pump.isolate(C);
@@ -465,7 +465,7 @@ fn a_follower_catches_up_if_the_log_is_compacted_beyond_its_snapshot() {
 
     pump.put(B, 0, 2);
     pump.settle_until(is_held);
-    pump.nodes.get_mut(&B).unwrap().squeeze();
+    pump.nodes.get_mut(&B).unwrap().force_compact();
     pump.finish_all_io(B);
     assert_eq!(pump.view(B).base.index, Index(2));
     pump.pass(T);
@@ -782,7 +782,7 @@ fn a_prospective_leader_asks_a_quorum_of_every_configuration_that_may_be_in_forc
 }
 
 #[test]
-fn a_leader_that_is_removed_hands_over() {
+fn a_leader_that_is_removed_transfers_leadership() {
     let mut pump = led_by(3, 1);
     let asked = pump.change(A, ConfigChange::Remove(A));
     pump.settle();
@@ -862,7 +862,7 @@ fn a_read_waits_for_a_round_of_pings_and_a_followers_read_for_its_leaders() {
 }
 
 #[test]
-fn a_lease_lasts_as_long_as_a_quorum_promised_its_silence() {
+fn a_lease_lasts_as_long_as_a_quorum_withholds_its_votes() {
     let mut pump = Pump::with(3, |cfg| cfg.read = ReadMode::Lease);
     pump.elect_this(1);
     pump.pass(Nanos::from_millis(500));
@@ -904,7 +904,7 @@ fn the_loss_of_acknowledged_entries_is_detected() {
     lost.cfg.boot += 9;
     pump.nodes.insert(B, lost);
     pump.pass(T);
-    assert!(pump.notifications.contains(&(B, Notification::Forgot)));
+    assert!(pump.notifications.contains(&(B, Notification::LogLost)));
     pump.crash(A, 0);
     pump.pass(Nanos(T.0 * 4));
     assert_eq!(pump.leader(), None, "it gives no promise and takes no history any more");

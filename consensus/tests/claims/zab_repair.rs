@@ -46,7 +46,7 @@ fn assert_repaired(pump: &mut Pump, id: u64) {
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
     assert!(
-        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::LogLost)),
         "wrongly reported a lost disk"
     );
 }
@@ -73,7 +73,7 @@ fn a_hole_is_filled_by_the_leader_of_a_later_epoch() {
 }
 
 #[test]
-fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
+fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0);
     let mut pump = written(20, small);
     corrupt_entries(&mut pump, 2, 3, 3);
@@ -112,7 +112,7 @@ fn a_history_under_repair_does_not_count_and_cannot_lead() {
 
 /// With two voters, each holds all committed entries. The intact one needs only the other's promise.
 #[test]
-fn its_promise_counts_where_others_met_every_quorum_that_commits() {
+fn its_promise_counts_if_the_others_intersect_every_commit_quorum() {
     let mut pump = Pump::new(2);
     pump.elect_this(1);
     (1..=5).for_each(|value| {

@@ -33,7 +33,7 @@ use triune_sim::Counters;
 use triune_sim::explore;
 use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 
-use crate::explored::{Explored, Weight};
+use crate::explored::{Category, Explored};
 use crate::fold;
 use crate::member::{LONG, Member, Members};
 use crate::network::{InFlight, Net};
@@ -147,7 +147,7 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
 
 impl<M> Action<M> {
     /// The member it happens to, or `None` if it happens to all.
-    fn whom(&self) -> Option<NodeId> {
+    fn target(&self) -> Option<NodeId> {
         match self {
             Self::Timeout(node)
             | Self::Beat(node)
@@ -383,7 +383,7 @@ impl<S: Explored> Cluster<S> {
                 seen.add("promotions", u64::from(outcome.is_ok() && promotes));
             }
             Effect::Reply { .. } | Effect::Role(_) => {}
-            Effect::Forgot => panic!("G3: {node:?} wrongly reports a lost disk"),
+            Effect::LogLost => panic!("G3: {node:?} wrongly reports a lost disk"),
             Effect::Snapshot(_) | Effect::Release { .. } | _ => unreachable!("nothing is compacted in this world"),
         }
     }
@@ -397,14 +397,14 @@ impl<S: Explored> Cluster<S> {
 
     fn send(&mut self, from: NodeId, to: NodeId, channel: Channel, msg: S::Msg) {
         let scope = &self.frame.scope;
-        let lost = match S::weight(&msg) {
-            Weight::Rehearsal => !scope.rehearsals,
-            Weight::Beat => !scope.heartbeats,
-            Weight::Rejection => !scope.rejections,
-            Weight::Pull => !scope.pulls,
-            Weight::Word => false,
+        let lost = match S::category(&msg) {
+            Category::PreVote => !scope.pre_votes,
+            Category::Beat => !scope.heartbeats,
+            Category::Rejection => !scope.rejections,
+            Category::Pull => !scope.pulls,
+            Category::Other => false,
         };
-        if lost || self.members.find(to).is_none_or(|member| member.is_deaf_to(&msg, self.frame.ticks())) {
+        if lost || self.members.find(to).is_none_or(|member| member.ignores(&msg, self.frame.ticks())) {
             return;
         }
         let flying = InFlight::new(from, to, channel, msg, &self.frame.orders);
@@ -515,15 +515,15 @@ impl<S: Explored> Cluster<S> {
             hash.number(began_at.0);
         }
         hash.number(self.asked.into());
-        let members = order.iter().map(|node| self.members.at(*node).prints[n]);
+        let members = order.iter().map(|node| self.members.at(*node).fingerprints[n]);
         let net = self.net.print(n, S::NEEDS_SESSIONS || self.frame.scope.window < usize::MAX);
         fold([hash.finish(), explore::fingerprint_of(&self.left), net].into_iter().chain(members))
     }
 
     /// All peers grant a member's pre-vote.
-    fn urge(&mut self, node: NodeId, seen: &mut Counters) {
+    fn grant_pre_votes(&mut self, node: NodeId, seen: &mut Counters) {
         for from in self.others(node).into_iter().chain([node]) {
-            if let Some(input) = self.members.at(node).replica.urged(from) {
+            if let Some(input) = self.members.at(node).replica.campaign_input(from) {
                 let input = match input {
                     Input::Message { from, link: _, msg } => {
                         Input::Message { from, link: self.session(node, from), msg }
@@ -549,9 +549,9 @@ impl<S: Explored> Cluster<S> {
         }
         let scope = &self.frame.scope;
         for flying in self.net.next(S::NEEDS_SESSIONS) {
-            let recent = scope.rehearsals && scope.clock == Clock::PerMember && self.members.at(flying.to).recent;
+            let recent = scope.pre_votes && scope.clock == Clock::PerMember && self.members.at(flying.to).recent;
             out.push(Action::Deliver { flying: Rc::clone(flying), late: false, rejected: 0 });
-            if recent && S::is_disturbance(&flying.msg) {
+            if recent && S::is_vote_request(&flying.msg) {
                 out.push(Action::Deliver { flying: Rc::clone(flying), late: true, rejected: 0 });
             }
         }
@@ -616,15 +616,15 @@ impl<S: Explored> Cluster<S> {
             assert!(writes < S::WRITES_MAX, "more writes in a row than a disk is searched to hang between");
             self.complete(node, seen);
         }
-        if !self.frame.scope.rehearsals && self.members.at(node).replica.state().role != Role::Leader {
+        if !self.frame.scope.pre_votes && self.members.at(node).replica.state().role != Role::Leader {
             self.members.at_mut(node).pass(LONG);
         }
         // Drop obsolete responses.
         let ticks = self.frame.ticks();
         let member = self.members.at(node);
-        let is_over = |flying: &InFlight<S::Msg>| flying.to == node && member.is_deaf_to(&flying.msg, ticks);
-        if self.net.any(is_over) {
-            Rc::make_mut(&mut self.net).retain(|flying| !is_over(flying));
+        let is_obsolete = |flying: &InFlight<S::Msg>| flying.to == node && member.ignores(&flying.msg, ticks);
+        if self.net.any(is_obsolete) {
+            Rc::make_mut(&mut self.net).retain(|flying| !is_obsolete(flying));
         }
         self.refresh(node);
     }
@@ -641,7 +641,7 @@ impl<S: Explored> Cluster<S> {
         }
         let member = &mut self.members.0[usize::try_from(node.0).unwrap() - 1];
         let mut known = frame.known.borrow_mut();
-        *member = Rc::clone(known.members.entry((node, member.prints[0])).or_insert_with(|| Rc::clone(member)));
+        *member = Rc::clone(known.members.entry((node, member.fingerprints[0])).or_insert_with(|| Rc::clone(member)));
         let print = self.watched();
         self.observer = Rc::clone(known.observers.entry(print).or_insert_with(|| Rc::clone(&self.observer)));
     }
@@ -673,16 +673,16 @@ impl<S: Explored> Cluster<S> {
         if late {
             member.pass(LONG);
         }
-        member.recent |= S::is_of_leader(&flying.msg);
+        member.recent |= S::is_from_leader(&flying.msg);
         let before = member.replica.state().last;
         self.step(to, Input::Message { from, link, msg: flying.msg.clone() }, seen);
         if let Some(name) = S::tally(&flying.msg).filter(|_| self.members.at(to).replica.state().last != before) {
             seen.hit(name);
         }
         let asks = self.members.at(to).replica.state().role == Role::PreCandidate;
-        if asks && !self.frame.scope.rehearsals {
+        if asks && !self.frame.scope.pre_votes {
             // It was told to take over, and rehearses that too.
-            self.urge(to, seen);
+            self.grant_pre_votes(to, seen);
         }
     }
 }
@@ -694,7 +694,7 @@ impl<S: Explored> explore::World for Cluster<S> {
         let mut actions = Vec::new();
         self.open(&mut actions);
         for action in actions {
-            let Some(node) = action.whom() else {
+            let Some(node) = action.target() else {
                 out.push(action.into());
                 continue;
             };
@@ -714,14 +714,14 @@ impl<S: Explored> explore::World for Cluster<S> {
 
     fn apply(&mut self, step: &Self::Action, seen: &mut Counters) {
         let Step { action, hangs } = step;
-        let rejected = action.whom().map(|node| self.members.at(node).prints.clone());
+        let rejected = action.target().map(|node| self.members.at(node).fingerprints.clone());
         match action {
             Action::Timeout(node) => {
                 self.left.elections -= 1;
                 self.members.at_mut(*node).pass(LONG);
                 self.step(*node, Input::Timeout, seen);
-                if !self.frame.scope.rehearsals {
-                    self.urge(*node, seen);
+                if !self.frame.scope.pre_votes {
+                    self.grant_pre_votes(*node, seen);
                 }
             }
             Action::Beat(node) | Action::Quiet(node) => {
@@ -749,11 +749,11 @@ impl<S: Explored> explore::World for Cluster<S> {
             }
             Action::Deliver { flying, late, rejected } => self.deliver(flying, *late, *rejected, seen),
         }
-        if let Some(node) = action.whom() {
+        if let Some(node) = action.target() {
             self.settle(node, *hangs, seen);
         }
         if let Action::Change(node, number) = *action
-            && rejected.is_some_and(|prints| self.members.at(node).prints == prints)
+            && rejected.is_some_and(|fingerprints| self.members.at(node).fingerprints == fingerprints)
         {
             // A rejected change does not count towards the limit.
             self.left.changes += 1;
@@ -762,8 +762,8 @@ impl<S: Explored> explore::World for Cluster<S> {
     }
 
     fn fingerprint(&self) -> u128 {
-        let prints = self.frame.orders.iter().enumerate().map(|(n, order)| self.print(n, order));
-        prints.min().unwrap()
+        let fingerprints = self.frame.orders.iter().enumerate().map(|(n, order)| self.print(n, order));
+        fingerprints.min().unwrap()
     }
 
     fn check(&self) -> Result<(), String> {

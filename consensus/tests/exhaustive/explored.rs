@@ -7,12 +7,12 @@ use triune_transport::NodeId;
 
 /// A message's category, which scopes use to filter it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Weight {
+pub enum Category {
     /// Entries for a replica without a leader, or a request for them.
     Pull,
-    /// A pre-vote request or reply. Dropped in scopes without rehearsals, where [`Explored::urged`] replaces the
+    /// A pre-vote request or reply. Dropped in scopes without rehearsals, where [`Explored::campaign_input`] replaces the
     /// replies.
-    Rehearsal,
+    PreVote,
     /// A heartbeat. Dropped in scopes without heartbeats.
     Beat,
     /// Rejects an outbid leader or candidate. Dropped in scopes without refusals, where only its successor's messages
@@ -20,7 +20,7 @@ pub enum Weight {
     #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "only Paxos has such messages"))]
     Rejection,
     /// Everything else.
-    Word,
+    Other,
 }
 
 /// A protocol that is searched.
@@ -32,17 +32,17 @@ pub trait Explored: Subject {
     const WRITES_MAX: u8 = 2;
 
     /// A message's category, which scopes use to filter it.
-    fn weight(msg: &Self::Msg) -> Weight;
+    fn category(msg: &Self::Msg) -> Category;
 
     /// Whether a voter that just heard its leader does not listen to this.
-    fn is_disturbance(msg: &Self::Msg) -> bool;
+    fn is_vote_request(msg: &Self::Msg) -> bool;
 
     /// Whether this message counts as contact with the leader.
-    fn is_of_leader(msg: &Self::Msg) -> bool;
+    fn is_from_leader(msg: &Self::Msg) -> bool;
 
     /// Whether a message can change nothing any more at a replica that is `at`, not even after a crash: its disk knows
     /// the epoch `durable`. `ticks`: the time of the last contact matters.
-    fn is_over(msg: &Self::Msg, at: &State, durable: Epoch, ticks: bool) -> bool;
+    fn is_obsolete(msg: &Self::Msg, at: &State, durable: Epoch, ticks: bool) -> bool;
 
     /// What is counted when a message of this kind changes where its receiver's log ends.
     fn tally(msg: &Self::Msg) -> Option<&'static str> {
@@ -52,5 +52,5 @@ pub trait Explored: Subject {
 
     /// What to give a replica whose election timeout has passed, so that it campaigns at once whatever others think.
     /// Asked with the name of each member in turn; its own comes last.
-    fn urged(&self, from: NodeId) -> Option<Input<Self::Msg>>;
+    fn campaign_input(&self, from: NodeId) -> Option<Input<Self::Msg>>;
 }

@@ -152,7 +152,7 @@ fn crash_hints() -> Scope {
     Scope {
         clock: Clock::Shared,
         read: ReadMode::Lease,
-        rehearsals: true,
+        pre_votes: true,
         heartbeats: true,
         rejections: false,
         copies: false,
@@ -313,7 +313,7 @@ mod zab_scopes {
     }
 
     /// A removed leader waits for confirmation in ping replies, which this scope does not have.
-    const UNTOLD: [&str; 3] = ["commits", "changes carried out", "crashes that lost writes"];
+    const CHANGED_WITHOUT_ELECTION: [&str; 3] = ["commits", "changes carried out", "crashes that lost writes"];
 
     /// A learner hears of its leader by a ping, so it is brought in, and can be promoted, only where the leader's timer fires.
     fn with_a_ping(scope: Scope) -> Scope {
@@ -356,14 +356,14 @@ mod zab_scopes {
     #[ignore = "a minute, in the sim profile"]
     fn any_two_changes_of_the_membership_one_crash() {
         let scope = membership(2, env("TRIUNE_SCOPE_ELECTIONS", 0) as u8, 1..=4);
-        proved("membership, two changes", led::<Zab>(&scope), &UNTOLD);
+        proved("membership, two changes", led::<Zab>(&scope), &CHANGED_WITHOUT_ELECTION);
     }
 
     #[test]
     #[ignore = "a minute, in the sim profile"]
     fn any_sequence_of_add_promote_and_remove_one_crash() {
         let scope = membership(env("TRIUNE_SCOPE_CHANGES", 3) as u8, env("TRIUNE_SCOPE_ELECTIONS", 0) as u8, [1]);
-        proved("membership, three changes", led::<Zab>(&scope), &UNTOLD);
+        proved("membership, three changes", led::<Zab>(&scope), &CHANGED_WITHOUT_ELECTION);
     }
 
     #[test]
@@ -399,7 +399,7 @@ mod mutants {
     use super::*;
 
     /// Returns the message of the violation.
-    fn dies<S: Explored>(name: &str, mutant: Mutant, roots: impl IntoIterator<Item = Cluster<S>>) -> String {
+    fn find_violation<S: Explored>(name: &str, mutant: Mutant, roots: impl IntoIterator<Item = Cluster<S>>) -> String {
         std::panic::set_hook(Box::new(|_| ()));
         let explored = search(&format!("{mutant:?} in {name}"), roots);
         let Ended::Violated(found) = explored.ended else { panic!("{mutant:?} survives: {explored}") };
@@ -407,12 +407,13 @@ mod mutants {
         found.message
     }
 
-    fn sick(mutant: Mutant, scope: Scope) -> Scope {
+    fn with_mutant(mutant: Mutant, scope: Scope) -> Scope {
         Scope { mutant: Some(mutant), ..scope }
     }
 
     fn breaks_a_lease<S: Explored>(mutant: Mutant) {
-        let violation = dies("crash hints", mutant, [Cluster::<S>::leased(sick(mutant, crash_hints()))]);
+        let violation =
+            find_violation("crash hints", mutant, [Cluster::<S>::leased(with_mutant(mutant, crash_hints()))]);
         assert!(violation.contains("a successor leads while the lease"), "{violation}");
     }
 
@@ -439,59 +440,59 @@ mod mutants {
     #[test]
     fn a_vote_before_it_is_durable_is_found() {
         let mutant = Mutant::VoteBeforeDurable;
-        dies("first term", mutant, [Cluster::<Raft>::new(sick(mutant, first_term()))]);
+        find_violation("first term", mutant, [Cluster::<Raft>::new(with_mutant(mutant, first_term()))]);
     }
 
     #[test]
     fn a_higher_term_counted_as_a_vote_is_found() {
         let mutant = Mutant::HigherTermIsGrant;
-        dies("elections", mutant, [Cluster::<Raft>::new(sick(mutant, elections()))]);
+        find_violation("elections", mutant, [Cluster::<Raft>::new(with_mutant(mutant, elections()))]);
     }
 
     #[test]
     fn an_older_terms_entry_committed_by_counting_is_found() {
         let mutant = Mutant::CommitOlderTerm;
-        dies("scope S", mutant, led::<Raft>(&sick(mutant, scope_s::<Raft>())));
+        find_violation("scope S", mutant, led::<Raft>(&with_mutant(mutant, scope_s::<Raft>())));
     }
 
     #[test]
     fn a_configuration_in_force_only_when_applied_is_found() {
         let mutant = Mutant::ConfigAtApply;
-        dies("membership", mutant, led::<Raft>(&sick(mutant, membership(2, 1, 1..=4))));
+        find_violation("membership", mutant, led::<Raft>(&with_mutant(mutant, membership(2, 1, 1..=4))));
     }
 
     #[cfg(feature = "zab")]
     #[test]
     fn an_acknowledgement_before_the_history_is_durable_is_found() {
         let mutant = Mutant::ZabAckBeforeHistory;
-        dies("first epoch", mutant, [Cluster::<Zab>::new(sick(mutant, first_term()))]);
+        find_violation("first epoch", mutant, [Cluster::<Zab>::new(with_mutant(mutant, first_term()))]);
     }
 
     #[cfg(feature = "zab")]
     #[test]
     fn a_leader_that_keeps_its_own_history_is_found() {
         let mutant = Mutant::ZabOwnHistory;
-        dies("scope S", mutant, led::<Zab>(&sick(mutant, zab_scopes::less(1, 0))));
+        find_violation("scope S", mutant, led::<Zab>(&with_mutant(mutant, zab_scopes::less(1, 0))));
     }
 
     #[cfg(feature = "zab")]
     #[test]
     fn a_change_committed_by_the_new_configuration_alone_is_found() {
         let mutant = Mutant::ZabReconfigByNew;
-        dies("membership", mutant, led::<Zab>(&sick(mutant, membership(2, 0, 1..=4))));
+        find_violation("membership", mutant, led::<Zab>(&with_mutant(mutant, membership(2, 0, 1..=4))));
     }
 
     #[cfg(feature = "paxos")]
     #[test]
     fn a_promise_before_it_is_durable_is_found() {
         let mutant = Mutant::PromiseBeforeDurable;
-        dies("first ballot", mutant, [Cluster::<Paxos>::new(sick(mutant, first_term()))]);
+        find_violation("first ballot", mutant, [Cluster::<Paxos>::new(with_mutant(mutant, first_term()))]);
     }
 
     #[cfg(feature = "paxos")]
     #[test]
     fn an_accept_below_the_promise_is_found() {
         let mutant = Mutant::AcceptBelowPromised;
-        dies("scope S", mutant, led::<Paxos>(&sick(mutant, multi_paxos::scope_s())));
+        find_violation("scope S", mutant, led::<Paxos>(&with_mutant(mutant, multi_paxos::scope_s())));
     }
 }

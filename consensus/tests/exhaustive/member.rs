@@ -30,7 +30,7 @@ pub struct Member<S: Explored> {
     /// The session of each peer's frames; empty where links have none.
     pub sessions: BTreeMap<NodeId, LinkSession>,
     /// Its fingerprint under each naming.
-    pub prints: Vec<u128>,
+    pub fingerprints: Vec<u128>,
     id: NodeId,
 }
 
@@ -75,7 +75,7 @@ impl<S: Explored> Member<S> {
             boot: 1,
             recent: false,
             sessions: BTreeMap::new(),
-            prints: vec![0; frame.orders.len()],
+            fingerprints: vec![0; frame.orders.len()],
             id: node,
         };
         member.refresh(frame, &Net::default());
@@ -103,18 +103,18 @@ impl<S: Explored> Member<S> {
     }
 
     /// Whether a message can change nothing here any more, not even after a crash.
-    pub fn is_deaf_to(&self, msg: &S::Msg, ticks: bool) -> bool {
+    pub fn ignores(&self, msg: &S::Msg, ticks: bool) -> bool {
         let durable = self.image.state.as_ref().map_or(Epoch::ZERO, S::durable_epoch);
-        S::is_over(msg, &self.replica.state(), durable, ticks)
+        S::is_obsolete(msg, &self.replica.state(), durable, ticks)
     }
 
     pub fn refresh(&mut self, frame: &Frame<S>, net: &Net<S::Msg>) {
-        let mut prints = std::mem::take(&mut self.prints);
+        let mut fingerprints = std::mem::take(&mut self.fingerprints);
         // What waits for a disk that hangs is lost with it.
         let held = if frame.scope.slow { self.held(net) } else { Vec::new() };
-        let Self { replica, gate, image, pending, applied, now, boot: _, recent: _, sessions, prints: _, id: _ } =
+        let Self { replica, gate, image, pending, applied, now, boot: _, recent: _, sessions, fingerprints: _, id: _ } =
             &*self;
-        for (print, order) in prints.iter_mut().zip(&frame.orders) {
+        for (print, order) in fingerprints.iter_mut().zip(&frame.orders) {
             let mut hash = StateHash::new(Some(order));
             hash.image(image);
             hash.number(pending.len() as u64);
@@ -138,7 +138,7 @@ impl<S: Explored> Member<S> {
             hash.replica_at(replica, *now);
             *print = hash.finish();
         }
-        self.prints = prints;
+        self.fingerprints = fingerprints;
     }
 
     /// What waits at the gate, as far as it matters: of equal messages the one that leaves first, none that the network

@@ -16,12 +16,12 @@ pub struct InFlight<M> {
     pub channel: Channel,
     pub msg: M,
     /// Its fingerprint under each naming.
-    prints: Vec<u128>,
+    fingerprints: Vec<u128>,
 }
 
 impl<M: Hashed> InFlight<M> {
     pub fn new(from: NodeId, to: NodeId, channel: Channel, msg: M, orders: &[Vec<NodeId>]) -> Self {
-        let prints = orders.iter().map(|order| {
+        let fingerprints = orders.iter().map(|order| {
             let mut hash = StateHash::new(Some(order));
             hash.node(from);
             hash.node(to);
@@ -29,8 +29,8 @@ impl<M: Hashed> InFlight<M> {
             hash.message(&msg);
             hash.finish()
         });
-        let prints = prints.collect();
-        Self { from, to, channel, msg, prints }
+        let fingerprints = fingerprints.collect();
+        Self { from, to, channel, msg, fingerprints }
     }
 
     fn link(&self) -> (NodeId, NodeId, Channel) {
@@ -121,10 +121,10 @@ impl<M: Hashed + PartialEq> Net<M> {
     /// The fingerprint under naming `n`. `in_order`: it matters what is older on a link.
     pub fn print(&self, n: usize, in_order: bool) -> u128 {
         if !in_order {
-            return fingerprint_of_bag(self.0.iter().map(|flying| flying.prints[n]));
+            return fingerprint_of_bag(self.0.iter().map(|flying| flying.fingerprints[n]));
         }
         let place = |at: usize| self.0[at + 1..].iter().filter(|flying| flying.link() == self.0[at].link()).count();
-        fingerprint_of_bag((0..self.0.len()).map(|at| super::fold([self.0[at].prints[n], place(at) as u128])))
+        fingerprint_of_bag((0..self.0.len()).map(|at| super::fold([self.0[at].fingerprints[n], place(at) as u128])))
     }
 
     pub fn has(&self, from: NodeId, effect: &Effect<M>) -> bool {

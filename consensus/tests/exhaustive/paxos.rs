@@ -6,7 +6,7 @@ use triune_consensus::{Input, Role};
 use triune_storage::{Epoch, Position};
 use triune_transport::{LinkSession, NodeId};
 
-use crate::explored::{Explored, Weight};
+use crate::explored::{Category, Explored};
 
 impl Explored for Paxos {
     const RANKED: bool = true;
@@ -14,25 +14,25 @@ impl Explored for Paxos {
     // A sole voter campaigns, accepts its log, decides the stop-sign in it, then campaigns and accepts again.
     const WRITES_MAX: u8 = 4;
 
-    fn weight(msg: &PaxosMsg) -> Weight {
+    fn category(msg: &PaxosMsg) -> Category {
         match msg {
-            PaxosMsg::BeatRequest { .. } | PaxosMsg::BeatReply { .. } => Weight::Rehearsal,
-            PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Weight::Beat,
+            PaxosMsg::BeatRequest { .. } | PaxosMsg::BeatReply { .. } => Category::PreVote,
+            PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Category::Beat,
             // One that names a stop-sign hands a decision over.
-            PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Weight::Rejection,
-            _ => Weight::Word,
+            PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Category::Rejection,
+            _ => Category::Other,
         }
     }
 
-    fn is_disturbance(msg: &PaxosMsg) -> bool {
+    fn is_vote_request(msg: &PaxosMsg) -> bool {
         matches!(msg, PaxosMsg::Prepare { transfer: None, .. })
     }
 
-    fn is_of_leader(msg: &PaxosMsg) -> bool {
+    fn is_from_leader(msg: &PaxosMsg) -> bool {
         matches!(msg, PaxosMsg::Accept(_) | PaxosMsg::Heartbeat { .. })
     }
 
-    fn is_over(msg: &PaxosMsg, at: &State, durable: Epoch, _: bool) -> bool {
+    fn is_obsolete(msg: &PaxosMsg, at: &State, durable: Epoch, _: bool) -> bool {
         // A replica never becomes candidate or leader again in a ballot that is durable here.
         let over = |ballot: Epoch, role: Role| ballot <= durable && (at.epoch != ballot || at.role != role);
         match msg {
@@ -46,7 +46,7 @@ impl Explored for Paxos {
         }
     }
 
-    fn urged(&self, from: NodeId) -> Option<Input<PaxosMsg>> {
+    fn campaign_input(&self, from: NodeId) -> Option<Input<PaxosMsg>> {
         // As in a leadership transfer, acceptors may promise despite an active leader.
         let state = self.state();
         let msg = PaxosMsg::Lead { ballot: state.promised };

@@ -6,29 +6,29 @@ use triune_consensus::{Input, Role};
 use triune_storage::Epoch;
 use triune_transport::{LinkSession, NodeId};
 
-use crate::explored::{Explored, Weight};
+use crate::explored::{Category, Explored};
 
 impl Explored for Raft {
-    fn weight(msg: &RaftMsg) -> Weight {
+    fn category(msg: &RaftMsg) -> Category {
         match msg {
-            RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { .. } => Weight::Rehearsal,
-            RaftMsg::Suffix { .. } | RaftMsg::SuffixAsk { .. } => Weight::Pull,
+            RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { .. } => Category::PreVote,
+            RaftMsg::Suffix { .. } | RaftMsg::SuffixRequest { .. } => Category::Pull,
             // One with round zero says that a leader is deposed.
-            RaftMsg::HeartbeatReply { round, .. } if round.count == 0 => Weight::Word,
-            RaftMsg::Heartbeat { .. } | RaftMsg::HeartbeatReply { .. } => Weight::Beat,
-            _ => Weight::Word,
+            RaftMsg::HeartbeatReply { round, .. } if round.count == 0 => Category::Other,
+            RaftMsg::Heartbeat { .. } | RaftMsg::HeartbeatReply { .. } => Category::Beat,
+            _ => Category::Other,
         }
     }
 
-    fn is_disturbance(msg: &RaftMsg) -> bool {
+    fn is_vote_request(msg: &RaftMsg) -> bool {
         matches!(msg, RaftMsg::Vote { transfer: false, .. } | RaftMsg::PreVote { .. })
     }
 
-    fn is_of_leader(msg: &RaftMsg) -> bool {
+    fn is_from_leader(msg: &RaftMsg) -> bool {
         matches!(msg, RaftMsg::Append { .. } | RaftMsg::Heartbeat { .. })
     }
 
-    fn is_over(msg: &RaftMsg, at: &State, durable: Epoch, ticks: bool) -> bool {
+    fn is_obsolete(msg: &RaftMsg, at: &State, durable: Epoch, ticks: bool) -> bool {
         // A replica never becomes candidate or leader again in a term that is durable here.
         let over = |term: Epoch, role: Role| term <= durable && (at.epoch != term || at.role != role);
         match msg {
@@ -47,7 +47,7 @@ impl Explored for Raft {
         matches!(msg, RaftMsg::Suffix { .. }).then_some("logs pulled")
     }
 
-    fn urged(&self, from: NodeId) -> Option<Input<RaftMsg>> {
+    fn campaign_input(&self, from: NodeId) -> Option<Input<RaftMsg>> {
         let state = self.state();
         let asks = state.role == Role::PreCandidate;
         let msg = RaftMsg::PreVoteReply { term: state.term.next(), granted: true };

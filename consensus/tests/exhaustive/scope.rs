@@ -20,7 +20,7 @@ pub struct Scope {
     pub slow: bool,
     /// Enables pre-votes and leader stickiness. Otherwise a timeout starts a campaign directly, and voters are never
     /// sticky.
-    pub rehearsals: bool,
+    pub pre_votes: bool,
     /// A message that arrived can arrive again. Not on links with sessions.
     pub copies: bool,
     /// Interns equivalent parts of states, which is slower but saves much memory. Not valid with a slow disk, because a
@@ -79,7 +79,7 @@ impl Scope {
             read: ReadMode::ReadIndex,
             crashing: None,
             slow: false,
-            rehearsals: false,
+            pre_votes: false,
             heartbeats: false,
             rejections: true,
             pulls: false,

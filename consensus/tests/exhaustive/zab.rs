@@ -9,29 +9,31 @@ use triune_consensus::{Input, Role, RoundId};
 use triune_storage::Epoch;
 use triune_transport::{LinkSession, NodeId};
 
-use crate::explored::{Explored, Weight};
+use crate::explored::{Category, Explored};
 
 impl Explored for Zab {
-    fn weight(msg: &ZabMsg) -> Weight {
+    fn category(msg: &ZabMsg) -> Category {
         match msg {
-            ZabMsg::Look { .. } => Weight::Rehearsal,
+            ZabMsg::Look { .. } => Category::PreVote,
             // With round zero, it asks to follow a leader instead of answering a `Look`.
-            ZabMsg::Cepoch { round, .. } if *round != RoundId::default() => Weight::Rehearsal,
-            ZabMsg::Ping { sync, leader_phase: LeaderPhase::Elected, .. } if *sync == SyncId::default() => Weight::Word,
-            ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Weight::Beat,
-            _ => Weight::Word,
+            ZabMsg::Cepoch { round, .. } if *round != RoundId::default() => Category::PreVote,
+            ZabMsg::Ping { sync, leader_phase: LeaderPhase::Elected, .. } if *sync == SyncId::default() => {
+                Category::Other
+            }
+            ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Category::Beat,
+            _ => Category::Other,
         }
     }
 
-    fn is_disturbance(msg: &ZabMsg) -> bool {
+    fn is_vote_request(msg: &ZabMsg) -> bool {
         matches!(msg, ZabMsg::Look { transfer: false, .. } | ZabMsg::NewEpoch { lifted: false, .. })
     }
 
-    fn is_of_leader(msg: &ZabMsg) -> bool {
+    fn is_from_leader(msg: &ZabMsg) -> bool {
         matches!(msg, ZabMsg::NewEpoch { .. } | ZabMsg::Ping { .. })
     }
 
-    fn is_over(msg: &ZabMsg, at: &State, durable: Epoch, _: bool) -> bool {
+    fn is_obsolete(msg: &ZabMsg, at: &State, durable: Epoch, _: bool) -> bool {
         // A replica never leads an epoch again that is durable here, and a follower follows only in the newest it
         // promised.
         let led = |epoch: Epoch, roles: &[Role]| epoch <= durable && (at.epoch != epoch || !roles.contains(&at.role));
@@ -54,9 +56,9 @@ impl Explored for Zab {
         }
     }
 
-    fn urged(&self, from: NodeId) -> Option<Input<ZabMsg>> {
+    fn campaign_input(&self, from: NodeId) -> Option<Input<ZabMsg>> {
         // The responder has no later promise or configuration than the requester.
-        let round = self.question()?;
+        let round = self.look_round()?;
         let (place, config) = self.configuration();
         let in_force = Box::new((place, config.clone()));
         let msg = ZabMsg::Cepoch { round, accepted: self.state().accepted, in_force };

@@ -11,7 +11,7 @@ fn env(name: &str, default: u64) -> u64 {
 }
 
 /// Runs the seeds that the environment names; with enough of them, everything must have been seen.
-pub(crate) fn keep_every_promise<S: Subject>(test: &str) {
+pub(crate) fn check_random_seeds<S: Subject>(test: &str) {
     let (first_seed, seeds) = (env("SEED", 1), env("SEEDS", 10));
     let steps = env("TRIUNE_SIM_STEPS", 5_000);
     let protocol = S::NAME;
@@ -35,7 +35,7 @@ pub(crate) fn keep_every_promise<S: Subject>(test: &str) {
 }
 
 /// Seeds that a search found to fail.
-pub(crate) fn hold_where_they_failed<S: Subject>(seeds: &[u64]) {
+pub(crate) fn check_regression_seeds<S: Subject>(seeds: &[u64]) {
     let how = Plan { is_pinned: true, ..Plan::of(5_000) };
     for seed in seeds {
         if let Err(failure) = world::run::<S>(*seed, &how) {
@@ -45,7 +45,7 @@ pub(crate) fn hold_where_they_failed<S: Subject>(seeds: &[u64]) {
 }
 
 /// A seed is run twice.
-pub(crate) fn give_one_trace<S: Subject>() {
+pub(crate) fn check_determinism<S: Subject>() {
     let how = Plan::of(2_000);
     for seed in 1..=3 {
         let (a, b) = (world::run::<S>(seed, &how).unwrap(), world::run::<S>(seed, &how).unwrap());

@@ -155,7 +155,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
     host.member_client.connect_transport(&transport);
     // The transport stops reading while the driver's queue is full. The driver resumes it when there is room.
     let weak_transport = Arc::downgrade(&transport);
-    driver.on_room(move || {
+    driver.on_capacity(move || {
         if let Some(transport) = Weak::upgrade(&weak_transport) {
             transport.resume();
         }

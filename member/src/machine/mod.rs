@@ -517,7 +517,7 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
                 .push_back(ToReplicator::CrashHint { peer, except: except.map(|group| group.id).collect() });
         }
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
-        MachineInput::SpaceAgain => turn.queues.state.push_back(ToState::LogSpace { full: false }),
+        MachineInput::SpaceAvailable => turn.queues.state.push_back(ToState::LogSpace { full: false }),
         MachineInput::IoFailed => state.fail(Fatal::Storage),
         _ => unreachable!("every input of a driver is handled above"),
     }

@@ -48,7 +48,7 @@ fn writes_stop_only_while_no_quorum_has_room() {
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
     c.step(1, MachineInput::NoSpace);
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[false; 2]; 3]);
-    c.step(1, MachineInput::SpaceAgain);
+    c.step(1, MachineInput::SpaceAvailable);
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
     set_free_gib(&mut c, 1, 0);
     assert_eq!(accepts(&mut c, 2), [false; 2], "the second is about to fill up");
@@ -127,7 +127,7 @@ fn a_leader_with_a_stuck_log_drops_behind_and_returns() {
     );
 
     c.release_log();
-    c.step(full, MachineInput::SpaceAgain);
+    c.step(full, MachineInput::SpaceAvailable);
     c.run_for(Nanos::from_secs(5));
     assert!(c.call(full, put("k", "v")).is_ok());
     assert_eq!(c.member(full).kv().revision(), 103);

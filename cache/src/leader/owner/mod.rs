@@ -442,7 +442,7 @@ impl Owner {
             self.is_used = false;
             self.may_request_lease = false;
             self.has_standing_lease |= is_standing;
-            effects.push(Effect::Lease(self.group, if is_standing { LeaseNeed::Standing } else { LeaseNeed::Brief }));
+            effects.push(Effect::Lease(self.group, if is_standing { LeaseNeed::Continuous } else { LeaseNeed::Brief }));
         }
     }
 

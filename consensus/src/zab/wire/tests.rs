@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_is_rejected(msg in any_message(), cut in any::<prop::sample::Index>()) {
+    fn a_truncated_message_is_rejected(msg in any_message(), cut in any::<prop::sample::Index>()) {
         let bytes = encoded(&msg);
         prop_assert!(ZabMsg::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
     }

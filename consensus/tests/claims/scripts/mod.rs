@@ -279,7 +279,7 @@ impl<S: ScriptFormat> World<S> {
                 while self.answer(number(id)) {}
             }
             ["squeeze", id] => {
-                self.nodes.get_mut(&number(id)).unwrap().squeeze();
+                self.nodes.get_mut(&number(id)).unwrap().force_compact();
                 while self.answer(number(id)) {}
             }
             ["status"] => {
@@ -353,7 +353,7 @@ impl<S: ScriptFormat> World<S> {
                 let leader = change.leader.map_or_else(|| "nobody".to_owned(), |leader| leader.0.to_string());
                 format!("{id} is {} in {} {}, led by {leader}", role(change.role), S::EPOCH, number_of(change.epoch))
             }
-            Notification::Forgot => format!("{id} has lost what it confirmed, and says nothing more"),
+            Notification::LogLost => format!("{id} has lost what it confirmed, and says nothing more"),
             Notification::Reply(_, ProposeOutcome::Accepted(position)) => format!("{id} takes {}", place(*position)),
             Notification::Reply(_, outcome) => format!("{id} refuses: {outcome:?}"),
             Notification::Read(read, Ok(index)) => format!("{id} may serve read {} from index {}", read.0, index.0),

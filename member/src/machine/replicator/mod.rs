@@ -280,7 +280,7 @@ impl Replicator {
     fn expire_log(&mut self, turn: &mut Turn<'_>) {
         let Some(expired) = self.retention.end_period(turn.now) else { return };
         for (group, upto) in expired {
-            self.input(turn, group, Input::Squeeze { upto });
+            self.input(turn, group, Input::ForceCompact { upto });
         }
         turn.out.push(MachineEffect::Purge);
     }
@@ -305,7 +305,7 @@ impl Replicator {
     }
 
     pub(super) fn sleeping(&self) -> usize {
-        self.heartbeats.sleeping()
+        self.heartbeats.quiescent_groups()
     }
 
     /// Adds a replica that has just been recovered. `written` is the last write in its log.
@@ -395,9 +395,9 @@ impl Replicator {
                 self.retention.on_durable(group, upto);
                 self.input(turn, group, Input::Compact { upto: self.retention.archived_of(group, upto) });
             }
-            // Unlike `Compact`, `Squeeze` also drops the entries that are kept for lagging followers.
+            // Unlike `Compact`, `ForceCompact` also drops the entries that are kept for lagging followers.
             ToReplica::Compact { upto, keep: KeepLog::Nothing } | ToReplica::Expire { upto } => {
-                self.input(turn, group, Input::Squeeze { upto })
+                self.input(turn, group, Input::ForceCompact { upto })
             }
             ToReplica::Snapshot(event) => {
                 match &event {
@@ -582,7 +582,7 @@ impl Replicator {
                 Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
                 Effect::Role(change) => self.on_role(turn, group, change),
                 // The disk has lost entries that it had acknowledged, so it must not vote again.
-                Effect::Forgot => self.fatal = Some(Fatal::LogLost(group)),
+                Effect::LogLost => self.fatal = Some(Fatal::LogLost(group)),
                 _ => unreachable!("every effect of a replica is handled above"),
             }
         }
@@ -664,7 +664,7 @@ impl Replicator {
     /// Takes over the replica's next deadline, and notes if it has woken up.
     fn update_deadline(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if slot.asleep && !slot.replica.is_asleep() {
+        if slot.asleep && !slot.replica.is_quiescent() {
             slot.asleep = false;
             self.heartbeats.awake(group);
         }
@@ -682,7 +682,7 @@ impl Replicator {
     /// If the replica has fallen asleep, lets the shared heartbeat watch its leader or its followers.
     fn follow_sleep(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if slot.asleep || !slot.replica.is_asleep() {
+        if slot.asleep || !slot.replica.is_quiescent() {
             return;
         }
         slot.asleep = true;
@@ -693,7 +693,7 @@ impl Replicator {
                 Monitored::Peers(disks.filter(|disk| *disk != self.node).collect())
             }
         };
-        self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.asleep(now, group, watched, effects));
+        self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.on_quiesce(now, group, watched, effects));
     }
 
     /// Adds the replicator's figures to the status.
@@ -723,7 +723,7 @@ impl ReplicaSlot {
             term: self.role.epoch.0,
             commit: view.commit.0,
             voters: view.config.voters.len(),
-            asleep: self.replica.is_asleep(),
+            asleep: self.replica.is_quiescent(),
             ..GroupStatus::default()
         }
     }

@@ -332,7 +332,7 @@ impl World {
         }
         match (was_in_reserve, self.nodes[n].in_reserve) {
             (false, true) => self.input(n, MachineInput::NoSpace),
-            (true, false) => self.input(n, MachineInput::SpaceAgain),
+            (true, false) => self.input(n, MachineInput::SpaceAvailable),
             _ => Ok(()),
         }
     }
@@ -346,7 +346,7 @@ impl World {
         match node.wal.as_mut().expect("it lives").restore_reserve() {
             Ok(()) => {
                 node.in_reserve = false;
-                self.input(n, MachineInput::SpaceAgain)
+                self.input(n, MachineInput::SpaceAvailable)
             }
             Err(WalError::NoSpace) => Ok(()),
             Err(_) => self.poisoned(n),

@@ -16,7 +16,7 @@ impl World {
         let Some(leader) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&GROUP.0)) else {
             return Ok(());
         };
-        let need = if self.rng.coin() { LeaseNeed::Brief } else { LeaseNeed::Standing };
+        let need = if self.rng.coin() { LeaseNeed::Brief } else { LeaseNeed::Continuous };
         self.input(leader, MachineInput::Request(Request::Lease { group: GROUP, need }))?;
         let lease_age = self.rng.span(Nanos::from_millis(10), Nanos::from_millis(100));
         self.let_pass(lease_age)?;

@@ -143,7 +143,7 @@ impl Replicator {
         let mut recovered = Recovered { applied, formed: formed.clone(), ..log.unwrap_or_default() };
         let written = recovered.last_seq;
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
-        let mut config = Config { group, node, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
+        let mut config = Config { group, node, cache_bytes_max, quiesce_after: SLEEP_AFTER, ..config.clone() };
 
         let mut aliases = Aliases::default();
         if is_data_group(group)
@@ -204,7 +204,7 @@ impl Replicator {
             if is_data_group(*group) && matches!(change, ConfigChange::AddLearner(_)) {
                 // Drop the flushed entries, so that the new learner gets a snapshot. A snapshot is sent at a limited
                 // rate, and leaves out what retention has removed. Sending the log from its start does neither.
-                self.input(turn, *group, Input::Squeeze { upto: self.retention.durable(*group) });
+                self.input(turn, *group, Input::ForceCompact { upto: self.retention.durable(*group) });
             }
             self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
         }

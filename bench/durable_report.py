@@ -6,8 +6,8 @@ from math import floor, log10
 from statistics import median
 
 SUBJECT, MEMBERS = "Triune", 3
-# `of` gives a side's figure from all its runs. It also gives the figure of a single run, for the range.
-Figure = namedtuple("Figure", "file title of")
+# `of` gives a side's metric from all its runs. It also gives the metric of a single run, for the range.
+Metric = namedtuple("Metric", "file title of")
 
 
 def middle(field):
@@ -19,21 +19,21 @@ def per_operation(field, factor):
     return lambda runs: sum(run[field] for run in runs) * factor / sum(run["operations"] for run in runs)
 
 
-RATE = Figure("throughput", "Operations per second (more is better)", middle("rate"))
-P50 = Figure("p50", "Median latency in ms (less is better)", middle("p50_ms"))
-P99 = Figure("p99", "99th percentile of latency in ms (less is better)", middle("p99_ms"))
-CPU = Figure("cpu", "CPU time of all servers in µs per operation (less is better)", per_operation("cpu_seconds", 1e6))
-WRITTEN = Figure("written", "Bytes written per operation and member", per_operation("written_bytes", 1 / MEMBERS))
-DEVICE = Figure("device", "Bytes at the disk per operation and member", per_operation("device_bytes", 1 / MEMBERS))
+RATE = Metric("throughput", "Operations per second (more is better)", middle("rate"))
+P50 = Metric("p50", "Median latency in ms (less is better)", middle("p50_ms"))
+P99 = Metric("p99", "99th percentile of latency in ms (less is better)", middle("p99_ms"))
+CPU = Metric("cpu", "CPU time of all servers in µs per operation (less is better)", per_operation("cpu_seconds", 1e6))
+WRITTEN = Metric("written", "Bytes written per operation and member", per_operation("written_bytes", 1 / MEMBERS))
+DEVICE = Metric("device", "Bytes at the disk per operation and member", per_operation("device_bytes", 1 / MEMBERS))
 
 
 def report(records, out):
-    """Prints the tables, and draws the plots into the folder `out`."""
+    """Prints the tables, and draws the plots into the directory `out`."""
     speeds = [record for record in records if "work" in record]
     if works := {work: group(runs, name) for work, runs in group(speeds, lambda run: run["work"]).items()}:
         print_speeds(works)
-        for figure in RATE, P50, P99, CPU, WRITTEN, DEVICE:
-            (out / f"{figure.file}.svg").write_text(plot(figure, works), encoding="utf-8")
+        for metric in RATE, P50, P99, CPU, WRITTEN, DEVICE:
+            (out / f"{metric.file}.svg").write_text(plot(metric, works), encoding="utf-8")
     if windows := [record for record in records if "window_seconds" in record]:
         print_setbit(group(windows, name))
     if footprints := [record for record in records if "ready_seconds" in record]:
@@ -133,27 +133,27 @@ def print_footprints(sides):
     print_table([*head, "seconds until ready after kill -9 (range in runs)"], (line(*side) for side in sides.items()))
 
 
-def plot(figure, works):
+def plot(metric, works):
     """A bar for each side, with a line over the range of its runs. Each work has its own scale, which starts at 0."""
     left, length, y = 160, 440, 24
 
     def text(x, content, attributes=""):
         return f'<text x="{x:.0f}" y="{y}" {attributes}>{escape(content)}</text>'
 
-    shapes = [text(12, figure.title, 'font-size="16" font-weight="bold"')]
+    shapes = [text(12, metric.title, 'font-size="16" font-weight="bold"')]
     y += 18
     shapes.append(text(12, "Each work has its own scale. A line shows the range of the runs.", 'fill="#555"'))
     for work, sides in works.items():
-        singles = {side: [figure.of([run]) for run in runs] for side, runs in sides.items()}
+        singles = {side: [metric.of([run]) for run in runs] for side, runs in sides.items()}
         # Reads write nothing.
-        if figure in (WRITTEN, DEVICE) and max(map(max, singles.values())) < 10:
+        if metric in (WRITTEN, DEVICE) and max(map(max, singles.values())) < 10:
             continue
         scale = length / max(map(max, singles.values()))
         y += 28
         shapes.append(text(12, work, 'font-weight="bold"'))
         for side, runs in sorted(sides.items(), key=lambda item: item[1][0]["server"] != SUBJECT):
             y += 19
-            value, low, high = figure.of(runs), left + min(singles[side]) * scale, left + max(singles[side]) * scale
+            value, low, high = metric.of(runs), left + min(singles[side]) * scale, left + max(singles[side]) * scale
             colour = "#3b82c4" if runs[0]["server"] == SUBJECT else "#b4b9c0"
             shapes.append(text(left - 8, side, 'text-anchor="end"'))
             shapes.append(f'<rect x="{left}" y="{y - 12}" width="{value * scale:.1f}" height="15" fill="{colour}"/>')
@@ -162,5 +162,5 @@ def plot(figure, works):
     size = f'width="{left + length + 80}" height="{y + 16}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
     return "\n".join(
-        [head, f"<title>{escape(figure.title)}</title>", f'<rect {size} fill="white"/>', *shapes, "</svg>\n"]
+        [head, f"<title>{escape(metric.title)}</title>", f'<rect {size} fill="white"/>', *shapes, "</svg>\n"]
     )

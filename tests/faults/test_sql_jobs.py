@@ -1,4 +1,4 @@
-"""Jobs that SQL transactions enqueue run exactly once under faults.
+"""Each committed SQL transaction enqueues exactly one job, under faults.
 
 SQL transactions insert orders and add a BullMQ job for each, while members and PostgreSQL are killed. Some transactions
 and savepoints are rolled back. sql_jobs.js has the clients. At the end:

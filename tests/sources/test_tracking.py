@@ -1,8 +1,8 @@
 """Change data capture keeps topics and the cache consistent with their tables, through crashes.
 
 Several connections run the statements of tracking.py on tracked tables, and a reader fills the cache, while Triune and
-PostgreSQL are killed. A later change would hide a wrong record, so the work is cut
-into rounds. After each round:
+PostgreSQL are killed. A later change would hide a wrong record, so the work is split into rounds.
+After each round:
 
 1. The last record of each key equals its row.
 2. In Debezium's format, each `before` equals the previous `after`. So no change is lost, duplicated or out of order.

@@ -1,5 +1,5 @@
-//! What a simulation spends most on: the event queue, the network's draws, and the check of a history.
-#![allow(missing_docs, reason = "criterion's macros make public items without words")]
+//! Benchmarks the hot paths of a simulation: the event queue, the network and the history checker.
+#![allow(missing_docs, reason = "criterion's macros generate undocumented public items")]
 
 use std::hint::black_box;
 

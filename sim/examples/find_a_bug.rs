@@ -1,7 +1,7 @@
 //! A search over seeds finds a bug that needs a duplicated message, and replays it.
 //!
 //! `cargo run -p triune-sim --features examples --example find_a_bug`
-#![allow(clippy::print_stdout, reason = "an example shows something")]
+#![allow(clippy::print_stdout, reason = "an example prints its result")]
 
 use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Plan, Ppm, Rng, SeedRun};
 use triune_transport::{Channel, Nanos, NodeId};

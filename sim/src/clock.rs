@@ -1,7 +1,7 @@
 //! The clocks of a simulated node.
 //!
-//! The world has one *true time*, that of its event queue. Each node has a monotonic clock with its own offset and
-//! *drift* (it runs a little fast or slow), and a wall clock that may jump.
+//! The simulation has one true time, that of its event queue. Each node has a monotonic clock with its own offset and
+//! drift, and a wall clock that may jump.
 //!
 //! 1. A node's monotonic clock never goes back, whatever is done to its drift.
 //! 2. `true_time_of(now_at(t)) <= t`. A timer for a local deadline fires at the first true instant at which the local
@@ -79,7 +79,7 @@ impl Clock {
         debug_assert_eq!(self.now_at(t), local);
     }
 
-    /// Wall time in ms since 1970 at true time `t`.
+    /// Returns the wall-clock time at true time `t`, as Unix time in ms.
     pub fn wall_ms_at(&self, t: Nanos) -> i64 {
         self.wall_origin_ms.saturating_add(i64::try_from(t.as_millis()).unwrap_or(i64::MAX))
     }

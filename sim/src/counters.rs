@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// How often each interesting thing happened.
+/// Counts how often each event of interest occurred.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     counts: BTreeMap<&'static str, u64>,
@@ -28,7 +28,7 @@ impl Counters {
         self.add(name, 1);
     }
 
-    /// Counts `name` `n` times. Adding 0 makes the name known, so it shows as zero.
+    /// Counts `name` `n` times. Adding 0 registers the name, so it shows as zero.
     pub fn add(&mut self, name: &'static str, n: u64) {
         let count = self.counts.entry(name).or_insert(0);
         *count = count.saturating_add(n);
@@ -72,7 +72,7 @@ impl fmt::Display for Counters {
 }
 
 /// Counts that something happened: `sometimes!(counters, "leader_changed")`, or only if a condition holds:
-/// `sometimes!(counters, "log_truncated", removed > 0)`. The name is made known either way.
+/// `sometimes!(counters, "log_truncated", removed > 0)`. The name is registered either way.
 #[macro_export]
 macro_rules! sometimes {
     ($counters:expr, $name:literal) => {

@@ -1,22 +1,23 @@
-//! Exhaustive search of a small world: every order of every action, breadth first, on the production code.
+//! An explicit-state model checker: explores every interleaving of a small model, breadth first, on the production
+//! code.
 //!
 //! Random seeds find likely bugs; exhaustive search finds every violation within a small scope. A [`World`] is a
 //! cloneable state that lists its enabled actions, applies one, and checks its invariants. [`Explorer::run`] visits
-//! each reachable state once, beginning with the initial states (the *roots*). A state without an enabled action is *at
-//! rest*.
+//! each reachable state once, beginning with the initial states (the roots). A state without an enabled action is
+//! terminal ("at rest").
 //!
 //! 1. States are distinguished by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
 //!    check holds, must be in it. [`Explorer::twins_every`] checks that on samples: two states with one fingerprint
-//!    (*twins*) must have the same successors.
+//!    (twins) must have the same successors.
 //! 2. The order of states, and so the first violation and its trace, depend on the roots alone: no clock, no
-//!    randomness, no `HashMap` whose order shows.
+//!    randomness, no `HashMap` whose iteration order is observable.
 //! 3. A violation comes with a shortest trace to it. A panic inside an action or a check is a violation.
-//! 4. A run that meets a limit is [`Ended::Limit`], never [`Ended::Exhausted`].
+//! 4. A run that reaches a limit is [`Ended::Limit`], never [`Ended::Exhausted`].
 //!
-//! **Termination.** A world must limit its crashes, elections and commands. Model the network as a growing set of sent
+//! **Termination.** A model must limit its crashes, elections and commands. Model the network as a growing set of sent
 //! messages that always remain deliverable. This covers loss, duplication and reordering with a finite state space.
 //!
-//! **Symmetry.** A world may return one fingerprint for all states that differ only in the names of its nodes (the
+//! **Symmetry.** A model may return one fingerprint for all states that differ only in the names of its nodes (the
 //! least over all renamings, say); the search then visits one of each class. Traces stay real: each stored state was
 //! reached by the actions it names.
 //!
@@ -25,7 +26,8 @@
 //! none; a blocking one yields a trace to such a state.
 //!
 //! # Example
-//! Two processes take a lock in two steps: look whether it is free, then take it. Both may look before either takes.
+//! Two processes acquire a lock in two steps: check whether it is free, then take it. Both may check before either
+//! takes.
 //! ```
 //! use triune_sim::explore::{Ended, Explorer, World, fingerprint_of};
 //! use triune_sim::Counters;
@@ -57,7 +59,7 @@
 //!
 //! let explored = Explorer::default().run([Lock { at: [At::Idle; 2], taken: false }]);
 //! let Ended::Violated(found) = &explored.ended else { panic!("{explored}") };
-//! assert_eq!((found.message.as_str(), found.trace.len()), ("both are inside", 4)); // look, look, take, take
+//! assert_eq!((found.message.as_str(), found.trace.len()), ("both are inside", 4)); // check, check, take, take
 //! ```
 
 mod graph;
@@ -80,13 +82,13 @@ use crate::trace::TraceHasher;
 
 /// A finite model for exhaustive search.
 pub trait World: Clone {
-    /// Something that may happen. Small: one is made per transition.
+    /// A possible step. Keep it small, because one is created per transition.
     type Action: fmt::Debug;
 
     /// Appends what may happen next, always in the same order for the same state.
     fn actions(&self, out: &mut Vec<Self::Action>);
 
-    /// Does one of [`World::actions`]. `seen` counts what happened on the way, once per transition.
+    /// Applies one of [`World::actions`]. `seen` counts coverage events, once per transition.
     fn apply(&mut self, action: &Self::Action, seen: &mut Counters);
 
     /// Hashes the state. States with different future behaviour must hash differently, except by collision.
@@ -98,7 +100,7 @@ pub trait World: Clone {
     /// Describes the violation. A panic also counts as one.
     fn check(&self) -> Result<(), String>;
 
-    /// Checks what must hold where nothing more can happen. Holds by default.
+    /// Checks the invariants of a terminal state. Passes by default.
     ///
     /// # Errors
     /// As [`World::check`].
@@ -106,7 +108,7 @@ pub trait World: Clone {
         Ok(())
     }
 
-    /// Whether this is where every run should be able to get: decided, committed, healed.
+    /// Whether this is a state that every run should be able to reach, such as decided, committed or healed.
     fn is_goal(&self) -> bool {
         false
     }
@@ -174,25 +176,25 @@ impl Default for Explorer {
 pub struct Explored {
     /// Why the search ended.
     pub ended: Ended,
-    /// Different states found.
+    /// Distinct states found.
     pub states: u64,
-    /// Actions done, those that led to a known state included.
+    /// Actions applied, including those that led to a known state.
     pub transitions: u64,
     /// The greatest distance from a root to any state, in actions.
     pub depth: u64,
-    /// States in which nothing more can happen.
+    /// Terminal states, in which no action is enabled.
     pub at_rest: u64,
     /// States that are goals.
     pub goals: u64,
     /// Pairs of states with one fingerprint whose successors were compared.
     pub twins: u64,
-    /// The most states that ever waited in the queue.
+    /// The peak length of the queue.
     pub queue_max: u64,
     /// The peak memory use, as counted for the limit.
     pub bytes_max: u64,
-    /// What happened, per transition.
+    /// Coverage events, counted per transition.
     pub counters: Counters,
-    /// With [`Explorer::graph`], after an exhausted search: which states have no way to a goal.
+    /// With [`Explorer::graph`], after an exhausted search: which states cannot reach a goal.
     pub trapped: Option<Trapped>,
 }
 
@@ -203,9 +205,9 @@ pub enum Ended {
     Exhausted,
     /// A state or transition violated an invariant.
     Violated(Counterexample),
-    /// A limit was met with states still waiting. Nothing is proved: bound the world more tightly.
+    /// A limit was reached with states still waiting. Nothing is proved: bound the model more tightly.
     Limit {
-        /// How many were still waiting.
+        /// The number of states still queued.
         waiting: u64,
     },
 }
@@ -255,7 +257,7 @@ impl Explorer {
         self.run_watched(roots, |_| ())
     }
 
-    /// As [`Explorer::run`]; `watch` sees the figures after every level, for searches that take long.
+    /// As [`Explorer::run`]; `watch` receives the statistics after every level, for long searches.
     ///
     /// # Panics
     /// As [`Explorer::run`].
@@ -352,7 +354,7 @@ struct Search<'a, W: World> {
     queue: VecDeque<(Id, W)>,
     queue_bytes: u64,
     graph: Option<Graph>,
-    /// The result so far. Its `ended` stays `Exhausted` for as long as the search goes on.
+    /// The result so far. Its `ended` stays `Exhausted` for as long as the search continues.
     explored: Explored,
     /// The number of transitions that led to a known state.
     revisits: u64,
@@ -619,6 +621,6 @@ fn narrate<W: World>(mut world: W, choices: &[usize]) -> Vec<String> {
 
 /// Converts a panic into a violation.
 fn catching_panics<T>(what: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    // What was half-changed by a panic is dropped with the search.
+    // State that a panic left inconsistent is dropped with the search.
     catch_unwind(AssertUnwindSafe(what)).unwrap_or_else(|payload| Err(describe_panic(&*payload)))
 }

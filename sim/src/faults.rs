@@ -1,17 +1,16 @@
-//! Fault injection: which faults occur, when, and how many at once. The simulation that uses this crate (the
-//! *embedder*) executes each [`Fault`].
+//! Fault injection: which faults occur, when, and how many concurrently. The simulation executes each [`Fault`].
 //!
 //! A [`Swarm`] is one seed's choice of fault classes and their strengths. A fixed mix would hide the bugs that need one
-//! fault in isolation. [`Chaos`] draws faults from a swarm over time, but only those that a cluster can survive. When it
-//! is finished, all nodes or a random quorum recover, and the system must then make progress: that is the *liveness
-//! phase*. The nodes that recover are its *core*.
+//! fault in isolation. [`Chaos`] draws faults from a swarm over time, but only those that a cluster can survive. When
+//! it is finished, all nodes or a random quorum recover, and the system must then make progress: that is the liveness
+//! phase. The nodes that recover are its core.
 //!
-//! 1. At most a minority of the nodes is *damaged* at a time, by a flipped bit, a misdirected write, a failed sync or a
-//!    lost disk. A node counts as damaged until [`Chaos::repaired`].
+//! 1. At most a minority of the nodes is corrupt at a time, from a flipped bit, a misdirected write, a failed sync or a
+//!    lost disk. A node counts as corrupt until [`Chaos::repaired`].
 //! 2. A temporary fault (pause, clog, full disk, crash) is scheduled together with the event that ends it.
 //! 3. The draws depend only on the seed and on the times that are passed in.
 //!
-//! Source: Groce et al., "Swarm testing" (ISSTA 2012). The limit on damage and the final phase follow TigerBeetle's
+//! Source: Groce et al., "Swarm testing" (ISSTA 2012). The limit on corruption and the final phase follow TigerBeetle's
 //! simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +24,7 @@ use crate::{EventQueue, NetConfig, Ppm, Rng, Topology};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum FaultClass {
-    /// Lost frames. In a network with *sessions*, whose links behave like TCP connections, a loss breaks the link.
+    /// Lost frames. In a network with sessions, whose links behave like TCP connections, a loss breaks the link.
     Loss,
     /// Frames delivered twice (networks without sessions).
     Duplication,
@@ -39,7 +38,7 @@ pub enum FaultClass {
     Kill,
     /// Power cuts: unsynced writes lost, torn, reordered.
     PowerLoss,
-    /// Power cuts of all members at once.
+    /// Simultaneous power loss on all members.
     PowerLossOfAll,
     /// A node whose links lose many frames for a while.
     LossyLinks,
@@ -61,7 +60,7 @@ pub enum FaultClass {
     WriteError,
     /// EIO on read.
     ReadError,
-    /// Disks that run full for a while.
+    /// Disks that fill up for a while.
     NoSpace,
     /// Disks replaced by blank ones.
     LostDisk,
@@ -98,7 +97,7 @@ impl FaultClass {
         Self::WallJump,
     ];
 
-    /// Whether a fault of this class may destroy durable data, so that its node counts as damaged.
+    /// Whether a fault of this class may destroy durable data, so that its node counts as corrupt.
     pub(crate) const fn corrupts(self) -> bool {
         matches!(self, Self::BitFlip | Self::Misdirected | Self::SyncError | Self::LostDisk)
     }
@@ -187,7 +186,7 @@ impl fmt::Display for Swarm {
     }
 }
 
-/// A fault, or the end of one, for the embedder to execute.
+/// A fault, or the end of one, for the simulation to execute.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -202,9 +201,9 @@ pub enum Fault {
     Pause(NodeId),
     /// A paused process continues.
     Resume(NodeId),
-    /// Frames are cut as the shape says (`Net::apply`).
+    /// Partitions the network (`Net::apply`).
     Partition(Topology),
-    /// All cuts, clogs and losses of single nodes end (`Net::heal`).
+    /// Removes all partitions, clogs and per-node loss (`Net::heal`).
     Heal,
     /// Frames of one direction wait (`Net::clog`).
     Clog { from: NodeId, to: NodeId, until: Nanos },
@@ -302,19 +301,19 @@ impl Chaos {
         self.drawn
     }
 
-    /// Reports that a node's disk was repaired or replaced, so that another can be damaged.
+    /// Reports that a node's disk was repaired or replaced, so that another can be corrupted.
     pub fn repaired(&mut self, node: NodeId) {
         self.corrupt.remove(&node);
     }
 
-    /// Updates the member list that limits disk damage.
+    /// Updates the member list that limits disk corruption.
     pub fn set_members(&mut self, members: &[NodeId]) {
         self.members = members.to_vec();
         self.corrupt.retain(|node| members.contains(node));
     }
 
     /// Ends fault injection and returns the actions that start the liveness phase. With `core`, only those nodes
-    /// recover, and the others lose power for good. With `None`, all recover.
+    /// recover, and the others lose power permanently. With `None`, all recover.
     pub fn finish(&mut self, core: Option<&BTreeSet<NodeId>>) -> Vec<Fault> {
         self.events = EventQueue::new();
         self.swarm = Swarm::calm();
@@ -334,7 +333,7 @@ impl Chaos {
         faults
     }
 
-    /// A random quorum for the liveness phase: undamaged members first, then others, `quorum` in all.
+    /// A random quorum for the liveness phase: intact members first, then others, `quorum` in all.
     pub fn draw_core(&mut self, quorum: usize) -> BTreeSet<NodeId> {
         let mut order = self.members.clone();
         self.rng.shuffle(&mut order);
@@ -350,7 +349,7 @@ impl Chaos {
         }
     }
 
-    /// Draws a class and a node. Returns `None` if the class's strength or the limit on damage forbids the fault.
+    /// Draws a class and a node. Returns `None` if the class's strength or the limit on corruption forbids the fault.
     fn draw(&mut self, now: Nanos) -> Option<Fault> {
         let classes: Vec<_> = self.swarm.classes.iter().filter(|(class, _)| class.is_event()).collect();
         let (&class, &strength) = *self.rng.pick(&classes)?;
@@ -371,7 +370,7 @@ impl Chaos {
 
     /// Builds a fault of `class`, and schedules its end for `ends_at` if it has one.
     fn make(&mut self, class: FaultClass, node: NodeId, now: Nanos, ends_at: Nanos) -> Option<Fault> {
-        // A sickness takes time to be noticed, so it lasts longer than the other faults.
+        // Degradation takes time to detect, so it lasts longer than the other faults.
         let sick_until = now.after(Nanos(3 * ends_at.since(now).0).min(Nanos::from_secs(5)));
         let (fault, undo) = match class {
             FaultClass::Loss | FaultClass::Duplication | FaultClass::Reordering | FaultClass::SlowDisk => return None,
@@ -433,7 +432,7 @@ impl Chaos {
         Some(fault)
     }
 
-    /// Whether the damaged nodes would still be a minority with `node` among them.
+    /// Whether the corrupt nodes would still be a minority with `node` among them.
     fn may_corrupt(&self, node: NodeId) -> bool {
         let others = self.corrupt.iter().filter(|corrupt| **corrupt != node).count();
         others < self.members.len().saturating_sub(1) / 2

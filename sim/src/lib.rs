@@ -16,18 +16,18 @@
 //! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
 //! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
 //! | [`checker`] | checks histories for linearizability and against a watch's order |
-//! | [`explore`] | visits every state of a small world, and gives a shortest trace to a violation |
+//! | [`explore`] | visits every state of a small model, and gives a shortest trace to a violation |
 //!
-//! **Duties of the embedder.**
-//! 1. Draw everything from one [`Rng`], [forked](Rng::fork) by label; use no other source, no clock, and no `HashMap` whose
-//!    order shows.
-//! 2. Put every [`Delivery`] into the queue and hand it to [`Net::arrive`] when due; never look inside.
+//! **What the caller must do.**
+//! 1. Draw everything from one [`Rng`], [forked](Rng::fork) by label; use no other source, no clock, and no `HashMap`
+//!    whose iteration order is observable.
+//! 2. Put every [`Delivery`] into the queue and hand it to [`Net::arrive`] when due; treat it as opaque.
 //! 3. Give a machine its own [`Clock`]'s time, and set its timer at [`Clock::true_time_of`] its deadline.
 //! 4. Complete a write at the virtual time at which `sync` is called on its [`SimDisk`], not before.
-//! 5. Execute every [`Fault`], and call [`Chaos::repaired`] when a damaged node has recovered.
+//! 5. Execute every [`Fault`], and call [`Chaos::repaired`] when a corrupt node has recovered.
 //! 6. Check invariants after every step; record every event in the [`Trace`].
 //!
-//! **Guarantees.** Equal seeds give equal traces on any machine. At most a minority of disks is damaged at a time.
+//! **Guarantees.** Equal seeds give equal traces on any machine. At most a minority of disks is corrupt at a time.
 //! **Limits.** A seed may stop reproducing a bug when the code changes, so also keep a reduced test.
 //!
 //! # Example

@@ -1,15 +1,12 @@
 //! The simulated network: it decides the fate and the delay of every frame, and keeps the sessions of links.
 //!
-//! It holds no queue of its own. Future events are returned as [`Delivery`]s, which the embedder puts into its
+//! It holds no queue of its own. Future events are returned as [`Delivery`]s, which the caller puts into its
 //! [`EventQueue`](crate::EventQueue) and hands back to [`Net::arrive`] when they are due; only then is it decided
 //! whether the frame still arrives. It is generic over the frame, so that a simulation of bare state machines sends
 //! their messages without encoding them.
 //!
-//! A *lane* is one of the two connections between two nodes, so that bulk transfers do not delay other frames. Each
-//! *channel*, an ordered class of frames, belongs to one lane.
-//!
-//! A *link* is one direction of one lane between two nodes, and a *session* is a run of its frames without a gap, like
-//! a TCP connection. With `sessions = true` the network promises what the `Transport` trait does. A link's states are:
+//! A link is one direction of one [`Lane`] between two nodes. With `sessions = true` the network gives the guarantees
+//! of the `Transport` trait. A link's states are:
 //!
 //! ```text
 //!            start, heal                 reconnect delay over
@@ -19,8 +16,8 @@
 //! ```
 //!
 //! 1. Frames of one session and channel arrive in order, once, without gap, after their `Up` and before their `Down`.
-//! 2. Session numbers of a link only rise; no frame of an ended session arrives.
-//! 3. While a link is `Broken` and the sender has not noticed, it takes frames and loses them, as TCP does.
+//! 2. Session numbers of a link only increase; no frame of an ended session arrives.
+//! 3. While a link is `Broken` and the sender has not noticed, it accepts frames and loses them, as TCP does.
 //!
 //! With `sessions = false` there is one session, numbered 1, and no `Up` or `Down`: frames are lost, duplicated and
 //! reordered one by one, also across a crash of either end.
@@ -40,7 +37,7 @@ use crate::{Ppm, Rng};
 pub struct NetConfig {
     /// Whether links keep order and sessions. Default true.
     pub sessions: bool,
-    /// The least delay of a frame. Default 100 µs.
+    /// The minimum delay of a frame. Default 100 µs.
     pub delay_min: Nanos,
     /// The mean of the exponential delay on top. Default 400 µs.
     pub delay_mean: Nanos,
@@ -56,10 +53,11 @@ pub struct NetConfig {
     pub detect_max: Nanos,
     /// The mean of the exponential pause before a new session. Default 50 ms.
     pub reconnect_mean: Nanos,
-    /// Sessions of the main lane whose `Down` is followed by a [`NetEvent::CrashHint`], whatever has ended them. After a
-    /// loss or a partition the hint is false, as behind a proxy or a firewall that resets connections. Default never.
+    /// The fraction of sessions of the main lane whose `Down` is followed by a [`NetEvent::CrashHint`], whatever ended
+    /// them. After a loss or a partition the hint is false, as behind a proxy or a firewall that resets connections.
+    /// Default never.
     pub crash_hints: Ppm,
-    /// Frames in flight per link and channel; more are refused as [`Rejected::Full`]. Default 4,096.
+    /// Frames in flight per link and channel; more are rejected as [`Rejected::Full`]. Default 4,096.
     pub queue_frames_max: u32,
     /// The bandwidth of each channel of a link, for [`Net::send_bytes`]. Channels do not delay each other, as on a
     /// transport where they take turns. Default `None`, which is unlimited.
@@ -109,7 +107,7 @@ enum Carried<F> {
 }
 
 impl<F> Delivery<F> {
-    /// The frame it carries, if it carries one: for embedders that filter messages by their type.
+    /// The frame it carries, if it carries one: for callers that filter messages by their type.
     pub const fn frame(&self) -> Option<(Channel, &F)> {
         match &self.carried {
             Carried::Frame(channel, _, frame) => Some((*channel, frame)),
@@ -141,7 +139,7 @@ pub enum NetEvent<F> {
     },
     /// A session ended.
     Down { lane: Lane, session: LinkSession },
-    /// The sender's process seems to be gone. It may be alive.
+    /// The sender's process appears to have crashed. It may be alive.
     CrashHint,
     /// A frame was delivered.
     Frame { channel: Channel, session: LinkSession, frame: F },
@@ -164,17 +162,17 @@ pub enum Rejected<F> {
 /// Frame and session counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetStats {
-    /// Frames taken by [`Net::send`].
+    /// Frames accepted by [`Net::send`].
     pub sent: u64,
     /// Frames that arrived, copies included.
     pub arrived: u64,
-    /// Frames taken that will never arrive.
+    /// Frames accepted that will never arrive.
     pub lost: u64,
     /// Extra copies made.
     pub duplicated: u64,
     /// Frames held back so that others could overtake them.
     pub reordered: u64,
-    /// Frames that [`Net::send`] refused.
+    /// Frames that [`Net::send`] rejected.
     pub rejected: u64,
     /// Sessions begun.
     pub sessions: u64,
@@ -182,7 +180,7 @@ pub struct NetStats {
     pub sessions_ended: u64,
 }
 
-/// The network between the nodes of one world.
+/// The network between the nodes of one simulation.
 #[derive(Clone, Debug)]
 pub struct Net {
     config: NetConfig,
@@ -210,7 +208,7 @@ struct Link {
     /// The session the receiver has open.
     /// Invariant: at most `session`, and above `ended`.
     open: Option<u64>,
-    /// The sessions up to this number have ended for the receiver. Nothing of them arrives any more.
+    /// The sessions up to this number have ended for the receiver. No more of their frames arrive.
     ended: u64,
     /// When the newest `Up`, `Down` or hint arrives. Frames must come after their `Up`, and an `Up` after the last `Down`.
     signal_at: Nanos,
@@ -274,7 +272,7 @@ impl Net {
         }
     }
 
-    /// A node starts or starts again. Its links begin to connect.
+    /// Starts or restarts a node. Its links begin to connect.
     pub fn start<F>(&mut self, now: Nanos, node: NodeId, out: &mut Vec<Delivery<F>>) {
         let peers: Vec<_> = self.nodes.keys().copied().filter(|peer| *peer != node).collect();
         self.nodes.insert(node, true);
@@ -295,7 +293,7 @@ impl Net {
         for key in keys {
             let is_receiver = key.to == node;
             self.end_session(now, key, if is_receiver { InFlight::Lost } else { InFlight::MayArrive }, out);
-            // The dead end forgets the session at once.
+            // The crashed node forgets the session immediately.
             if let Some(link) = self.links.get_mut(&key) {
                 if is_receiver {
                     link.open = None;
@@ -309,7 +307,7 @@ impl Net {
     /// Sends one frame, and appends the resulting deliveries to `out`.
     ///
     /// # Errors
-    /// [`Rejected`] returns the frame. Loss is no error: the sender cannot know.
+    /// [`Rejected`] returns the frame. Loss is not an error: the sender cannot know.
     pub fn send<F: Clone>(
         &mut self,
         now: Nanos,
@@ -380,7 +378,7 @@ impl Net {
         Some(Arrival { to, from, event })
     }
 
-    /// Stops frames from `from` to `to`, those under way included. The other direction is unaffected.
+    /// Stops frames from `from` to `to`, including those in flight. The other direction is unaffected.
     pub(crate) fn block<F>(&mut self, now: Nanos, from: NodeId, to: NodeId, out: &mut Vec<Delivery<F>>) {
         if from == to || !self.blocked.insert((from, to)) {
             return;
@@ -417,7 +415,7 @@ impl Net {
         self.reconnect_all(now, out);
     }
 
-    /// Holds up (*clogs*) the frames sent from `from` to `to` until `until`; none is lost and no session ends.
+    /// Delays the frames sent from `from` to `to` until `until`; none is lost and no session ends.
     pub fn clog(&mut self, from: NodeId, to: NodeId, until: Nanos) {
         self.clogged.insert((from, to), until);
     }
@@ -429,11 +427,11 @@ impl Net {
 
     /// Changes the behaviour from now on; deliveries in flight keep theirs. `sessions` cannot change.
     pub fn set_config(&mut self, config: NetConfig) {
-        assert_eq!(config.sessions, self.config.sessions, "a world keeps its kind of network");
+        assert_eq!(config.sessions, self.config.sessions, "`sessions` cannot change during a simulation");
         self.config = config;
     }
 
-    /// The behaviour in force.
+    /// The current configuration.
     pub const fn config(&self) -> &NetConfig {
         &self.config
     }

@@ -1,4 +1,4 @@
-//! The event queue of a simulated world, which also keeps its true time.
+//! The event queue of a simulation, which also keeps its true time.
 //!
 //! 1. Events come out earliest first. Those of the same instant come out in the order in which they went in, so a run
 //!    depends only on its seed. (`BinaryHeap` alone promises no order among equals.)
@@ -96,7 +96,7 @@ impl<T> EventQueue<T> {
         self.heap.is_empty()
     }
 
-    /// Forgets the events for which `keep` is false. O(n).
+    /// Removes the events for which `keep` is false. O(n).
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         let Self { heap, events, free, .. } = self;
         heap.retain(|Reverse(Key { slot, .. })| {

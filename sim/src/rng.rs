@@ -47,7 +47,7 @@ impl Rng {
     pub fn new(seed: u64) -> Self {
         let mut x = seed;
         let state = std::array::from_fn(|_| splitmix64(&mut x));
-        // splitmix64 is a bijection over a counter: four zeros in a row cannot occur.
+        // splitmix64 is a bijection over a counter: four consecutive zeros cannot occur.
         debug_assert_ne!(state, [0; 4]);
         Self { state }
     }

@@ -1,5 +1,5 @@
-//! Runs a *scenario*, a function from a seed to a result, for many seeds. It stops at the first seed that fails, and
-//! says how to replay it. `threads.rs` does the same on several threads.
+//! Runs a scenario, a function from a seed to a result, for many seeds. It stops at the first seed that fails, and
+//! reports how to replay it. `threads.rs` does the same on several threads.
 //!
 //! 1. A seed's result depends on the seed alone; running seeds 0..100 in one go, in slices, or on two threads gives the
 //!    same summary.
@@ -87,7 +87,7 @@ impl Plan {
         seed: u64,
         scenario: &impl Fn(u64) -> Result<SeedRun, E>,
     ) -> Result<SeedRun, SeedFailure> {
-        // The scenario builds its world from the seed and drops it: nothing half-changed is seen after a panic.
+        // The scenario builds its state from the seed and drops it, so no inconsistent state is visible after a panic.
         let message = match catch_unwind(AssertUnwindSafe(|| scenario(seed))) {
             Ok(Ok(run)) => return Ok(run),
             Ok(Err(error)) => error.to_string(),

@@ -68,7 +68,7 @@ impl Plan {
 }
 
 impl Progress {
-    /// Stores the result of `seed`, and adds to the summary all results that no lower seed holds up.
+    /// Stores the result of `seed`, and adds to the summary all results that are not waiting for a lower seed.
     fn finish(&mut self, plan: &Plan, seed: u64, result: Result<SeedRun, SeedFailure>) {
         if result.is_err() {
             self.end = self.end.min(seed);

@@ -1,5 +1,5 @@
-//! Same seed, two worlds, one trace: clocks, network, disks and chaos together.
-#![allow(clippy::indexing_slicing, reason = "a test may panic on what is not there")]
+//! Two simulations with the same seed produce the same trace, with clocks, network, disks and faults combined.
+#![allow(clippy::indexing_slicing, reason = "a test may panic on a bad index")]
 #![allow(clippy::unwrap_used, reason = "the same")]
 
 use std::collections::BTreeMap;

@@ -1,5 +1,6 @@
 //! Group commit against the device's own speed: 1, 16 and 256 writers of 256 B, each batch one append and one sync,
-//! beside a loop that writes and syncs the same bytes on a preallocated file. What the log adds is the difference.
+//! compared with a loop that writes and syncs the same bytes on a preallocated file. The difference is the log's
+//! overhead.
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench fails by panicking")]
 
 use std::path::PathBuf;
@@ -86,7 +87,7 @@ fn wal_bytes(writers: u64) -> usize {
     usize::try_from(wal.append(&batches(writers, 0)).unwrap().bytes).unwrap()
 }
 
-/// A disk that forgets: what is left is the log's own work.
+/// Uses a disk that discards writes, to measure only the log's CPU cost.
 fn encode(c: &mut Criterion) {
     let mut group = c.benchmark_group("cpu");
     group.sample_size(20).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
@@ -106,7 +107,7 @@ fn encode(c: &mut Criterion) {
 }
 
 mod null {
-    //! A disk without bytes.
+    //! A disk that stores nothing.
 
     use std::sync::Arc;
 

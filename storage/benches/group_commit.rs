@@ -1,8 +1,9 @@
-//! What the log adds to group commit: appenders that wait for their entry to be durable, and one committing thread that
-//! takes an entry of each, writes them as one and syncs once (fdatasync, before any appender hears of it: `fsync =
-//! always`). It waits for all of them, so that both sides sync the same batches, whatever the scheduler does. It writes
-//! through the log, or, as the ceiling, the same number of bytes in one bare write on a preallocated file. Rounds of both
-//! alternate in one run; the table gives medians. `cargo bench -p triune-storage --features file --bench group_commit`
+//! Measures the log's overhead in group commit: appenders that wait for their entry to be durable, and one committing
+//! thread that takes one entry from each, writes them as one and syncs once (fdatasync, before any appender is
+//! notified: `fsync = always`). It waits for all of them, so that both sides sync the same batches, whatever the
+//! scheduler does. It writes through the log, or, as the ceiling, the same number of bytes in one bare write on a
+//! preallocated file. Rounds of both alternate in one run; the table gives medians.
+//! `cargo bench -p triune-storage --features file --bench group_commit`
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench fails by panicking and prints")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,10 +21,10 @@ const APPENDERS: [usize; 4] = [1, 16, 64, 256];
 const ENTRY_BYTES: [usize; 3] = [128, 1 << 10, 16 << 10];
 const ROUNDS: usize = 7;
 const ROUND: Duration = Duration::from_millis(250);
-/// As a member's log has them by default.
+/// The default of a member's log.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Makes what waits durable.
+/// Makes the pending entries durable.
 trait Commit {
     fn commit(&mut self, entries: usize, payload: &Bytes);
 }

@@ -1,7 +1,7 @@
-//! A synced write survives a power loss, and an unsynced one is cut off.
+//! A synced write survives a power loss, and an unsynced one is discarded.
 //!
 //! `cargo run -p triune-storage --features examples --example power_loss`
-#![allow(clippy::print_stdout, reason = "an example shows something")]
+#![allow(clippy::print_stdout, reason = "an example prints its result")]
 
 use std::error::Error;
 use std::sync::Arc;

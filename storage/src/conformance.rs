@@ -108,13 +108,13 @@ pub fn check_disk_contract(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violatio
     wanted.get_mut(10..13).unwrap_or_default().copy_from_slice(b"ten");
     wanted.get_mut(20..30).unwrap_or_default().copy_from_slice(b"twenty one");
     require(rule, buf.get(..got) == Some(wanted.as_slice()), format!("{:?}", buf.get(..got)))?;
-    require(rule, must(rule, file.read_at(99, &mut buf))? == 0, "a read behind the end returns bytes")?;
+    require(rule, must(rule, file.read_at(99, &mut buf))? == 0, "a read past the end returns bytes")?;
 
     let rule = "lengths";
     must(rule, file.set_len(12))?;
     must(rule, file.set_len(20))?;
     let got = must(rule, file.read_at(10, &mut buf))?;
-    require(rule, buf.get(..got) == Some(b"te\0\0\0\0\0\0\0\0".as_slice()), "cut bytes came back")?;
+    require(rule, buf.get(..got) == Some(b"te\0\0\0\0\0\0\0\0".as_slice()), "truncated bytes reappeared")?;
     must(rule, file.allocate(5000))?;
     require(rule, must(rule, file.len())? == 5000, "allocate grows the file")?;
     must(rule, file.allocate(100))?;
@@ -203,7 +203,7 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
             let last = stream.map_or(0, |s| s.last.index.0);
             let seen = format!("seed {seed}: durable {durable}, written {written}, recovered {last}");
             require(rule, (durable..=written).contains(&last), &seen)?;
-            require("power loss is not reported as damage", !recovered.is_faulty(), &seen)?;
+            require("power loss is not reported as corruption", !recovered.is_faulty(), &seen)?;
             base = base.max(stream.map_or(0, |s| s.base.index.0));
             if last > base {
                 let found = must(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
@@ -248,7 +248,7 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     let store = make()?;
     let t1 = Table(1);
     let t2 = Table(2);
-    let rule = "a batch is applied in order, tables are apart";
+    let rule = "a batch is applied in order, tables are independent";
     let key = |k: &'static str| Bytes::from_static(k.as_bytes());
     let put = |t, k, v| (t, key(k), Some(key(v)));
     must(rule, store.commit(StoreBatch { ops: vec![put(t1, "b", "2"), put(t1, "a", "1"), put(t1, "b", "3")] }))?;
@@ -267,7 +267,7 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     drop(view);
     require(rule, get(t1, "a")?.is_none() && get(t1, "b")? == Some(key("5")), "a new view sees the commit")?;
 
-    let rule = "scans are ordered, bounded and stop when told";
+    let rule = "scans are ordered, bounded and stop on request";
     let scan = |low: Bound<&[u8]>, high: Bound<&[u8]>, direction: Direction, limit: usize| {
         let mut seen = String::new();
         let view = must(rule, store.view())?;

@@ -42,7 +42,7 @@ impl<'a> DirectFile<'a> {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let mut buffer = with_aligned_room((skipped + len).next_multiple_of(BLOCK_BYTES));
         // The buffer begins with padding that aligns the rest. `skipped` bytes of the first block follow, and then
-        // those that were asked for.
+        // those that were requested.
         let padding = buffer.len();
         let first_block = offset - skipped as u64;
 
@@ -57,7 +57,7 @@ impl<'a> DirectFile<'a> {
         Ok(Bytes::from(buffer).slice(wanted))
     }
 
-    /// Writes `parts` one after the other at `offset`.
+    /// Writes `parts` contiguously at `offset`.
     pub(crate) fn write(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let mut left: usize = parts.iter().map(|part| part.len()).sum();
         let mut buffer = with_aligned_room(left.min(WRITE_BYTES_MAX));
@@ -88,7 +88,7 @@ impl<'a> DirectFile<'a> {
 /// A descriptor for many direct writes of whole blocks, with the buffer in which they are aligned.
 #[derive(Debug)]
 pub(crate) struct BlockFile {
-    /// `None` once the system has refused a direct write. All writes then go to `cached`.
+    /// `None` once the system has rejected a direct write. All writes then go to `cached`.
     direct: Option<File>,
     cached: File,
     buffer: Vec<u8>,
@@ -101,7 +101,7 @@ impl BlockFile {
         Some(Self { direct: Some(file.direct), cached: cached.try_clone().ok()?, buffer: Vec::new() })
     }
 
-    /// Writes `parts` one after the other at `offset`. They should begin and end on the boundary of a block.
+    /// Writes `parts` contiguously at `offset`. They should begin and end on the boundary of a block.
     pub(crate) fn write(&mut self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         self.buffer.clear();
         self.buffer.reserve(BLOCK_BYTES + parts.iter().map(|part| part.len()).sum::<usize>());
@@ -146,8 +146,8 @@ impl Gather<'_> {
 
 /// Returns a padded buffer whose spare capacity is `len` bytes at a multiple of the block size.
 ///
-/// The room is not zeroed, which would take almost as long as verifying what is read into it. Allocators shrink a large
-/// buffer in place. If one moves it, the transfer fails with `InvalidInput` and goes through the page cache.
+/// The capacity is not zeroed, which would take almost as long as verifying what is read into it. Allocators shrink a
+/// large buffer in place. If one moves it, the transfer fails with `InvalidInput` and goes through the page cache.
 fn with_aligned_room(len: usize) -> Vec<u8> {
     let mut buffer = Vec::<u8>::with_capacity(len + BLOCK_BYTES);
     let padding = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
@@ -185,7 +185,7 @@ mod tests {
         let dir = TestDir::new("refused");
         let file = FileDisk::open(dir.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();
         let Some(mut writer) = file.open_direct() else { return };
-        // A device refuses this write as one with larger blocks refuses a page.
+        // A device rejects this write as one with larger blocks rejects a page.
         writer.write_at(1, &[b"un", b"aligned"]).unwrap();
         writer.write_at(BLOCK_BYTES as u64, &[&[7; BLOCK_BYTES]]).unwrap();
         assert_eq!(file.read_bulk_at(1, 9).unwrap(), b"unaligned".as_slice());

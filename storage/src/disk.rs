@@ -74,7 +74,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// [`DiskError::NoSpace`] or [`DiskError::Io`]; any part of `data` may have been written.
     fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError>;
 
-    /// Writes `parts` one after the other at `offset`, as one operation where the system can.
+    /// Writes `parts` contiguously at `offset`, as one operation where the system can.
     ///
     /// # Errors
     /// As [`DiskFile::write_at`].
@@ -103,7 +103,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         read_to_bytes(self, offset, len)
     }
 
-    /// Opens a second way to write the file, which bypasses the page cache. `None` if the disk has none.
+    /// Opens a writer that bypasses the page cache. `None` if the disk has no direct I/O.
     fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {
         None
     }
@@ -137,10 +137,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> Result<(), DiskError>;
 }
 
-/// Writes whole pages of a file past the page cache, or through it once the system has refused that. They are readable
-/// at once, and durable after [`DiskFile::sync`].
+/// Writes whole pages of a file with direct I/O, falling back to the page cache if the system rejects that. They are
+/// readable immediately, and durable after [`DiskFile::sync`].
 pub trait DirectWriter: Send + Sync + fmt::Debug {
-    /// Writes `parts` one after the other at `offset`. That and their total length are multiples of [`PAGE_BYTES`].
+    /// Writes `parts` contiguously at `offset`. The offset and the total length are multiples of [`PAGE_BYTES`].
     ///
     /// # Errors
     /// As [`DiskFile::write_at`].
@@ -187,7 +187,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// When the device fails.
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError>;
 
-    /// Makes a directory and its parents.
+    /// Creates a directory and its parents.
     ///
     /// # Errors
     /// When the device fails.
@@ -205,7 +205,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// [`DiskError::NotFound`] or an I/O error.
     fn remove(&self, path: &str) -> Result<(), DiskError>;
 
-    /// Removes a directory and everything below it. An absent directory is no error.
+    /// Removes a directory and everything below it. An absent directory is not an error.
     ///
     /// # Errors
     /// When the device fails.
@@ -219,8 +219,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
-    /// Returns each name in the root with the bytes that it and all below it take on the device, as `du` counts them. It
-    /// visits every file. A disk that cannot tell returns no names.
+    /// Returns each name in the root with its recursive disk usage, as `du` reports it. It visits every file. A disk
+    /// that cannot measure usage returns no names.
     ///
     /// # Errors
     /// When the device fails.
@@ -228,8 +228,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Frees the space that is held back so that a deletion can commit, or a defragmentation can begin, on a full disk.
-    /// By default a disk holds none.
+    /// Frees the space that is reserved so that a deletion can commit, or a defragmentation can begin, on a full disk.
+    /// By default a disk reserves none.
     ///
     /// # Errors
     /// When the device fails.
@@ -237,7 +237,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Holds back again what [`Disk::release_spare`] has freed, or as much of it as fits.
+    /// Reserves again what [`Disk::release_spare`] has freed, or as much of it as fits.
     fn reserve_spare(&self) {}
 
     /// Makes the names in `dir` durable.

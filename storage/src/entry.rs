@@ -33,14 +33,14 @@ impl Entry {
 pub struct StreamBatch {
     /// The log to write to.
     pub stream: StreamId,
-    /// The number of this write among the replica's writes. The replica learns by it which writes are durable.
+    /// The write's sequence number, which is reported back to the replica when the write is durable.
     pub seq: IoSeq,
     /// The replica's epoch (Raft's term) at this write. The report that the write is durable can arrive after a newer
     /// leader has overwritten these entries, and the epoch shows that it does not confirm the new ones.
     pub epoch: Epoch,
-    /// Forgets all entries, because a snapshot at this position replaces them. The next entry follows it.
+    /// Discards all entries, because a snapshot at this position replaces them. The next entry follows it.
     pub reset: Option<Position>,
-    /// Forgets the entries from this index on.
+    /// Discards the entries from this index on.
     pub truncate_from: Option<Index>,
     /// Contiguous entries that directly follow the remaining log.
     pub entries: Vec<Entry>,

@@ -37,7 +37,7 @@ pub enum LockError {
     /// Another process is using it. Stop that process, or choose another directory.
     #[error("{path}: in use by another process")]
     InUse { path: String },
-    /// The directory cannot be made or opened.
+    /// The directory cannot be created or opened.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
@@ -65,7 +65,7 @@ fn disable_copy_on_write(root: &Path) -> io::Result<()> {
     let dir = File::open(root)?;
     let flags = rustix::fs::ioctl_getflags(&dir)?;
     if !flags.contains(IFlags::NOCOW) {
-        // Btrfs refuses the flag together with that for compression.
+        // Btrfs rejects this flag in combination with the compression flag.
         rustix::fs::ioctl_setflags(&dir, flags.difference(IFlags::COMPRESSED) | IFlags::NOCOW)?;
     }
     Ok(())
@@ -322,7 +322,7 @@ impl DiskFile for OpenFile {
         if !self.can_write_back {
             return Ok(());
         }
-        // No error may be ignored. The call takes the file's pending write error, and the sync would then succeed.
+        // No error may be ignored. The call consumes the file's pending write error, and the sync would then succeed.
         sync_file_range(&self.file, range.start, range.end - range.start).map_err(|e| self.error("sync", &e))
     }
 
@@ -367,8 +367,9 @@ impl DirectWriter for DirectPages {
 
 /// Whether an attempt to reserve the first `len` bytes of a file would fail, and leave the `free` space in its holes.
 ///
-/// ext4 keeps the blocks of a failed `fallocate`, and cutting the file returns only those beyond its end. redb writes to
-/// the far end of a file that it has doubled. That write would find no block, even in a commit that deletes rows.
+/// ext4 keeps the blocks of a failed `fallocate`, and truncating the file returns only those beyond its end. redb
+/// writes to the far end of a file that it has doubled. That write would find no block, even in a commit that deletes
+/// rows.
 fn would_strand_space(len: u64, file_len: u64, taken: u64, free: u64) -> bool {
     let has_holes = taken < len.min(file_len);
     has_holes && len - taken > free
@@ -393,8 +394,8 @@ impl OpenFile {
             done => return done,
         }
 
-        // XFS needs as much free space as the range is long, even if the file already has nearly all of it. A state file
-        // could then never grow beyond half of the disk. So if the missing part fits, ask for shorter ranges.
+        // XFS needs as much free space as the range is long, even if the file already has nearly all of it. A state
+        // file could then never grow beyond half of the disk. So if the missing part fits, request shorter ranges.
         let missing = len.saturating_sub(rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512);
         let space = rustix::fs::fstatvfs(&self.file)?;
         let step = space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(missing) / 2;
@@ -433,7 +434,7 @@ fn tree_bytes(path: &Path) -> io::Result<u64> {
         Ok(bytes)
     };
     match measure() {
-        // Files are removed meanwhile, and `lost+found` belongs to root.
+        // Files may be removed concurrently, and `lost+found` belongs to root.
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => Ok(0),
         result => result,
     }
@@ -460,7 +461,7 @@ const XFS_RENAME_BYTES: u64 = 2 << 20;
 pub(crate) const SPARE_BYTES: u64 = 4 << 20;
 /// Enough for XFS to create a file, and for the copy of an emptied state file.
 const XFS_SPARE_BYTES: u64 = 8 << 20;
-/// The shortest range in which a large file is reserved. With less room than that, the disk counts as full.
+/// The shortest range in which a large file is reserved. With less free space than that, the disk counts as full.
 const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
@@ -480,7 +481,7 @@ mod tests {
         assert!(would_strand_space(316, file_len, taken, 99));
         assert!(!would_strand_space(316, file_len, taken, 100), "it fits");
         assert!(!would_strand_space(200, file_len, taken, 0), "the file has that space");
-        assert!(!would_strand_space(500, file_len, file_len, 0), "a cut returns the blocks");
+        assert!(!would_strand_space(500, file_len, file_len, 0), "truncation frees the blocks");
     }
 
     #[test]
@@ -504,7 +505,7 @@ mod tests {
     fn a_write_back_reports_every_error_unless_the_probe_has_failed() {
         let dir = crate::testdir::TestDir::new("write-back");
         let disk = FileDisk::open(dir.path()).unwrap();
-        // The kernel answers this offset with `EINVAL`.
+        // The kernel rejects this offset with `EINVAL`.
         let write_back = |disk: &FileDisk| disk.open("f", OpenMode::Create).unwrap().write_back(u64::MAX - 1..u64::MAX);
         let disk = FileDisk { can_write_back: true, ..disk };
         assert!(write_back(&disk).is_err());

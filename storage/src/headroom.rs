@@ -1,12 +1,12 @@
-//! [`Headroom`]: a little disk space that is held back for renames, deletions and a defragmentation.
+//! [`Headroom`]: a little disk space that is reserved for renames, deletions and a defragmentation.
 //!
-//! On a full disk, XFS refuses a rename if the directory must grow, which it does as early as at its seventh name. The
+//! On a full disk, XFS fails a rename if the directory must grow, which it does as early as at its seventh name. The
 //! log renames a file whenever it begins a segment, even its reserve. It could then not record the deletions that free
 //! the disk.
 //!
-//! The *spare* is the part of the headroom that its user releases for a while. It has two uses. A state file is sparse, so
-//! on any file system a commit that deletes rows, or a merge that drops them, may need a few new blocks. And XFS needs
-//! several MiB to create a file, such as the copy that shrinks a state file.
+//! The spare is the part of the headroom that its user releases temporarily. It has two uses. A state file is sparse,
+//! so on any file system a commit that deletes rows, or a merge that drops them, may need a few new blocks. And XFS
+//! needs several MiB to create a file, such as the copy that shrinks a state file.
 
 use std::fs::File;
 use std::io;
@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::fs::FallocateFlags;
 
-/// A file without contents, whose space is given up for an operation that finds the disk full.
+/// A ballast file, whose space is released for an operation that finds the disk full.
 #[derive(Debug)]
 pub(crate) struct Headroom {
     state: Mutex<State>,
@@ -25,7 +25,7 @@ pub(crate) struct Headroom {
 #[derive(Debug)]
 struct State {
     file: File,
-    /// The length that the file has if the disk has room.
+    /// The length that the file has if the disk has enough space.
     bytes: u64,
 }
 
@@ -37,12 +37,12 @@ impl Headroom {
         Self { state: Mutex::new(state), rename_bytes, spare_bytes }
     }
 
-    /// Runs `operation`. If it finds the disk full, runs it once more with the reserved space free.
+    /// Runs `operation`. If it finds the disk full, retries once with the reserved space free.
     pub(crate) fn lend(&self, operation: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut result = operation();
         let state = self.lock();
         if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
-            // A cut frees the blocks at once. XFS frees those of a removed file in the background.
+            // Truncation frees the blocks immediately. XFS frees those of a removed file in the background.
             state.file.set_len(0)?;
             result = operation();
         }
@@ -72,7 +72,7 @@ impl Headroom {
 }
 
 impl State {
-    /// Reserves what is missing. It goes in steps, because an operation may have kept a part of the space.
+    /// Reserves what is missing. It proceeds in steps, because an operation may have kept a part of the space.
     fn fill(&self) {
         let len = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for offset in (len..self.bytes).step_by(STEP_BYTES as usize) {

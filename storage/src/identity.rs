@@ -1,10 +1,10 @@
 //! The `identity` file, which ties a data directory to a voter: a name and a disk id.
 //!
-//! The *disk id* is a random number for each empty directory. A member that loses its data is thus a new voter, and
-//! cannot vote twice in one term. In *formation*, the first members exchange their disk ids to become one cluster.
+//! The disk ID is a random number for each empty directory. A member that loses its data is thus a new voter, and
+//! cannot vote twice in one term. During bootstrap, the initial members exchange their disk ids to become one cluster.
 //!
 //! The file is replaced atomically (write `identity.new`, sync, rename, sync the directory) before the first vote and
-//! when formation sets the fields `listed` and `formed`. `disk` changes only when a new cluster is forced after the
+//! when bootstrap sets the fields `listed` and `formed`. `disk` changes only when a new cluster is forced after the
 //! loss of a majority, so that the old cluster cannot mistake the directory for its member.
 //!
 //! ```text
@@ -16,7 +16,7 @@
 //! 20  n  the body, prost
 //! ```
 //!
-//! A member reads this file before it changes anything, so the version stands for the format of the whole directory.
+//! A member reads this file before it changes anything, so the version covers the format of the whole directory.
 
 use prost::Message;
 
@@ -28,13 +28,13 @@ pub struct Identity {
     /// The member's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The disk id: random, not 0, drawn when the directory was made.
+    /// The disk id: random, not 0, generated when the directory was created.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
     /// The cluster's ID: the hash of the member list that formed it, or 0 until then.
     #[prost(uint64, tag = "3")]
     pub cluster: u64,
-    /// The sorted member list that this member announced during formation. Empty until then.
+    /// The sorted member list that this member announced during bootstrap. Empty until then.
     #[prost(message, repeated, tag = "4")]
     pub listed: Vec<ListedMember>,
     /// Whether this member may vote: all members announced the same list, one reported `formed`, or it joined an
@@ -71,12 +71,11 @@ pub struct Identity {
     /// The ids of the member's stores, sorted. Empty until they are recorded.
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
-    /// The oldest cluster version that the build which created the directory could read. A *cluster version* numbers
-    /// the formats of the data. A build that no longer reads this one refuses the directory before it opens any other
-    /// file.
+    /// The oldest cluster version that the build which created the directory could read. A build that no longer reads
+    /// this one refuses the directory before it opens any other file.
     #[prost(uint32, tag = "16")]
     pub format: u32,
-    /// Whether the log has been created. A directory that then lacks it has lost its votes.
+    /// Whether the log has been created. If it is then missing, the member has lost its votes.
     #[prost(bool, tag = "17")]
     pub has_log: bool,
     /// Set from the end of a forced recovery until the member first starts.
@@ -125,7 +124,7 @@ pub enum IdentityError {
     )]
     Outdated { found: u16, supported: u16 },
     /// The file is damaged. Set the directory aside and rejoin with a new disk id.
-    #[error("identity: the file is damaged; set the data directory aside and start with an empty one")]
+    #[error("identity: the file is damaged; move the data directory aside and start with an empty one")]
     Corrupt,
 }
 
@@ -147,7 +146,7 @@ impl Identity {
     /// Returns the identity of the only member of the new cluster. It keeps the log and forgets the old peers.
     #[must_use]
     pub fn forced(&self, Forcing { disk, cluster }: Forcing) -> Self {
-        assert!(disk != 0 && disk != self.disk, "the old cluster must not meet this disk as itself");
+        assert!(disk != 0 && disk != self.disk, "the old cluster must not recognise this disk ID");
         assert!(cluster != 0 && cluster != self.cluster, "two clusters must not share an id");
         Self {
             cluster,

@@ -6,8 +6,8 @@ use std::fmt;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StreamId(pub u32);
 
-/// The number of a replica's write, counted from 1 without gaps. 0 means "nothing to wait for".
-/// The report that write `n` is durable also covers all earlier writes.
+/// The sequence number of a replica's write, counted from 1 without gaps. 0 means "nothing to wait for". The report
+/// that write `n` is durable also covers all earlier writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct IoSeq(pub u64);
 

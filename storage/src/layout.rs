@@ -1,4 +1,4 @@
-//! The names in a member's data directory, and [`retire`], which sets its data aside.
+//! The layout of a member's data directory, and [`retire`], which sets its data aside.
 //!
 //! ```text
 //! LOCK                  locked by the process that has the directory open; never moved; it holds spare space
@@ -8,16 +8,12 @@
 //! groups/<id>/state     a group's store
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/shared         one store for all groups but group 0
-//! groups/purged         when deleted data was last purged, in ms since 1970 as a little-endian u64
+//! groups/purged         when deleted data was last purged, as Unix time in ms in a little-endian u64
 //! mq/<topic>-<n>.log    the queue's segment files of group 0; those of another group are in mq/<id>/
 //! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
 //! retired-state-<n>/    a corrupt state file, if there was one, and its segment files, kept for an operator
 //! ```
-//!
-//! A *group* is one replicated log, and its *store* has the state after the applied entries. The *disk ID* is a random
-//! number that is drawn for each empty directory, and other members know a voter by it. The *memory class* is the
-//! cache's databases that are not written to the log.
 
 use crate::disk::parent;
 use crate::{Disk, DiskError};
@@ -39,7 +35,7 @@ pub const MQ: &str = "mq";
 /// The directory in which the cache saves its memory class.
 pub const CACHE: &str = "cache";
 
-/// How the name of a directory with data that was set aside begins.
+/// The name prefix of a directory with retired data.
 pub const RETIRED: &str = "retired-";
 
 /// The directory of group `id`.
@@ -63,9 +59,9 @@ pub fn group_successor(id: u32) -> String {
     format!("{GROUPS}/{id}/state.new")
 }
 
-/// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK`, [`DEV_MARKER`]
-/// and what was retired before goes into `retired-<disk id>/`. `identity` moves first, so an interruption never leaves
-/// an identity without its log. Close all files before the call, and call again after an interruption.
+/// Sets all data aside, so that the member can rejoin with a new disk id: everything but `LOCK`, [`DEV_MARKER`] and
+/// what was retired before goes into `retired-<disk id>/`. `identity` moves first, so an interruption never leaves an
+/// identity without its log. Close all files before the call, and call again after an interruption.
 ///
 /// # Errors
 /// If the disk fails. Calling again is safe.

@@ -7,18 +7,18 @@
 //! [`LsmStore`] makes scattered writes to an ordered store cheap. The crate does not include consensus, replication or a
 //! query language.
 //!
-//! The log, `Wal`, holds many *streams*, each the log of one replica, so that they share one sync. After a crash, a
-//! damaged write is *torn* if nothing shows that it was synced, and is cut off. It is *faulty* if a later write proves
+//! The log, [`Wal`], multiplexes many streams, each the log of one replica, so that they share one sync. After a crash,
+//! an invalid write is torn if nothing shows that it was synced, and is truncated. It is faulty if a later write proves
 //! that it was synced. Faulty entries may have been acknowledged, so they are reported, and a lost range is a `Hole`.
 //!
 //! An `OrderedStore` holds the state that results from applying the log. A `StateFile` is such a store that can also be
 //! copied for a snapshot, and replaced by one. `Identity` is the file that ties a data directory to one voter.
 //!
-//! **Duties of the embedder.**
+//! **What the application must do.**
 //! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
 //! 2. Act on a write only after its `sync` returned.
-//! 3. After any error of a write or sync: stop, and recover by opening again. Never retry.
-//! 4. Treat *faulty* entries as having existed. Do not vote as if they were missing.
+//! 3. After any error of a write or sync: stop, and recover by reopening. Never retry.
+//! 4. Treat faulty entries as having existed. Do not vote as if they were missing.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -48,9 +48,9 @@
 //! |---|---|
 //! | `file` | the real disk, and one that loses unsynced writes when its process dies |
 //! | `redb` | an ordered store on a disk |
-//! | `s3` | a [bucket] on a service that speaks S3 |
+//! | `s3` | a [bucket] in an S3-compatible service |
 //! | `conformance` | the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
-//! | `testing` | what only simulators and fuzzers need |
+//! | `testing` | support for simulators and fuzzers |
 
 pub mod bucket;
 #[cfg(feature = "conformance")]
@@ -102,7 +102,8 @@ pub use wal::{
     Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError, WalReader,
 };
 
-/// What only simulators, fuzzers and tests need: the disk model under [`MemDisk`], a bucket in memory, and a look inside the log.
+/// Support for simulators, fuzzers and tests: the disk model under [`MemDisk`], an in-memory bucket, and log
+/// inspection.
 #[cfg(feature = "testing")]
 pub mod testing {
     pub use crate::bucket::mem::MemObjects;

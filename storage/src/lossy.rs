@@ -1,8 +1,8 @@
 //! A disk for tests with real processes, on which `kill -9` acts like a power loss. The flag `--disk` selects it through
 //! [`DiskMode`].
 //!
-//! It wraps a *real* disk, and keeps bytes and names in the memory of the process until they are synced. It is slow and
-//! uses much memory.
+//! It wraps a real disk, and keeps bytes and names in the memory of the process until they are synced. It is slow and
+//! uses a lot of memory.
 //!
 //! ```text
 //! write ──▶ dirty pages ──sync──▶ is the file's name durable?  yes ─▶ real file, fdatasync
@@ -10,8 +10,8 @@
 //! names ──▶ pending operations ──sync_dir──▶ real directory, fsync
 //! ```
 //!
-//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories are made at once.
-//! A directory is renamed at once too, after all pending names have been applied.
+//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories are created
+//! immediately. A directory is renamed immediately too, after all pending names have been applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,8 +34,8 @@ pub struct DiskMode {
     pub nosync: bool,
     /// The `N`-th sync (from 1, files and directories) fails, as do all after it.
     pub fail_sync: Option<u64>,
-    /// Each sync first waits for as many milliseconds as the file `sync-delay-ms` on this disk says. The wait ends when
-    /// that file is removed.
+    /// Each sync first waits for the number of milliseconds in the file `sync-delay-ms` on this disk. The wait ends
+    /// when that file is removed.
     pub slow: bool,
 }
 
@@ -404,7 +404,7 @@ impl Inode {
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
         let wanted = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len());
-        // Nothing was written, cut or added since the last sync, so the real file has the current bytes.
+        // Nothing was written, truncated or extended since the last sync, so the real file has the current bytes.
         if self.dirty.is_empty()
             && self.len == self.len_min
             && let (Some(real), Some(target)) = (&self.real, buf.get_mut(..wanted))
@@ -454,7 +454,7 @@ impl Inode {
 
     fn set_len(&mut self, len: u64) -> Result<(), DiskError> {
         if len < self.len {
-            // What is cut must read as zero when the file grows again.
+            // Truncated bytes must read as zero when the file grows again.
             let (number, inside) = page_and_offset(len);
             if inside > 0 {
                 let mut page = match self.dirty.remove(&number) {
@@ -466,7 +466,8 @@ impl Inode {
             }
             self.dirty.split_off(&len.div_ceil(PAGE_BYTES as u64));
             if self.real.is_none() {
-                // The synced pages go at once too. A power loss then loses more than it must, but never less.
+                // The synced pages are dropped immediately too. A power loss then loses more than it must, but never
+                // less.
                 self.synced.split_off(&len.div_ceil(PAGE_BYTES as u64));
             }
             self.len_min = self.len_min.min(len);
@@ -493,7 +494,7 @@ impl Inode {
 
     /// Brings the real file to the current length and contents, and syncs it.
     fn write_back(&self, real: &dyn DiskFile, pages: &Pages) -> Result<(), DiskError> {
-        // If the file was cut and has grown again, the bytes that were cut must not come back.
+        // If the file was truncated and has grown again, the truncated bytes must not reappear.
         if real.len()? > self.len_min {
             real.set_len(self.len_min)?;
         }
@@ -579,7 +580,7 @@ fn lock(inode: &Mutex<Inode>) -> MutexGuard<'_, Inode> {
     inode.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The page that has the byte at `offset`, and the byte's offset in that page.
+/// The page that contains the byte at `offset`, and the byte's offset in that page.
 const fn page_and_offset(offset: u64) -> (u64, usize) {
     (offset / PAGE_BYTES as u64, (offset % PAGE_BYTES as u64) as usize)
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::image::{DiskImage, Fate, Inode, io_error};
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode};
 
-/// A disk in memory that can run full, fail and lose power. Clones share it.
+/// A disk in memory that can fill up, fail and lose power. Clones share it.
 #[derive(Clone, Default)]
 pub struct MemDisk {
     state: Arc<Mutex<State>>,

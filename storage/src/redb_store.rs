@@ -1,7 +1,7 @@
 //! [`RedbStore`]: an [`OrderedStore`] in one redb file on a [`Disk`]. It is the member's state file.
 //!
-//! Each [`Table`] is a redb table, and each batch a redb transaction. A commit takes two syncs (redb's *quick repair*),
-//! so that reopening the file needs no repair. The *engine* is redb's open database together with its file.
+//! Each [`Table`] is a redb table, and each batch a redb transaction. A commit takes two syncs (redb's quick repair),
+//! so that reopening the file needs no repair.
 //!
 //! A stored value is `CRC32C(table, key, value) little-endian ‖ value`, so a damaged value is reported and never served.
 //! Damage to the tree around the values could hide rows, so opening the store verifies redb's checksum of every page.
@@ -34,7 +34,7 @@ use crate::{
 pub use self::defrag::Defragmentation;
 pub use self::scrub::ScrubCursor;
 
-/// How a [`RedbStore`] runs.
+/// The settings of a [`RedbStore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedbConfig {
     /// Memory for cached pages, in bytes. Default 64 MiB.
@@ -55,7 +55,7 @@ pub struct RedbStore {
     /// The commits that a running defragmentation has yet to copy, or `None` if none runs. Each commit and each step of
     /// a defragmentation keeps this locked throughout.
     journal: Mutex<Option<Journal>>,
-    /// Whether a write has failed for another reason than a full disk. All later commits then fail.
+    /// Whether a write failed for a reason other than a full disk. All later commits then fail.
     poisoned: AtomicBool,
 }
 
@@ -86,8 +86,8 @@ impl RedbStore {
         Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
 
-    /// Moves the rows to the front of the file and cuts off the rest. It needs no free space, but it closes the engine:
-    /// reads wait, and views behave as after a full disk (rule 3).
+    /// Moves the rows to the front of the file and truncates the rest. It needs no free space, but it closes the
+    /// engine: reads wait, and views behave as after a full disk (rule 3).
     fn compact_in_place(&self) -> Result<(), StoreError> {
         let engine = self.engine();
         let _writer = engine.writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -139,7 +139,7 @@ enum Verify {
     No,
 }
 
-/// One open file, shared by the store and its views.
+/// redb's open database and its file, shared by the store and its views.
 #[derive(Debug)]
 struct Engine {
     file: Arc<dyn DiskFile>,
@@ -171,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// Opens the closed database, and compacts it before anybody else can use it.
+    /// Opens the closed database, and compacts it before another thread can use it.
     fn open_and_compact(&self) -> Result<Database, StoreError> {
         let mut database = open_engine(Backend::sparse(&self.file), &self.config, Verify::No)?;
         database.compact().map_err(engine_error)?;
@@ -183,11 +183,11 @@ impl Engine {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Reopens at once, so that reads need not wait, and frees the pages that views have held.
+    /// Reopens immediately, so that reads need not wait, and frees the pages that views have held.
     fn reopen_on_full_disk(&self) -> Result<(), StoreError> {
         self.close();
         if let Err(error) = self.with_database(|_| Ok(())) {
-            // The next read tries again.
+            // The next read retries.
             tracing::warn!(%error, "the store could not be reopened after the disk filled up");
             return Ok(());
         }
@@ -266,7 +266,7 @@ impl OrderedStore for RedbStore {
         if let Some(journal) = &mut *journal {
             journal.record(batch, &done);
         }
-        // `done` is the result of this batch, and `usable` says whether the store can take another one.
+        // `done` is the result of this batch, and `usable` says whether the store can accept another one.
         let usable = match &done {
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => engine.reopen_on_full_disk(),
             done => done.clone(),
@@ -389,7 +389,7 @@ fn open_engine(backend: Backend, config: &RedbConfig, verify: Verify) -> Result<
     builder.create_with_backend(backend).map_err(engine_error)
 }
 
-/// Translates an error of redb. An error of the disk comes back as itself, so that a full disk is recognised.
+/// Converts a redb error. Disk errors are preserved, so that a full disk is recognised.
 fn engine_error(error: impl Into<redb::Error>) -> StoreError {
     let error = error.into();
     match &error {

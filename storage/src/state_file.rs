@@ -1,16 +1,14 @@
 //! The trait [`StateFile`]: a replica's rows on disk, as the member's flushes, snapshots and backups need them.
-//! A *row* is a key with its value, and a *flush* commits the rows that applied log entries have changed.
 //!
-//! Most values are rows of an [`OrderedStore`]. A state file may keep the values of one table, its *chunks*, in files
-//! beside that store. They are large and never change in place, so a snapshot lists them first, and its receiver
-//! fetches only those that it lacks. The receiver builds a new state file, the *successor*, beside its old one.
+//! Most values are rows of an [`OrderedStore`]. A state file may keep the values of one table, its chunks, in files
+//! outside that store. They are large and never change in place, so a snapshot lists them first, and its receiver
+//! fetches only those that it is missing. The receiver builds a new state file, the successor, next to its old one.
 //!
 //! ```text
 //! sender:    pinned_view ─ rows and summaries ─────▶ receiver: successor ─ keep ─ the missing chunks ─ hand_over
 //! ```
 //!
-//! A *summary* is a chunk's length and checksum, by which the receiver recognizes a chunk that it has. The queue's
-//! record batches are chunks.
+//! The receiver recognizes a chunk that it already has by its [`ChunkSummary`]. The queue's record batches are chunks.
 
 use std::any::Any;
 use std::ops::Bound;
@@ -48,10 +46,10 @@ pub trait StateFile: OrderedStore + Any {
     /// Makes the chunks of `batch` durable, and leaves the rows to the caller, who can commit them with other files'.
     ///
     /// # Errors
-    /// As [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
+    /// As [`OrderedStore::commit`]. On a full disk, only `commit` tries to free space.
     fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError>;
 
-    /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
+    /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is abandoned.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if a listed chunk is missing.
@@ -59,7 +57,7 @@ pub trait StateFile: OrderedStore + Any {
         Ok(())
     }
 
-    /// Does a short step of returning unused space to the disk. Returns whether there was one to do.
+    /// Performs a short step of reclaiming unused space. Returns whether there was work to do.
     ///
     /// # Errors
     /// If the disk fails.
@@ -129,7 +127,7 @@ pub struct ChunkSummary {
     pub crc: u32,
 }
 
-/// The chunks of a snapshot that its receiver already has. `old` is always the file that made this value.
+/// The chunks of a snapshot that its receiver already has. `old` is always the file that created this value.
 pub trait KeptChunks: std::fmt::Debug + Send {
     /// The table whose values are chunks, as in [`StateView::chunk_table`].
     fn table(&self) -> Table;
@@ -144,7 +142,7 @@ pub trait KeptChunks: std::fmt::Debug + Send {
     fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes;
 
     /// Lists the kept chunks in `successor`, which must hold all other rows, and returns their size. Afterwards, commit
-    /// to neither file until one of them is given up.
+    /// to neither file until one of them is abandoned.
     ///
     /// # Errors
     /// If either file fails, or `old` no longer has a chunk.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::DiskError;
 
-/// A table's number. The embedder assigns them; 0 is reserved for a store's own metadata.
+/// A table's number. The application assigns them; 0 is reserved for a store's own metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table(pub u8);
 
@@ -21,7 +21,7 @@ pub struct Table(pub u8);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The underlying disk failed. Stop; recover by opening again.
+    /// The underlying disk failed. Stop; recover by reopening.
     #[error("store: {0}")]
     Disk(#[from] DiskError),
     /// A value fails its checksum, cannot be decoded or is missing. Restore the data from another copy.
@@ -172,7 +172,7 @@ pub trait OrderedStore: Send + Sync + fmt::Debug {
     /// Writes `batch` atomically and durably.
     ///
     /// # Errors
-    /// [`DiskError::NoSpace`]: nothing of it was written; try again, or another batch. After any other error the store is
+    /// [`DiskError::NoSpace`]: nothing was written, and the commit can be retried. After any other error the store is
     /// poisoned.
     fn commit(&self, batch: StoreBatch) -> Result<(), StoreError>;
 

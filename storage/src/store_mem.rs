@@ -12,7 +12,7 @@ use crate::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView
 type Tree = BTreeMap<Bytes, Bytes>;
 type Tables = BTreeMap<Table, Arc<Tree>>;
 
-/// An ordered store without a disk. Its contents end with the process.
+/// An ordered store without a disk. Its contents are lost when the process exits.
 #[derive(Debug, Default)]
 pub struct MemStore {
     tables: RwLock<Tables>,

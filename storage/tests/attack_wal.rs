@@ -1,8 +1,8 @@
-//! The log against a hostile disk: the simulator's, which loses, reorders, misdirects, flips, fails and fills up.
+//! Tests the log against a hostile disk: the simulator's, which loses, reorders, misdirects, flips, fails and fills up.
 //!
 //! 1. What a returned `sync` or `open` covers comes back, bit for bit, whatever power cut, kill or error follows.
 //! 2. What was not covered comes back as a prefix of the appends, or not at all.
-//! 3. Damage to what is proven durable is reported; it never reads as an earlier, shorter or empty log.
+//! 3. Corruption of what is proven durable is reported; it never reads as an earlier, shorter or empty log.
 //!
 //! A failure prints its seed; `SEED=n` runs that history alone, `SEEDS=n` sets how many.
 
@@ -28,7 +28,7 @@ fn open(disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
     Wal::open(Arc::new(disk.clone()), "wal", config())
 }
 
-/// Opens the log of a history. A quarter of these have segments with room for zeros ahead, which end inside a page.
+/// Opens the log of a history. A quarter of these have segments with space for zeros ahead, which end inside a page.
 fn open_for(seed: u64, disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
     let segment_bytes = if seed % 4 == 3 { 4 * SEGMENT_BYTES + 512 } else { SEGMENT_BYTES };
     Wal::open(Arc::new(disk.clone()), "wal", WalConfig { segment_bytes, ..config() })
@@ -66,7 +66,7 @@ fn state(stream: u32, seq: u64, words: &str) -> StreamBatch {
 struct Stream {
     /// The base that the last append recorded.
     said: Position,
-    /// The base as the last `release` asked for it.
+    /// The base that the last `release` requested.
     released: Position,
     entries: BTreeMap<u64, Entry>,
     state: Option<Bytes>,
@@ -107,7 +107,8 @@ fn after(picture: &Picture, batches: &[StreamBatch]) -> Picture {
     next
 }
 
-/// Whether the log holds exactly `picture`; a base may be newer, as a checkpoint told it, up to what `now` released.
+/// Whether the log holds exactly `picture`; a base may be newer, if a checkpoint recorded it, up to what `now`
+/// released.
 fn holds(picture: &Picture, now: &Picture, wal: &Wal, found: &Recovered) -> bool {
     let same_streams = found.streams.keys().eq(picture.keys());
     same_streams
@@ -198,7 +199,7 @@ impl Bench {
         }
     }
 
-    /// Opens what the disk holds now; the log must hold one of the pictures, and from now on that one.
+    /// Reopens the log. It must be in one of the legal states, which then becomes the only one.
     fn reopen(&mut self, tally: &mut Tally) {
         self.wal = None;
         self.pins.clear();
@@ -294,7 +295,7 @@ impl Bench {
     }
 }
 
-/// One history: a few lives of a log, each ended by a power cut, a kill, or an error and either.
+/// Runs one history: several restarts of a log, each after a power loss or a kill, possibly preceded by an error.
 fn history(seed: u64, tally: &mut Tally) {
     let mut rng = Rng::new(seed);
     let mut bench = Bench::new(seed);
@@ -365,7 +366,7 @@ fn history(seed: u64, tally: &mut Tally) {
             assert_eq!(bench.wal().append(&[state(0, 1, "x")]), Err(WalError::Poisoned), "seed {seed}");
             assert_eq!(bench.disk.stats(), before, "seed {seed}: a poisoned log does not touch the disk");
         }
-        // Handles close before the power goes, as in a process that dies first; or after.
+        // Handles close either before the power loss, as in a process that dies first, or after it.
         if rng.coin() {
             bench.wal = None;
         }
@@ -377,7 +378,7 @@ fn history(seed: u64, tally: &mut Tally) {
             bench.disk.crash(&mut rng);
         }
         if rng.below(4) == 0 {
-            // The next opening dies half-way, and the power with it.
+            // The next recovery fails halfway, and then the power fails.
             let op = [DiskOp::Write, DiskOp::Sync, DiskOp::SyncDir][rng.below(3) as usize];
             bench.disk.fail_nth(op, 1 + rng.below(4));
             if open_for(seed, &bench.disk).is_err() && rng.coin() {
@@ -411,7 +412,7 @@ fn histories_of_writes_faults_and_crashes_match_the_model() {
     }
 }
 
-/// One synced entry after the other.
+/// Appends entries, and syncs after each.
 fn fill(wal: &mut Wal, stream: u32, from: u64, n: u64, len: usize) -> Result<(), WalError> {
     for i in from..from + n {
         wal.append(&[write(stream, i, vec![entry(1, i, i, len, 0)])])?;
@@ -431,7 +432,8 @@ fn a_segment_whose_directory_sync_failed_is_not_trusted_to_have_a_name() {
         while fill(&mut wal, 1, last + 1, 1, 900).is_ok() {
             last += 1;
         }
-        // The process ends, the machine goes on; the new process sees the name, and syncs the directory with success.
+        // The process exits but the machine stays up. The new process sees the name, and syncs the directory
+        // successfully.
         disk.kill();
         let (mut wal, found) = open(&disk).unwrap();
         last = found.streams[&StreamId(1)].last.index.0;
@@ -472,14 +474,15 @@ fn a_checkpoint_that_decays_is_faulty_because_its_segment_has_a_name() {
     let disk = blank(1);
     let (mut wal, _) = open(&disk).unwrap();
     wal.append(&[state(2, 1, "voted for 3 in term 9")]).unwrap();
-    // Headers, the first checkpoint, the vote, the room for a mark; then blocks up to it.
+    // Headers, the first checkpoint, the vote, the space for a marker; then blocks up to it.
     let blocks = SEGMENT_BYTES / 512 - 5;
     fill(&mut wal, 1, 1, blocks, 10).unwrap();
     assert_eq!(wal.reader().segments().len(), 1);
     wal.release(StreamId(1), Index(blocks));
     wal.append(&[]).unwrap();
     wal.sync().unwrap();
-    // That was the last block: the mark of the next opening is a checkpoint in a new segment, and the old one is free.
+    // That was the last block: the marker of the next opening is a checkpoint in a new segment, and the old one is
+    // free.
     drop(wal);
     let (wal, _) = open(&disk).unwrap();
     assert_eq!(wal.reader().segments().first().unwrap().0, 2);
@@ -556,7 +559,7 @@ fn ordinary_writes_leave_the_reserve_to_those_that_free_space() {
     let (mut wal, _) = open(&disk).unwrap();
     let put = [write(1, last + 3, vec![entry(1, last + 3, 0, 20, 0)])];
     assert_eq!(wal.append(&put), Err(WalError::NoSpace));
-    // Freeing a segment fills the reserve, and all is well.
+    // Freeing a segment restores the reserve.
     wal.release(StreamId(1), Index(last));
     wal.append_reserved(&[]).unwrap();
     wal.sync().unwrap();

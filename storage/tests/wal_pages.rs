@@ -13,7 +13,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 const SEGMENT_BYTES: u64 = 256 * PAGE;
 /// Marks the bytes that no write has reached.
 const UNWRITTEN: u8 = 0xFF;
-/// Leaves room for the headers in a batch of one entry.
+/// Leaves space for the headers in a batch of one entry.
 const HEADER_BYTES: u64 = 300;
 
 struct Log {

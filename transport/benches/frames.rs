@@ -1,8 +1,8 @@
-//! What a frame costs: the codec alone, and 128-byte frames through a `mem` and a `tcp` pair.
+//! Measures the cost of a frame: the codec alone, and 128-byte frames through a `mem` and a `tcp` pair.
 //!
-//! Both ends of a pair share one thread, so the figure is the CPU of sender and receiver together, not a pipeline of two
-//! cores. `batch` is how many frames are queued before the receiver is let run: 1 shows the cost of waking, 1000 what is
-//! left when it is shared.
+//! Both ends of a pair share one thread, so the result is the CPU time of sender and receiver together, not a pipeline
+//! of two cores. `batch` is how many frames are queued before the receiver runs: 1 shows the cost of a wakeup, and 1000
+//! the amortized cost.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark; criterion's macros make undocumented items")]
 

@@ -1,10 +1,10 @@
-//! Checkers for *histories*: the calls of all clients, with their times and answers.
+//! History checkers. A history records the calls of all clients, with their times and responses.
 //!
 //! [`wgl`] searches for any linearization, for a model such as [`register`]. [`order`] checks a history against the
 //! order that a watch has reported from the first revision on.
 //!
 //! All times come from one clock that the clients share: virtual time, or one machine's monotonic clock. An operation
-//! without an answer has an *unknown outcome*. It took effect once, at any time after its call, or never.
+//! without a response has an unknown outcome: it took effect once, at any time after its call, or never.
 
 pub mod order;
 pub mod register;
@@ -23,8 +23,8 @@ pub struct Operation<O, R> {
     pub call: Nanos,
     /// The request with its arguments.
     pub op: O,
-    /// When the answer came and what it was; `None` if the outcome is unknown. An operation that is known *not* to have
-    /// happened (refused before it was proposed) does not belong in a history.
+    /// The response and its time; `None` if the outcome is unknown. An operation that is known *not* to have happened
+    /// (rejected before it was proposed) does not belong in a history.
     pub ret: Option<(Nanos, R)>,
 }
 
@@ -33,23 +33,23 @@ pub struct Operation<O, R> {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Malformed {
-    /// An answer is older than its call.
-    #[error("client {client}: answered at {ret:?}, before its call at {call:?}")]
+    /// A response precedes its call.
+    #[error("client {client}: returned at {ret:?}, before its call at {call:?}")]
     AnsweredBeforeCall { client: u64, call: Nanos, ret: Nanos },
-    /// A client called before its last call was answered.
+    /// A client made a call before its previous one returned.
     #[error("client {client}: calls at {call:?} while its last call is open until {open_until:?}")]
     Overlap {
         client: u64,
         call: Nanos,
-        /// When the earlier call was answered.
+        /// When the earlier call returned.
         open_until: Nanos,
     },
 }
 
-/// Checks that each answer follows its call and that no client has two calls open.
+/// Checks that each response follows its call and that no client has two calls open.
 ///
 /// # Errors
-/// The first fault found.
+/// The first inconsistency found.
 pub fn validate<O, R>(history: &[Operation<O, R>]) -> Result<(), Malformed> {
     let mut sorted: Vec<_> = history.iter().collect();
     sorted.sort_by_key(|o| o.call);

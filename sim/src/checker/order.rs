@@ -7,13 +7,12 @@
 //! 2. Each acknowledged write appears at its revision with exactly its own effect. Lost writes are reported first,
 //!    because they cause other violations.
 //! 3. Each read equals the model at its revision; so does each comparison of a transaction.
-//! 4. Revisions follow real time: what was called after an answer came shows at least that answer's revision, and a
-//!    write a later one. (A serializable read may be old; it must still be true.)
-//! 5. Every revision has one cause: an acknowledged write, or an unknown one used at most once, or the end of a lease
-//!    that may end by itself, which removes exactly the keys bound to it.
+//! 4. Revisions follow real time: an operation invoked after a response sees at least that response's revision, and a
+//!    write gets a later one. (A serializable read may be stale, but must still match the model.)
+//! 5. Every revision has one cause: an acknowledged write, or an unknown one used at most once, or the expiry of a
+//!    lease, which removes exactly the keys attached to it.
 //!
-//! A *history* is the calls of all clients, with their times and answers. An *unknown* write got no answer, so it took
-//! effect once or never. The *model* is the reference store in `order/model.rs`.
+//! An unknown write is one that got no response. The model is the reference store in `order/model.rs`.
 
 mod model;
 
@@ -50,7 +49,7 @@ pub struct Report {
     pub took_effect: BTreeSet<usize>,
     /// Writes of unknown outcome that never took effect.
     pub unknown_never: usize,
-    /// Revisions explained by the end of a lease.
+    /// Revisions explained by a lease expiry.
     pub leases_ended: usize,
 }
 
@@ -86,7 +85,7 @@ pub enum Violation {
         found: String,
     },
     /// A response names a revision that does not exist.
-    #[error("{op} was answered at revision {revision}, the order ends at {last}")]
+    #[error("{op} returned at revision {revision}, the order ends at {last}")]
     BeyondTheEnd {
         op: Described,
         /// The revision in the response.
@@ -107,21 +106,21 @@ pub enum Violation {
     /// Two acknowledged writes claim one revision.
     #[error("{op} and {other} were both acknowledged at revision {revision}")]
     ClaimedTwice { op: Described, other: Described, revision: i64 },
-    /// An answer differs from the model at its revision.
-    #[error("{op} answered {found} at revision {revision}, where the model says {expected}")]
+    /// A response differs from the model at its revision.
+    #[error("{op} returned {found} at revision {revision}, but the model expects {expected}")]
     WrongAnswer {
         op: Described,
-        /// The revision of the answer.
+        /// The revision of the response.
         revision: i64,
         expected: String,
         found: String,
     },
     /// The revisions contradict real-time order.
-    #[error("{op} was answered at revision {revision}, though revision {seen} had been seen before it was called")]
+    #[error("{op} returned at revision {revision}, though revision {seen} had been seen before it was called")]
     AgainstTime {
         op: Described,
         revision: i64,
-        /// The revision answered before.
+        /// The revision of an earlier response.
         seen: i64,
     },
     /// No request explains this revision: a write was invented or applied twice.
@@ -174,7 +173,7 @@ pub fn check(
     Ok(check.report)
 }
 
-/// What a store holds after these revisions, by key.
+/// Returns the store's contents after these revisions, by key.
 ///
 /// # Errors
 /// [`Violation::Impossible`] if no store can have written them.
@@ -204,11 +203,11 @@ fn members_agree(orders: &[MemberOrder]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A check in progress. An operation's *number* is its position in the history.
+/// A check in progress. An operation's number is its position in the history.
 struct Check<'a> {
     history: &'a [Operation<Op, Reply>],
     timeline: Timeline,
-    /// For each operation the newest revision answered before it was called.
+    /// For each operation the newest revision returned before it was called.
     seen: Vec<i64>,
     /// Which operation each revision belongs to.
     claimed: BTreeMap<i64, usize>,
@@ -224,7 +223,7 @@ impl Check<'_> {
         Described { number, text: text.unwrap_or_default() }
     }
 
-    /// Rule 2: each answer that reports a change has such a change at its revision.
+    /// Rule 2: each response that reports a change has such a change at its revision.
     fn check_no_write_is_lost(&self) -> Result<(), Violation> {
         for (number, Operation { op, ret, .. }) in self.history.iter().enumerate() {
             let Some((_, reply)) = ret.as_ref().filter(|(_, reply)| reply.claims_effect()) else { continue };
@@ -238,7 +237,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Rules 2 and 3: compares the answer of operation `number`, if it has one, with the model.
+    /// Rules 2 and 3: compares the response of operation `number`, if it has one, with the model.
     fn check_answer(&mut self, number: usize) -> Result<(), Violation> {
         let Some(Operation { op, ret: Some((_, reply)), .. }) = self.history.get(number) else { return Ok(()) };
         let revision = reply.revision;
@@ -252,9 +251,9 @@ impl Check<'_> {
         let read = self.timeline.effect(op, revision, revision);
         let fits_as_write = op.may_write() && !written.events.is_empty() && written.agrees(reply);
         let fits_as_read = read.events.is_empty() && read.agrees(reply);
-        // Both can be true for a revoke, whose answer has no results: it may have removed the keys at this revision, or
-        // found them already gone. It counts as the write if the revision has exactly its effect, has no other owner,
-        // and was not seen before the call.
+        // Both can be true for a revoke, whose response has no results: it may have removed the keys at this revision,
+        // or found them already gone. It counts as the write if the revision has exactly its effect, has no other
+        // owner, and was not seen before the call.
         let is_unclaimed = !self.claimed.contains_key(&revision) && self.seen(number) < revision;
         let fits_revision = || is_unclaimed && self.timeline.events(revision) == written.events;
         if fits_as_write && (!fits_as_read || fits_revision()) {
@@ -287,13 +286,13 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Rule 4: no answer shows an older revision than one that was answered before its call.
+    /// Rule 4: no response has an older revision than one that was returned before its call.
     fn check_real_time(&self) -> Result<(), Violation> {
         for (number, operation) in self.history.iter().enumerate() {
             let Operation { op, ret: Some((_, Reply { revision, .. })), .. } = operation else { continue };
             let revision = *revision;
             let seen = self.seen(number);
-            // A read may show the newest revision from before its call. A write must make a later one.
+            // A read may show the newest revision from before its call. A write must create a later one.
             let writes = self.claimed.get(&revision) == Some(&number);
             let is_too_old = revision < seen || (writes && revision == seen);
             if is_too_old && !op.is_serializable() {
@@ -341,13 +340,13 @@ impl Check<'_> {
     }
 }
 
-/// For each operation the newest revision answered before it was called.
+/// For each operation the newest revision returned before it was called.
 fn seen_before(history: &[Operation<Op, Reply>]) -> Vec<i64> {
     let strict = history.iter().filter(|o| !o.op.is_serializable());
     let mut answered: Vec<(Nanos, i64)> =
         strict.filter_map(|o| o.ret.as_ref().map(|(at, reply)| (*at, reply.revision))).collect();
     answered.sort_unstable();
-    // Replace each revision with the highest one that was answered by then.
+    // Replace each revision with the highest one that was returned by then.
     let mut newest = 0;
     for (_, revision) in &mut answered {
         newest = newest.max(*revision);

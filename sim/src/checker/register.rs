@@ -1,8 +1,8 @@
 //! The model of one key of an etcd-like store, for the search in [`wgl`](super::wgl): put, compare-and-set, delete and
 //! get, with versions and revisions where the responses include them.
 //!
-//! The revision of an unanswered write is unknown until a read shows it. An unknown revision never causes a violation.
-//! It may hide one, which the [`order`](super::order) check then finds.
+//! The revision of a write without a response is unknown until a read shows it. An unknown revision never causes a
+//! violation. It may hide one, which the [`order`](super::order) check then finds.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -52,14 +52,14 @@ pub enum RegisterRet<V> {
     /// Whether the comparison was true, so that the key was set.
     Cas {
         succeeded: bool,
-        /// The write's revision. Only looked at if it succeeded.
+        /// The write's revision. Ignored unless it succeeded.
         revision: Option<i64>,
     },
     /// The key no longer exists.
     Delete {
         /// Whether there was something to remove.
         existed: bool,
-        /// The removal's revision. Only looked at if something was removed.
+        /// The removal's revision. Ignored unless something was removed.
         revision: Option<i64>,
     },
     /// The value that was read, or `None` if the key does not exist.
@@ -257,7 +257,7 @@ struct ObservedValues<'a, V> {
     writers: ByValue<'a, V, usize>,
     /// The values that were read or compared, with their revisions if known.
     seen: ByValue<'a, V, Option<i64>>,
-    /// One value that was never observed. It stands for all such values.
+    /// One value that was never observed. It represents all such values.
     unseen: Option<&'a V>,
 }
 
@@ -281,7 +281,7 @@ impl<'a, V: Clone + Eq + Hash> ObservedValues<'a, V> {
         observed
     }
 
-    /// Replaces a value that was never observed with the one that stands for all of them.
+    /// Replaces a value that was never observed with the one that represents all of them.
     fn canonical(&self, op: &RegisterOp<V>) -> RegisterOp<V> {
         let canonical_value =
             |value: &V| self.unseen.filter(|_| !self.seen.contains_key(value)).unwrap_or(value).clone();
@@ -311,7 +311,7 @@ impl<V> RegisterOp<V> {
     }
 }
 
-/// A model whose operations carry their key beside them, for [`check_by_key`](super::wgl::check_by_key).
+/// A model whose operations are paired with their key, for [`check_by_key`](super::wgl::check_by_key).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Keyed<K, M> {
     model: M,

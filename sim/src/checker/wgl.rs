@@ -1,15 +1,15 @@
 //! Checks linearizability by search. A history is linearizable if its operations have one order that the sequential
 //! [`Model`] accepts, and in which each takes effect between its call and its return.
 //!
-//! The search is depth first, and chooses which operation comes next. The *window* is the operations that may: those
-//! called before the first return among the remaining ones. A *configuration* is a set of operations that are done,
-//! with the model's state after them, and none is tried twice. Five techniques prune the search, the strongest first:
+//! The search is depth first, and chooses which operation comes next. The window is the operations that may: those
+//! called before the first return among the remaining ones. A configuration is a set of operations that are done, with
+//! the model's state after them, and none is tried twice. Five techniques prune the search, the strongest first:
 //!
 //! 1. *By key* ([`check_by_key`]): a history is linearizable if each key's is (Herlihy and Wing's locality).
 //! 2. *Absorption*: an observation ([`Model::observes`]) that may come next and is true of the state comes next. Any order
 //!    with it later is still an order with it now, so there is no choice to make: reads cost nothing.
-//! 3. *Known order* ([`Hindsight::order`]): where answers carry revisions, writes are tried in that order only.
-//! 4. *Unknown outcomes* come after answered ones, unless they explain an open read at once. Of those that are
+//! 3. *Known order* ([`Hindsight::order`]): where responses carry revisions, writes are tried in that order only.
+//! 4. *Unknown outcomes* come after completed ones, unless they directly explain a pending read. Of those that are
 //!    indistinguishable ([`Hindsight::op`]) only the one called first is tried.
 //! 5. *Dominance*: a failed state is not retried with more of the unknown operations used up.
 //!
@@ -39,16 +39,15 @@ pub trait Model {
     /// The state before the first operation.
     fn init(&self) -> Self::State;
 
-    /// Returns the state after `op`, or `None` if `op` cannot be answered with `ret` in `state`. If the outcome is
-    /// unknown, `ret` is `None`, and the result is the state after `op` took effect, or `None` if it would have no
-    /// effect.
+    /// Returns the state after `op`, or `None` if `op` cannot return `ret` in `state`. If the outcome is unknown, `ret`
+    /// is `None`, and the result is the state after `op` took effect, or `None` if it would have no effect.
     ///
-    /// A model may learn from an answer (an unknown revision seen by a read): the state returned may hold more than the
-    /// operation alone would tell.
+    /// A model may learn from a response (an unknown revision seen by a read): the state returned may hold more than
+    /// the operation alone would imply.
     fn step(&self, state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
 
-    /// A number by which operations that have one must be ordered, such as the revision a write was given. The state must
-    /// refuse any other order.
+    /// A number by which operations that have one must be ordered, such as the revision a write was given. The state
+    /// must reject any other order.
     fn order(&self, op: &Self::Op, ret: &Self::Ret) -> Option<i64> {
         let _ = (op, ret);
         None
@@ -84,7 +83,7 @@ pub struct Hindsight<O> {
 /// How far to search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Configurations kept per key; the search gives up beyond. Default 4 million.
+    /// The maximum number of configurations per key before the search is abandoned. Default 4 million.
     pub states_max: usize,
 }
 
@@ -231,14 +230,14 @@ enum Outcome {
     CutShort,
 }
 
-/// One answered operation or one of unknown outcome, ready for the search.
+/// A completed operation or one of unknown outcome, prepared for the search.
 struct Item<'a, M: Model> {
     operation: &'a Operation<M::Op, M::Ret>,
     /// The canonical form from [`Model::hindsight`].
     op: M::Op,
     ret: Option<&'a M::Ret>,
     call: Nanos,
-    /// When the answer came, or [`Nanos::MAX`] if the outcome is unknown.
+    /// When the response arrived, or [`Nanos::MAX`] if the outcome is unknown.
     returned: Nanos,
     /// The operation's position among those with a known order.
     rank: Option<usize>,
@@ -262,7 +261,7 @@ struct Search<'a, M: Model> {
     answered_left: usize,
     /// The number of done items with a known order. The next such item must have this rank.
     ranked_done: usize,
-    /// One bit for each item: whether it has an answer.
+    /// One bit for each item: whether it has a response.
     answered: Box<[u64]>,
     tried: Tried<M::State>,
     /// The number of sets added to `tried`.
@@ -272,7 +271,7 @@ struct Search<'a, M: Model> {
     deepest: Deepest<M::State>,
 }
 
-/// The order that has explained the most answers so far, for the counterexample.
+/// The order that has explained the most responses so far, for the counterexample.
 struct Deepest<S> {
     answered: usize,
     trail: Vec<usize>,
@@ -302,7 +301,7 @@ struct Frame<S> {
 const END: usize = usize::MAX;
 
 impl<'a, M: Model> Search<'a, M> {
-    /// A search over what was called by `until`; answers after it count as unknown.
+    /// A search over what was called by `until`; responses after it count as unknown.
     fn new(model: &'a M, history: &[&'a Operation<M::Op, M::Ret>], until: Option<Nanos>) -> Self {
         let until = until.unwrap_or(Nanos::MAX);
         let mut called: Vec<_> = history.iter().copied().filter(|o| o.call <= until).collect();
@@ -353,7 +352,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut frames = vec![Frame { state, candidates, tried: 0, trail: self.trail.len() }];
         while self.answered_left > 0 {
             let Some(frame) = frames.last_mut() else { return Outcome::Exhausted };
-            // Take back the frame's previous candidate, with all that followed it.
+            // Undo the frame's previous candidate, with all that followed it.
             while self.trail.len() > frame.trail {
                 self.undo();
             }
@@ -399,7 +398,7 @@ impl<'a, M: Model> Search<'a, M> {
         true
     }
 
-    /// Does every observation that may come next and tells nothing new, until there is none.
+    /// Applies every observation that may come next and leaves the state unchanged, until none remains.
     fn absorb(&mut self, state: &M::State) {
         loop {
             let observations: Vec<_> = self.window().filter(|i| self.is_observation_of(state, *i)).collect();
@@ -505,7 +504,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Remembers the current order if it explains more answers than any before.
+    /// Remembers the current order if it explains more responses than any before.
     fn note_depth(&mut self, state: &M::State) {
         let answered = self.trail.iter().filter(|i| self.item(**i).ret.is_some()).count();
         if answered > self.deepest.answered {

@@ -1,9 +1,9 @@
 //! The device of a simulated disk: a disk image, the faults that it draws, and the files that are open on it.
 //!
-//! `SimDisk` calls it under a lock. A fault happens by chance ([`DiskFaults`]) or at a scheduled operation
-//! ([`DiskOp`]). Each kill or crash begins a new *generation*, and a file from an earlier one returns only errors.
-//! A *kill* ends the process and keeps the page cache. A *crash* is a power loss, which keeps or loses each unsynced
-//! *piece*: one sector of a write, one change of length, or one name.
+//! `SimDisk` calls it under a lock. A fault happens at random ([`DiskFaults`]) or at a scheduled operation
+//! ([`DiskOp`]). Each kill or crash begins a new generation, and a file from an earlier one returns only errors. A kill
+//! terminates the process and keeps the page cache. A crash is a power loss, which keeps or loses each unsynced change:
+//! one sector of a write, one change of length, or one directory entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use triune_storage::{DiskError, Fate, OpenMode};
 
 use crate::{Ppm, Rng};
 
-/// Which faults happen by chance, per operation. All off by default.
+/// The probability of each fault, per operation. All are off by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFaults {
     /// A read fails with EIO.
@@ -55,7 +55,7 @@ pub struct DiskStats {
     pub dir_syncs: u64,
     /// Operations that failed with EIO.
     pub errors: u64,
-    /// Operations refused for lack of space.
+    /// Operations rejected for lack of space.
     pub no_space: u64,
     /// Reads cut short.
     pub short_reads: u64,
@@ -116,14 +116,14 @@ impl Device {
         self.countdown.insert(op, n);
     }
 
-    /// Ends the process: all open files become invalid.
+    /// Terminates the process: all open files become invalid.
     pub(super) fn kill(&mut self) {
         self.generation += 1;
         self.open.clear();
         self.image.drop_unnamed(&BTreeSet::new());
     }
 
-    /// Cuts the power, and keeps a random choice of the unsynced pieces: none, all, a prefix or a subset.
+    /// Cuts the power, and keeps a random choice of the unsynced changes: none, all, a prefix or a subset.
     pub(super) fn crash(&mut self, rng: &mut Rng) -> CrashReport {
         match rng.below(4) {
             0 => self.crash_keeping(&mut |_| false),
@@ -139,7 +139,7 @@ impl Device {
         }
     }
 
-    /// Cuts the power, and keeps the unsynced pieces whose numbers `keep` accepts.
+    /// Cuts the power, and keeps the unsynced changes whose numbers `keep` accepts.
     pub(super) fn crash_keeping(&mut self, keep: &mut dyn FnMut(usize) -> bool) -> CrashReport {
         let mut asked = 0;
         let report = self.image.lose_power(&mut || {
@@ -269,7 +269,7 @@ impl Device {
         if file.is_writable { Ok(()) } else { Err(io_error(&file.path, op, "the file is read-only")) }
     }
 
-    /// Decides whether this operation fails, as scheduled or by chance.
+    /// Decides whether this operation fails, as scheduled or at random.
     fn draw_failure(&mut self, op: DiskOp, by_chance: Ppm) -> bool {
         let mut is_scheduled = false;
         if let Some(left) = self.countdown.get_mut(&op) {

@@ -28,7 +28,7 @@ impl SimDisk {
         Self { device: Arc::new(Mutex::new(Device::new(image, seed))) }
     }
 
-    /// Sets which faults happen by chance from now on.
+    /// Sets the probabilities of random faults.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.device().faults = faults;
     }
@@ -96,7 +96,7 @@ impl SimDisk {
     }
 
     fn device(&self) -> MutexGuard<'_, Device> {
-        // A panic elsewhere (an invariant that fired) must not hide itself behind a poisoned lock.
+        // A panic elsewhere (an invariant that fired) must not be masked by a poisoned lock.
         self.device.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

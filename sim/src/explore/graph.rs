@@ -1,4 +1,4 @@
-//! The transitions of an exhaustive search, kept to find the *trapped* states: those that cannot reach a goal.
+//! The transitions of an exhaustive search, kept to find the trapped states: those that cannot reach a goal.
 //!
 //! The search expands states in the order of their ids, so one array holds the successors of all states. At the end,
 //! [`Graph::trapped`] reverses the edges and walks back from the goals. What it does not reach is trapped.
@@ -35,7 +35,7 @@ impl Graph {
         (ids * size_of::<Id>() + self.ends.capacity() * size_of::<u64>()) as u64
     }
 
-    /// How many states have no way to a goal, and the first of them.
+    /// How many states cannot reach a goal, and the first of them.
     pub(super) fn trapped(self) -> (u64, Option<Id>) {
         let states = self.ends.len();
         let (starts, predecessors) = self.reversed();

@@ -1,4 +1,4 @@
-//! The search on worlds whose answer is known.
+//! Tests the search on models with known results.
 
 use super::*;
 
@@ -156,7 +156,7 @@ fn states_at_rest_are_checked_too() {
     assert_eq!((found.message.as_str(), found.trace.len()), ("stuck below the top", 0));
 }
 
-/// Walks 0 → 1 → … → 5; may break at 2 for good; `4 → 5` panics if told to.
+/// Walks 0 → 1 → … → 5; may break at 2 permanently; `4 → 5` panics if `panics` is set.
 #[derive(Clone, Hash)]
 struct Road {
     at: u8,

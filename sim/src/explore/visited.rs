@@ -1,8 +1,8 @@
 //! The states that an exhaustive search has found: their fingerprints, and how each was first reached.
 //!
-//! The states themselves are not kept. A state is rebuilt by replaying *choices*, the indexes of the actions that lead
-//! to it from a root. That takes 33 to 46 bytes for each state: its fingerprint, its parent, its choice, and its share
-//! of a hash table with linear probing.
+//! The states themselves are not kept. A state is rebuilt by replaying choices, the indexes of the actions that lead to
+//! it from a root. That takes 33 to 46 bytes for each state: its fingerprint, its parent, its choice, and its share of
+//! a hash table with linear probing.
 //!
 //! 1. Ids count from 0 in the order of discovery, so a parent's id is smaller than its child's.
 //! 2. The table is at most half full, and its size is a power of two.
@@ -10,7 +10,7 @@
 /// A state's number, in the order of discovery.
 pub(super) type Id = u32;
 
-/// Stands for no state: in a free slot of the hash table, and as the parent of a root.
+/// Represents no state: in a free slot of the hash table, and as the parent of a root.
 const EMPTY: Id = Id::MAX;
 const SLOTS_MIN: usize = 1 << 10;
 
@@ -110,7 +110,7 @@ impl Visited {
     }
 }
 
-/// Where a fingerprint is looked for first. Fingerprints are hashes, but perhaps badly mixed ones.
+/// The first slot to probe for a fingerprint. Fingerprints are hashes, but perhaps badly mixed ones.
 const fn first_slot(fingerprint: u128) -> usize {
     crate::rng::mix64(fingerprint as u64 ^ (fingerprint >> 64) as u64) as usize
 }

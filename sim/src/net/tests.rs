@@ -1,4 +1,4 @@
-//! The network's promises, tried with random sends, losses, partitions and crashes.
+//! Tests the network's guarantees with random sends, losses, partitions and crashes.
 
 use super::*;
 use crate::EventQueue;
@@ -68,7 +68,7 @@ fn frames(seen: &[Arrival<u64>]) -> Vec<u64> {
     seen.iter().filter_map(frame).collect()
 }
 
-/// What a receiver has seen of one link: checks promises 1 and 2 as events come.
+/// What a receiver has seen of one link: checks invariants 1 and 2 as events come.
 #[derive(Default)]
 struct Watcher {
     open: BTreeMap<(NodeId, NodeId, Lane), u64>,
@@ -227,7 +227,7 @@ fn a_clog_delays_and_a_full_queue_hands_back() {
     world.send(1, 2, Channel::Log, 1).unwrap();
     world.send(1, 2, Channel::Log, 2).unwrap();
     assert_eq!(world.send(1, 2, Channel::Log, 3), Err(Rejected::Full(3)));
-    // Another channel and another peer are not held up by the full queue.
+    // Another channel and another peer are not blocked by the full queue.
     world.send(1, 2, Channel::Vote, 4).unwrap();
     world.send(1, 3, Channel::Log, 5).unwrap();
     let seen = frames(&world.settle());

@@ -1,4 +1,4 @@
-//! A bucket in a local or mounted folder. An object is a file, and its key is the path.
+//! A bucket in a local or mounted directory. An object is a file, and its key is the path.
 //!
 //! A file that is being published has a name that ends with [`PARTIAL`]. Listings leave it out.
 
@@ -16,7 +16,7 @@ use super::{ObjectError, ObjectStore};
 
 pub(super) struct Directory {
     pub(super) root: PathBuf,
-    /// What the operator must correct if there is no such folder.
+    /// The setting to correct if the directory does not exist.
     pub(super) setting: &'static str,
 }
 
@@ -31,14 +31,14 @@ impl Directory {
         action(&self.root.join(key)).map_err(|error| self.explain(&error))
     }
 
-    /// The folder itself is never created: if it is missing, its volume may not be mounted.
+    /// The directory itself is never created: if it is missing, its volume may not be mounted.
     fn check_root(&self) -> Result<(), ObjectError> {
         if self.root.is_dir() {
             return Ok(());
         }
         let Self { root, setting } = self;
         Err(ObjectError::Failed(format!(
-            "{} is not a folder; create or mount it, or correct {setting}",
+            "{} is not a directory; create or mount it, or correct {setting}",
             root.display()
         )))
     }
@@ -46,9 +46,10 @@ impl Directory {
     fn explain(&self, error: &io::Error) -> ObjectError {
         match error.kind() {
             ErrorKind::NotFound | ErrorKind::UnexpectedEof => ObjectError::Missing,
-            _ => {
-                ObjectError::Failed(format!("{error}; check the space and the permissions of {}", self.root.display()))
-            }
+            _ => ObjectError::Failed(format!(
+                "{error}; check the free space and the permissions of {}",
+                self.root.display()
+            )),
         }
     }
 

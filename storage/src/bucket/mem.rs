@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{ObjectError, ObjectStore};
 
-/// An [`ObjectStore`] in memory. It starts empty, and works.
+/// An [`ObjectStore`] in memory. It starts empty and available.
 #[derive(Debug, Default)]
 pub struct MemObjects(Mutex<State>);
 

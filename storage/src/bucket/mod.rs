@@ -1,9 +1,9 @@
-//! Named objects in a folder or in a service that speaks S3: the home of tiered records, backups and the archive.
+//! Object storage in a directory or an S3-compatible service, for tiered records, backups and continuous archiving.
 //!
-//! [`open`] turns a [`BucketUrl`] into an [`ObjectStore`]. A *key* names an object, and consists of parts that are joined
-//! by `/`. Each method blocks until its requests have ended, which can take minutes.
+//! [`open`] turns a [`BucketUrl`] into an [`ObjectStore`]. An object key consists of parts that are joined by `/`. Each
+//! method blocks until its requests complete, which can take minutes.
 //!
-//! Only what all servers agree on is used. There are no conditional puts and no multipart uploads.
+//! Only features that all servers support are used. There are no conditional puts and no multipart uploads.
 
 #[cfg(feature = "file")]
 mod directory;
@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 pub use self::url::BucketUrl;
 
-/// A bucket, or a part of one.
+/// A bucket, or a prefix within one.
 pub trait ObjectStore: Send + Sync {
     /// Stores an object, which is durable when this returns. Until then, and after a failure, a reader may find a part of
     /// it. An object that it replaces must have the same length.
@@ -45,25 +45,25 @@ pub trait ObjectStore: Send + Sync {
     /// Lists, in order, the keys that begin with `directory` and are greater than `after`. `directory` is empty or ends with `/`.
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError>;
 
-    /// Lists, in order, the names of the folders directly in `directory`, which is empty or ends with `/`.
+    /// Lists, in order, the names of the directories directly in `directory`, which is empty or ends with `/`.
     fn directories(&self, directory: &str) -> Result<Vec<String>, ObjectError>;
 }
 
-/// Why a request to a bucket has failed.
+/// Why a request to a bucket failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectError {
     /// The object does not exist, or is too short.
     #[error("not found")]
     Missing,
-    /// The cause and what to do. It has no credentials, so it can be logged. The request can be repeated.
+    /// The cause and what to do. It contains no credentials, so it can be logged. The request can be retried.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Connects to a bucket, without making a request. Errors advise to correct `setting`, such as `--archive`.
+/// Connects to a bucket, without making a request. Errors refer to `setting`, such as `--archive`.
 ///
 /// # Errors
-/// Says what is wrong with the configuration of S3, or that the feature `s3` is missing.
+/// The S3 configuration is invalid, or the feature `s3` is not enabled.
 #[cfg(feature = "file")]
 pub fn open(url: &BucketUrl, setting: &'static str) -> Result<Box<dyn ObjectStore>, String> {
     match url {
@@ -88,24 +88,25 @@ pub fn get_if_present(store: &dyn ObjectStore, key: &str, range: Range<u64>) -> 
     }
 }
 
-/// Puts, replaces, reads and deletes an object with this key, and checks the answers.
+/// Uploads, replaces, reads and deletes an object with this key, and checks the responses.
 ///
 /// # Errors
-/// [`ObjectError::Failed`], with the step that has failed.
+/// [`ObjectError::Failed`], with the step that failed.
 pub fn probe(store: &dyn ObjectStore, key: &str) -> Result<(), ObjectError> {
     let failed_at = |step: &str, error| match error {
         ObjectError::Missing => ObjectError::Failed(format!("{step}: not found; check the bucket's URL")),
         ObjectError::Failed(cause) => ObjectError::Failed(format!("{step}: {cause}")),
     };
     for content in ["an old probe", "a new probe."] {
-        store.put(key, content.into()).map_err(|error| failed_at("putting an object", error))?;
+        store.put(key, content.into()).map_err(|error| failed_at("uploading an object", error))?;
     }
     let found = store.get_range(key, 2..5);
     store.delete(key).map_err(|error| failed_at("deleting an object", error))?;
     if found.map_err(|error| failed_at("reading a range", error))? != "new" {
-        return Err(ObjectError::Failed("a range has other bytes than were put; use another server".into()));
+        return Err(ObjectError::Failed("a range read returned wrong data; use another server".into()));
     }
-    // Without the right to list the bucket, AWS answers as if the key were refused. Callers must tell the two apart.
+    // Without permission to list the bucket, AWS denies access to a missing key. Callers must be able to distinguish
+    // the two.
     match get_if_present(store, key, 2..5) {
         Ok(None) => Ok(()),
         Ok(Some(_)) => Err(ObjectError::Failed("a deleted object can still be read; use another server".into())),

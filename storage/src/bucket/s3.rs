@@ -1,4 +1,4 @@
-//! A bucket in a service that speaks S3. It is configured like AWS's own tools.
+//! A bucket in an S3-compatible service. It is configured like AWS's own tools.
 //!
 //! It uses only PutObject, GetObject, HeadObject, ListObjectsV2 and DeleteObject. The servers disagree on conditional
 //! puts, multipart uploads and the order of listings.
@@ -23,7 +23,7 @@ use super::{ObjectError, ObjectStore};
 pub(super) struct S3 {
     store: AmazonS3,
     prefix: String,
-    /// What the operator must correct if there is no such bucket.
+    /// The setting to correct if the bucket does not exist.
     setting: &'static str,
 }
 
@@ -56,7 +56,7 @@ impl S3 {
         Ok(Self { store, prefix: prefix.into(), setting })
     }
 
-    /// Runs `request` for the object `key` on the runtime of the connections, and blocks until it ends.
+    /// Runs `request` for the object `key` on the runtime of the connections, and blocks until it completes.
     fn request<T>(
         &self,
         key: &str,
@@ -67,14 +67,14 @@ impl S3 {
         let path = Path::from(format!("{}{key}", self.prefix));
         match runtime.block_on(async { tokio::time::timeout(timeout, request(&path)).await }) {
             Ok(result) => result.map_err(|error| explain(&error, self.setting)),
-            Err(_) => Err(ObjectError::Failed(format!("no answer within {timeout:?}; {CHECK_SERVER}"))),
+            Err(_) => Err(ObjectError::Failed(format!("no response within {timeout:?}; {CHECK_SERVER}"))),
         }
     }
 }
 
 impl ObjectStore for S3 {
     fn put(&self, key: &str, object: Bytes) -> Result<(), ObjectError> {
-        // The archive puts a small object each second, and waits for it.
+        // The archiver uploads a small object each second, and waits for it.
         let timeout = if object.len() <= SMALL_PUT_BYTES { GET_TIMEOUT } else { PUT_TIMEOUT };
         self.request(key, timeout, async |path| self.store.put(path, object.into()).await.map(drop))
     }
@@ -87,8 +87,8 @@ impl ObjectStore for S3 {
         // A check reads as much as an upload writes.
         let timeout = if range.end - range.start > LARGE_GET_BYTES { PUT_TIMEOUT } else { GET_TIMEOUT };
         self.request(key, timeout, async |path| {
-            // The body arrives in many pieces, and each would wake this thread. A task collects them beside the
-            // connection instead. The set aborts it after a timeout.
+            // The body arrives in many chunks, and each would wake this thread. A task collects them on the
+            // connection's runtime instead. The set aborts it after a timeout.
             let store = self.store.clone();
             let path = path.clone();
             JoinSet::from_iter([async move { store.get_range(&path, range).await }]).join_all().await.remove(0)
@@ -97,7 +97,7 @@ impl ObjectStore for S3 {
 
     fn get(&self, key: &str) -> Result<Bytes, ObjectError> {
         self.request(key, PUT_TIMEOUT, async |path| {
-            // As above, a task collects the pieces.
+            // As above, a task collects the chunks.
             let store = self.store.clone();
             let path = path.clone();
             JoinSet::from_iter([async move { store.get(&path).await?.bytes().await }]).join_all().await.remove(0)
@@ -113,7 +113,7 @@ impl ObjectStore for S3 {
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ObjectError> {
-        // SeaweedFS 4.18 lists nothing if the listing starts after the name of the folder itself.
+        // SeaweedFS 4.18 lists nothing if the listing starts after the name of the directory itself.
         let offset = (after > directory).then(|| Path::from(format!("{}{after}", self.prefix)));
         let listing = async |path: &Path| match &offset {
             Some(offset) => self.store.list_with_offset(Some(path), offset).try_collect().await,
@@ -135,7 +135,8 @@ impl ObjectStore for S3 {
     }
 }
 
-/// Reads the profile in AWS's two files, which `object_store` does not know, and then the variables. Later values count.
+/// Reads the profile in AWS's two files, which `object_store` does not read, and then the environment. Later values
+/// take precedence.
 fn configuration() -> Vec<(Key, String)> {
     let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".into());
     let files = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
@@ -149,7 +150,7 @@ fn configuration() -> Vec<(Key, String)> {
     merge(texts.iter().flat_map(|text| profile_in(text, &profile)), variables)
 }
 
-/// Joins the settings of the files and of the variables, and drops those that are unknown or empty.
+/// Merges the settings of the files and of the variables, and drops those that are unknown or empty.
 fn merge(
     of_files: impl Iterator<Item = (String, String)>,
     variables: impl Iterator<Item = (String, String)>,
@@ -177,7 +178,7 @@ fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Turns an error into advice. Its text has the server's response, which can repeat the access key and the session
+/// Turns an error into advice. Its text contains the server's response, which can echo the access key and the session
 /// token, so only the status and the code are kept.
 fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
     let text = error.to_string();
@@ -190,13 +191,13 @@ fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
         (_, "NoSuchBucket" | "InvalidBucketName") => &format!("create the bucket, or correct {setting}"),
         // 416 means that the range lies beyond the end, so the object is too short.
         (Some(404 | 416), _) => return ObjectError::Missing,
-        (Some(507), _) => "the bucket is full; make room in it",
+        (Some(507), _) => "the bucket is full; free some space",
         (Some(_), _) if between("<Message>", "</Message>").is_some_and(|it| it.contains("quota")) => {
             "the bucket is full; raise its quota"
         }
-        (Some(300..500), _) => "check the access key and its rights, AWS_REGION, and this machine's clock",
+        (Some(300..500), _) => "check the access key and its permissions, AWS_REGION, and this machine's clock",
         (Some(_), _) => CHECK_SERVER,
-        // Without configured credentials, `object_store` asks EC2's metadata service at this path. That request has
+        // Without configured credentials, `object_store` queries EC2's metadata service at this path. That request
         // failed.
         (None, _) if text.contains("/latest/api/token") => {
             return ObjectError::Failed("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
@@ -204,19 +205,19 @@ fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
         (None, _) => {
             let causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
             let cause = causes.filter(|cause| cause.is::<io::Error>()).last().map(ToString::to_string);
-            return ObjectError::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid answer")));
+            return ObjectError::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid response")));
         }
     };
-    ObjectError::Failed(format!("the server answers {} {code}; {advice}", status.unwrap_or(0)))
+    ObjectError::Failed(format!("the server returned {} {code}; {advice}", status.unwrap_or(0)))
 }
 
 const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
-/// The time limit of an upload. It is enough for a full object of 64 MiB at 2 Mbit/s.
+/// The timeout of an upload. It is enough for a full object of 64 MiB at 2 Mbit/s.
 const PUT_TIMEOUT: Duration = Duration::from_secs(300);
 const GET_TIMEOUT: Duration = Duration::from_secs(30);
-/// A smaller upload has the time limit of a read.
+/// A smaller upload has the timeout of a read.
 const SMALL_PUT_BYTES: usize = 1 << 20;
-/// A larger read has the time limit of an upload.
+/// A larger read has the timeout of an upload.
 const LARGE_GET_BYTES: u64 = 6 << 20;
 
 #[cfg(test)]

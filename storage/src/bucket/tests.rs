@@ -1,4 +1,4 @@
-//! The listings of a folder, and the probe against the faults that real servers have.
+//! Tests directory listings, and the probe against the defects of real servers.
 
 use super::mem::MemObjects;
 use super::*;
@@ -84,7 +84,7 @@ impl ObjectStore for Server {
 fn the_probe_names_what_a_server_gets_wrong() {
     assert!(probe(&MemObjects::default(), "key").is_ok());
     for (defect, expected) in [
-        (Defect::IgnoresRanges, "a range has other bytes"),
+        (Defect::IgnoresRanges, "a range read returned wrong data"),
         (Defect::IgnoresDeletions, "can still be read"),
         (Defect::RejectsMissingKeys, "s3:ListBucket"),
     ] {

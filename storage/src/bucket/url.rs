@@ -1,20 +1,20 @@
-//! Where a bucket is, as an operator writes it.
+//! Parses and formats bucket URLs.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// `s3://BUCKET`, `s3://BUCKET/PREFIX`, or the absolute path of a folder.
+/// `s3://BUCKET`, `s3://BUCKET/PREFIX`, or the absolute path of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BucketUrl {
-    /// A folder that exists, and is the same for all members.
+    /// An existing directory that all members share.
     Directory(PathBuf),
-    /// A service that speaks S3, which needs the feature `s3`. The server and the credentials come from AWS's variables
+    /// An S3-compatible service, which needs the feature `s3`. The server and the credentials come from AWS's variables
     /// and files.
     S3 {
         /// The name of a bucket that exists.
         name: String,
-        /// The beginning of each key. It is empty, or ends with a slash.
+        /// The prefix of each key. It is empty, or ends with a slash.
         prefix: String,
     },
 }
@@ -24,12 +24,12 @@ impl FromStr for BucketUrl {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a folder";
+        const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a directory";
         let Some(path) = text.strip_prefix("s3://") else {
             return if text.starts_with('/') { Ok(Self::Directory(text.into())) } else { Err(EXPECTED) };
         };
         if !cfg!(feature = "s3") {
-            return Err("the path of a folder, because this binary was built without the feature s3");
+            return Err("the path of a directory, because this binary was built without the feature s3");
         }
         let parts: Vec<_> = path.split_terminator('/').collect();
         if !parts.iter().all(|part| is_portable(part)) {
@@ -49,7 +49,7 @@ impl fmt::Display for BucketUrl {
     }
 }
 
-/// Whether every server takes this part of a key.
+/// Whether every server accepts this part of a key.
 fn is_portable(part: &str) -> bool {
     (1..=249).contains(&part.len())
         && !matches!(part, "." | "..")

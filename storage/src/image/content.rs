@@ -52,7 +52,7 @@ impl Content {
 
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
-            // What is cut off must read as zero if the file grows again.
+            // Truncated bytes must read as zero if the file grows again.
             self.pages.split_off(&len.div_ceil(PAGE_BYTES as u64));
             let (page, within) = page_and_offset(len);
             if let Some(bytes) = self.pages.get_mut(&page) {
@@ -78,7 +78,7 @@ impl Content {
     }
 }
 
-/// The number of the page that has a byte, and the byte's offset in that page.
+/// The number of the page that contains a byte, and the byte's offset in that page.
 const fn page_and_offset(offset: u64) -> (u64, usize) {
     (offset / PAGE_BYTES as u64, (offset % PAGE_BYTES as u64) as usize)
 }
@@ -129,6 +129,6 @@ mod tests {
         assert_eq!(bytes(&content), plain);
         let snapshot = content.clone();
         content.write(0, b"other");
-        assert_eq!(bytes(&snapshot), plain, "a clone is a picture");
+        assert_eq!(bytes(&snapshot), plain, "a clone is a snapshot");
     }
 }

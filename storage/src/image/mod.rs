@@ -1,21 +1,21 @@
-//! The model of a disk: what a program reads, and what would survive a power loss.
+//! The model of a disk: what an application reads, and what would survive a power loss.
 //!
 //! [`DiskImage`] is a plain value without locks, faults or randomness. `MemDisk` wraps it with faults that a test
 //! chooses, and the simulator's `SimDisk` with faults that a seed chooses.
 //!
-//! Each file has *live* bytes (the page cache, which reads return), *durable* bytes (the device), and a list of
-//! *pending* changes that are in the first but not yet in the second. Directories work the same way for names. A
-//! *piece* is the unit that a power loss keeps or loses: one sector of a write, one change of length, or one name.
+//! Each file has live bytes (the page cache, which reads return), durable bytes (the device), and a list of pending
+//! changes that are in the first but not yet in the second. Directories work the same way for names. A power loss keeps
+//! or loses each unit independently: one sector of a write, one change of length, or one name.
 //!
 //! ```text
 //! write ──▶ live ──▶ pending ─┬─ sync ─────────────────────────▶ durable
-//!                             ├─ failed sync: some pieces ─────▶ durable; the rest stays live, and is never durable
-//!                             └─ power loss: some pieces ──────▶ durable; then live is reset to durable
+//!                             ├─ failed sync: some units ──────▶ durable; the rest stays live, and is never durable
+//!                             └─ power loss: some units ───────▶ durable; then live is reset to durable
 //! ```
 //!
 //! 1. What was synced survives every power loss, unless a byte was corrupted or a write misdirected on request.
-//! 2. Pieces are independent: of two unsynced writes or names, the later may survive without the earlier.
-//! 3. A rename is one piece, so it never loses both names.
+//! 2. Units are independent: of two unsynced writes or names, the later may survive without the earlier.
+//! 3. A rename is one unit, so it never loses both names.
 //! 4. A directory is a name in its parent. If that name is lost, so are the synced files in the directory.
 //!
 //! Source: Pillai et al., "All file systems are not created equal" (OSDI 2014); Rebello et al., "Can applications
@@ -40,9 +40,9 @@ pub const SECTOR_BYTES: u64 = 512;
 #[derive(Clone, Debug)]
 pub struct DiskImage {
     files: BTreeMap<Inode, Arc<File>>,
-    /// The directories as a program sees them.
+    /// The directories as an application sees them.
     live: BTreeMap<Inode, Dir>,
-    /// The directories as the device has them.
+    /// The directories as stored on the device.
     durable: BTreeMap<Inode, Dir>,
     /// Changes of names that no directory sync has covered yet, oldest first.
     pending_names: Vec<NameChange>,
@@ -124,13 +124,13 @@ impl Default for DiskImage {
 
 // Power loss and corruption.
 impl DiskImage {
-    /// The number of unsynced pieces: sectors, changes of length, and changes of names.
+    /// The number of unsynced units: sectors, changes of length, and changes of names.
     pub fn pending_pieces(&self) -> usize {
         let changes = self.files.values().flat_map(|file| &file.pending);
         changes.map(FileChange::pieces).sum::<usize>() + self.pending_names.len()
     }
 
-    /// Cuts the power. `fate` is called once for each unsynced piece: file by file in write order, and then the names.
+    /// Cuts the power. `fate` is called once for each unsynced unit: file by file in write order, and then the names.
     pub fn lose_power(&mut self, fate: &mut dyn FnMut() -> Fate) -> CrashReport {
         let mut report = CrashReport::default();
         for file in self.files.values_mut() {
@@ -185,7 +185,7 @@ impl DiskImage {
     }
 }
 
-// The bytes of files. An inode that is no file reads as empty and ignores changes.
+// The bytes of files. An inode that is not a file reads as empty and ignores changes.
 impl DiskImage {
     /// The live length of a file, in bytes.
     pub fn file_len(&self, inode: Inode) -> u64 {
@@ -212,7 +212,7 @@ impl DiskImage {
         file.pending.push(FileChange::Write { offset: lands_at, bytes: bytes.to_vec() });
     }
 
-    /// Cuts a file, or extends it with a hole.
+    /// Truncates a file, or extends it with a hole.
     pub fn set_len(&mut self, inode: Inode, len: u64) {
         let Some(file) = self.file_mut(inode) else { return };
         file.live.set_len(len);
@@ -238,7 +238,7 @@ impl DiskImage {
         }
     }
 
-    /// Models a failed sync, in which `fate` decides each piece. Lost pieces stay readable, but never become durable.
+    /// Models a failed sync, in which `fate` decides each unit. Lost units stay readable, but never become durable.
     pub fn sync_partly(&mut self, inode: Inode, fate: &mut dyn FnMut() -> Fate) {
         if let Some(file) = self.file_mut(inode) {
             file.persist_some(fate, &mut CrashReport::default());
@@ -299,7 +299,7 @@ impl DiskImage {
         names.map(|names| names.keys().cloned().collect()).unwrap_or_default()
     }
 
-    /// Makes a directory and its parents. Each is durable only after a sync of its own parent.
+    /// Creates a directory and its parents. Each is durable only after a sync of its own parent.
     ///
     /// # Errors
     /// If a part of the path is a file.
@@ -351,7 +351,7 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Removes a directory, if it exists, and all below it. Each name is a piece of its own.
+    /// Removes a directory, if it exists, and its contents. Each name is a separate unit.
     ///
     /// # Errors
     /// If the path names a file or the root.
@@ -459,7 +459,7 @@ impl DiskImage {
 }
 
 impl File {
-    /// Empties the pending changes, and makes those of their pieces durable that `fate` keeps.
+    /// Drains the pending changes, and persists the units that `fate` keeps.
     fn persist_some(&mut self, fate: &mut dyn FnMut() -> Fate, report: &mut CrashReport) {
         for change in std::mem::take(&mut self.pending) {
             if let FileChange::Write { offset, bytes } = &change {
@@ -562,7 +562,7 @@ impl NameChange {
     }
 }
 
-/// Cuts a write at the boundaries of sectors. Yields each part with its offset.
+/// Splits a write at sector boundaries. Yields each part with its offset.
 fn sectors(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let first_len = ((SECTOR_BYTES - offset % SECTOR_BYTES) as usize).min(bytes.len());
     let (first, rest) = bytes.split_at(first_len);

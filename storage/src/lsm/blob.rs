@@ -4,8 +4,8 @@
 //! in the block:        id (8 bytes) │ number of blobs (4) │ their bytes (8) │ the rest of the value
 //! in the inner store:  table │ id │ number  ─▶ a blob: consecutive bytes of the value
 //! ```
-//! A blob has 1, 2, 4, 8 or 16 *units* of [`LsmConfig::blob_bytes`](super::LsmConfig), and so fills a page of redb,
-//! which is a power of two. Only a value's last blob may be shorter. Ids come from the same counter as those of runs.
+//! A blob has 1, 2, 4, 8 or 16 units of [`LsmConfig::blob_bytes`](super::LsmConfig), and so fills a page of redb, which
+//! is a power of two. Only a value's last blob may be shorter. Ids come from the same counter as those of runs.
 //!
 //! Exactly one row of one run refers to an id. The commit that drops this row also removes the blobs.
 
@@ -31,7 +31,7 @@ impl Blobs {
     pub(super) fn write(table: Table, id: u64, value: &Bytes, unit: usize, batch: &mut StoreBatch) -> (Self, Bytes) {
         let mut blobs = Self { id, count: 0, bytes: 0 };
         let mut rest = value.clone();
-        // A short rest stays in the block. Merges copy it, but a page of its own would be mostly empty.
+        // A short remainder stays in the block. Merges copy it, but a page of its own would be mostly empty.
         while rest.len() > unit / 4 {
             let units: usize = 1 << (rest.len() / unit).clamp(1, UNITS_MAX).ilog2();
             let blob = rest.split_to(rest.len().min(units * unit));
@@ -68,7 +68,7 @@ impl Blobs {
         block.put_u64(self.bytes);
     }
 
-    /// Takes a reference from the front of `bytes`. Returns `None` if they are too few.
+    /// Decodes a reference from the front of `bytes`. Returns `None` if they are too few.
     pub(super) fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let id = bytes.try_get_u64().ok()?;
         let count = bytes.try_get_u32().ok()?;
@@ -81,5 +81,5 @@ impl Blobs {
 }
 
 const UNITS_MAX: usize = 16;
-/// A length from the disk is trusted only so far.
+/// Caps the allocation for a length that was read from disk.
 const RESERVED_BYTES_MAX: u64 = 64 << 20;

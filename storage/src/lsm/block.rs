@@ -3,9 +3,9 @@
 //! ```text
 //! row: 2 × key length, + 1 with blobs │ 0 for a deletion, else the value's length + 1 │ key │ value
 //! ```
-//! The lengths are varints. A value with *blobs* begins with the reference to them (`blob.rs`).
+//! The lengths are varints. A value with blobs begins with the reference to them (`blob.rs`).
 //!
-//! A block is stored under its last key, so the first block at or after a key is the one that may have it.
+//! A block is stored under its last key, so the first block at or after a key is the one that may contain it.
 
 use std::ops::Bound::{Included, Unbounded};
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::{StoreBatch, StoreError, StoreView, Table};
 /// A key, and its value unless it is deleted.
 pub(super) type Row<'a> = (&'a [u8], Option<Value<'a>>);
 
-/// A value as a block has it.
+/// A value as stored in a block.
 #[derive(Clone, Copy)]
 pub(super) struct Value<'a> {
     /// Where the front of a large value is.
@@ -43,7 +43,7 @@ impl Value<'_> {
 pub(super) struct Writer<'a> {
     prefix: Prefix,
     run: &'a mut SortedRun,
-    /// Then a deletion has nothing to hide.
+    /// Whether this is the oldest run, which needs no tombstones.
     is_oldest: bool,
     block_bytes: usize,
     block: Vec<u8>,
@@ -97,7 +97,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A place in a run. It holds one block.
+/// A position in a run, with the current block.
 pub(super) struct Cursor {
     prefix: Prefix,
     /// The key for which the block was loaded. No earlier block has a key from there on.
@@ -106,7 +106,7 @@ pub(super) struct Cursor {
     block: Vec<u8>,
     spans: Vec<Span>,
     at: usize,
-    /// The keys of the blocks and blobs that it has left behind, if they are to be removed.
+    /// The keys of the blocks and blobs that it has passed, if they are to be removed.
     pub(super) passed: Option<Vec<Bytes>>,
 }
 

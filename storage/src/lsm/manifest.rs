@@ -9,7 +9,7 @@ use prost::Message;
 use super::sample::Sample;
 use crate::{StoreError, StoreView, Table};
 
-/// Where the inner store has manifests and blocks.
+/// The inner store's table for manifests and blocks.
 pub(super) const OWN_TABLE: Table = Table(0);
 
 #[derive(Clone, Message)]
@@ -17,7 +17,7 @@ pub(super) struct Manifest {
     /// Oldest first.
     #[prost(message, repeated, tag = "1")]
     runs: Vec<SortedRun>,
-    /// The last id that a run or a value with blobs has got.
+    /// The last ID assigned to a run or to a value with blobs.
     #[prost(uint64, tag = "2")]
     last_id: u64,
     /// It is incomplete while all runs are being merged.
@@ -25,7 +25,7 @@ pub(super) struct Manifest {
     pub(super) sample: Sample,
 }
 
-/// The counts are those of all rows that were written to it, even if a merge has taken some.
+/// A run's metadata. The counts cover all rows written to it, even if a merge has consumed some.
 #[derive(Clone, Message)]
 pub(super) struct SortedRun {
     #[prost(uint64, tag = "1")]
@@ -63,7 +63,7 @@ impl Manifest {
     }
 
     pub(super) fn run_mut(&mut self, at: usize) -> &mut SortedRun {
-        self.runs.get_mut(at).expect("the manifest has given this place")
+        self.runs.get_mut(at).expect("the index comes from the manifest")
     }
 
     pub(super) fn inputs(&self, at: usize) -> &[SortedRun] {
@@ -89,13 +89,13 @@ impl Manifest {
         self.last_id
     }
 
-    /// Adds an empty run as the newest, and returns its place.
+    /// Adds an empty run as the newest, and returns its index.
     pub(super) fn add_run(&mut self) -> usize {
         self.insert(self.len());
         self.len() - 1
     }
 
-    /// Begins a merge if one is due. Returns the place of the output of the newest merge.
+    /// Begins a merge if one is due. Returns the index of the output of the newest merge.
     pub(super) fn next_merge(&mut self, block_bytes: u64, fan_in: u64, merges_all: bool) -> Option<usize> {
         let merges_all = match self.runs.as_slice() {
             [] => false,
@@ -125,13 +125,13 @@ impl Manifest {
         self.runs.insert(at, SortedRun { id, inputs, ..SortedRun::default() });
     }
 
-    /// The place after the last run that takes part in a merge.
+    /// The index after the last run that takes part in a merge.
     fn merges_end(&self) -> usize {
         let merging = self.runs.iter().enumerate().filter(|(_, run)| run.inputs > 0);
         merging.map(|(at, run)| at + 1 + run.inputs as usize).max().unwrap_or(0)
     }
 
-    /// Whether half of all bytes may be dead. Each newer row is taken to replace one of the oldest run, unless the
+    /// Whether half of all bytes may be dead. Each newer row is assumed to replace one of the oldest run, unless the
     /// sample shows that too much is live for that.
     fn wastes_space(&self, block_bytes: u64) -> bool {
         let Some((oldest, newer)) = self.runs.split_first() else { return false };
@@ -158,5 +158,5 @@ impl Manifest {
     }
 }
 
-/// So much dead space is not worth a merge.
+/// Less dead space than this is not worth a merge.
 const SLACK_BLOCKS: u64 = 128;

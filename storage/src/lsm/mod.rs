@@ -1,24 +1,25 @@
 //! A log-structured merge tree inside another [`OrderedStore`], for tables whose writes are scattered over their keys.
 //!
-//! A B-tree rewrites a page for each such write. Here a commit sorts its rows and adds them as one *run*, so it costs in
-//! proportion to their size. Merges later combine the runs, and drop the rows that were overwritten or deleted.
+//! A B-tree rewrites a page for each such write. Here a commit sorts its rows and adds them as one sorted run, so it
+//! costs in proportion to their size. Merges later combine the runs, and drop the rows that were overwritten or
+//! deleted.
 //!
 //! ```text
 //! table 0 of the inner store     table                    ─▶ the manifest: its runs, oldest first
 //!                                table │ run │ last key   ─▶ a block: │ row │ row │ … in the order of their keys
 //!                                table │ id │ number      ─▶ a blob: a part of a large value
 //! ```
-//! The price is paid by reads, which look into every run. So this suits state that is served from memory.
+//! The cost is read amplification, because a read checks every run. So this suits state that is served from memory.
 //!
-//! 1. A key has the row of the newest run that lists it. That row may be a deletion.
+//! 1. A key's row is that of the newest run that contains it. That row may be a tombstone.
 //! 2. The inner store is the only commit point, and nothing is kept in memory. Its views, its checksums and its
 //!    recovery therefore cover the runs too.
 //! 3. A merge works in steps. Each moves the lowest keys of its inputs to a run just before them, in one commit, so
 //!    rule 1 holds after every step. A merge needs little spare space, unless an open view keeps its inputs.
 //! 4. A commit does merge work in proportion to its size. Writes therefore cannot outrun the merges.
 //! 5. A large value is written once. Merges move a reference to it, and remove it when they drop its row.
-//! 6. Runs are merged when they are many, or when much of them is dead. A sample of the keys tells new rows from
-//!    those that replace others, so a table that only grows is seldom rewritten.
+//! 6. Runs are merged when there are many, or when much of their data is dead. A sample of the keys distinguishes
+//!    inserts from overwrites, so a table that only grows is seldom rewritten.
 //!
 //! Sources: O'Neil et al., "The Log-Structured Merge-Tree" (1996). The choice of runs follows RocksDB's universal
 //! compaction. Rule 5 is from Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (2016).
@@ -43,23 +44,23 @@ use self::manifest::Manifest;
 use self::reader::{LsmView, Reader};
 use crate::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
-/// How an [`LsmStore`] writes. It can differ from one opening to the next.
+/// The write settings of an [`LsmStore`]. They can change across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LsmConfig {
     /// The size of a block with its key, unless one row is larger. A step of a merge reads at least 64 blocks.
     ///
     /// The default is a little under 64 KiB, because redb rounds a page up to a power of two.
     pub block_bytes: usize,
-    /// The size from which a value is kept outside the blocks, in *blobs* of 1 to 16 times this size. At least 1.
+    /// The size from which a value is kept outside the blocks, in blobs of 1 to 16 times this size. At least 1.
     ///
     /// The default is a little under 4 KiB, the smallest page of redb.
     pub blob_bytes: usize,
     /// How many runs of equal size are merged into one. At least 2. Default 32.
     ///
-    /// A higher number rewrites rows less often, and leaves more runs for a read to look into. On a full
-    /// disk, a step of a merge needs the room of one block for each of its runs.
+    /// A higher number rewrites rows less often, and leaves more runs for a read to check. On a full disk, a step of a
+    /// merge needs space for one block for each of its runs.
     pub fan_in: u64,
-    /// A random number that decides which keys are sampled. Set it if strangers choose the keys. Default 0.
+    /// A random number that decides which keys are sampled. Set it if untrusted clients choose the keys. Default 0.
     pub salt: u64,
 }
 
@@ -85,9 +86,9 @@ pub struct LsmStore<S> {
 struct Merges {
     /// The tables whose runs are all to be merged.
     wanted: BTreeSet<Table>,
-    /// Why the last step has failed. No step follows while this is set.
+    /// Why the last step failed. No step follows while this is set.
     failure: Option<StoreError>,
-    /// Whether [`LsmStore::retry_merge`] has met that failure too.
+    /// Whether [`LsmStore::retry_merge`] failed too.
     retry_has_failed: bool,
 }
 
@@ -132,7 +133,7 @@ impl<S: OrderedStore> LsmStore<S> {
     pub fn request_full_merge(&self) {
         let mut merges = self.lock_merges();
         merges.wanted.extend(self.tables.iter());
-        // The disk may have room by now, and an idle store has no commit that would end the pause.
+        // The disk may have space by now, and an idle store has no commit that would end the pause.
         merges.end_pause();
     }
 
@@ -147,7 +148,7 @@ impl<S: OrderedStore> LsmStore<S> {
         merges.is_paused() && !merges.retry_has_failed
     }
 
-    /// Ends a pause with the smallest step, for a caller that has made room for it. Returns whether it has succeeded.
+    /// Ends a pause with the smallest step, for a caller that has freed space for it. Returns whether it succeeded.
     ///
     /// The step rewrites one block of each run that it merges, and a few more. It then frees about as much.
     pub fn retry_merge(&self) -> bool {
@@ -218,7 +219,7 @@ impl<S: OrderedStore> LsmStore<S> {
         batch.ops.extend(written.ops);
         batch.ops.push(manifest.row(table));
         let steps = (bytes * MERGED_PER_BYTE + self.step_bytes() / 2) / self.step_bytes();
-        // That rounds to nothing for small commits, so they could pile up if nobody calls `merge_step`.
+        // That rounds to zero for small commits, so they could pile up if `merge_step` is never called.
         Ok(steps + usize::from(manifest.len() > RUNS_MAX))
     }
 
@@ -231,7 +232,7 @@ impl<S: OrderedStore> LsmStore<S> {
         // or large keys, a short step would do little else.
         let usual = |loaded_bytes: usize| (4 * loaded_bytes).max(self.step_bytes());
         let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
-            // A small step may fit, and free the room for larger ones.
+            // A small step may fit, and free space for larger ones.
             Err(error) if error.is_full() => self.small_step(table, &mut merges.wanted),
             result => result,
         });
@@ -264,7 +265,7 @@ impl<S: OrderedStore> LsmStore<S> {
         inputs.seek(&*view, &[])?;
         let bytes = bytes(inputs.loaded_bytes());
         // A merge that began before a large deletion must end before that deletion is merged. It would rewrite all the
-        // deleted rows, and a full disk may have no room for that.
+        // deleted rows, and a full disk may have no space for that.
         let mut deletions: Vec<_> = manifest.later_deletions(at).map(|run| Cursor::new(table, run)).collect();
         let mut run = manifest.run_mut(at).clone();
         let (mut writer, mut read) = (Writer::new(table, &mut run, at == 0, self.config.block_bytes), 0);
@@ -330,7 +331,7 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
     }
 }
 
-/// Whether one of the `runs` has a deletion of `key`. Ask for the keys in ascending order.
+/// Whether one of the `runs` has a deletion of `key`. Keys must be queried in ascending order.
 fn is_deleted(runs: &mut [Cursor], view: &dyn StoreView, key: &[u8]) -> Result<bool, StoreError> {
     for run in runs {
         run.seek(view, key)?;
@@ -344,7 +345,7 @@ fn is_deleted(runs: &mut [Cursor], view: &dyn StoreView, key: &[u8]) -> Result<b
 /// Yields the last row of each key in `table`, in the order of the keys.
 fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
     let row = |at: usize| batch.ops.get(at).map(|(_, key, value)| (&**key, value.as_ref())).unwrap_or_default();
-    // Most comparisons end within these words, and so do not wait for the memory of a key.
+    // Most comparisons end within these words, and so avoid a cache miss on the key.
     let head = |key: &[u8]| {
         let mut words = [[0; 8]; 3];
         words.as_flattened_mut().iter_mut().zip(key).for_each(|(byte, of_key)| *byte = *of_key);
@@ -361,5 +362,5 @@ const STEP_BLOCKS: usize = 64;
 /// Dropping a dead byte takes reading two, and a row is merged once for each 32-fold growth of its run. So with the
 /// default fan-in, this covers tables of 30,000 times a commit's size.
 const MERGED_PER_BYTE: usize = 5;
-/// More than the merges leave when they have time.
+/// More runs than remain when merges keep up.
 const RUNS_MAX: usize = 160;

@@ -16,7 +16,7 @@ use crate::{Direction, KeyRange, StoreBatch, StoreError, StoreView, Table};
 pub(super) struct Reader {
     /// Newest first.
     cursors: Vec<Cursor>,
-    /// The places of the cursors that have a row, by their key and then by their place. A heap would take more
+    /// The indexes of the cursors that have a row, by their key and then by their index. A heap would take more
     /// comparisons, because the largest run mostly stays in front.
     order: Vec<usize>,
     key: Vec<u8>,
@@ -61,7 +61,7 @@ impl Reader {
         let mut is_shadowed = false;
         while self.current_key().is_some_and(|next| next == key) {
             let at = self.order.remove(0);
-            let cursor = self.cursors.get_mut(at).expect("the order has places of cursors");
+            let cursor = self.cursors.get_mut(at).expect("`order` contains cursor indexes");
             if is_shadowed {
                 bytes += cursor.release_blobs();
             }

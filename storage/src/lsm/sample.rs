@@ -1,6 +1,6 @@
 //! Estimates the size of a table's live rows from a sample of its keys, without reading a run.
 //!
-//! A row is in the sample with the probability `size / unit`, and then stands for one *unit* of bytes, or for its own
+//! A row is in the sample with the probability `size / unit`, and then represents one unit of bytes, or for its own
 //! size if that is more. The hash of its key decides, so a later row of that key replaces or removes it. The unit
 //! doubles whenever the sample is full. It never halves, so a merge of all runs begins a new sample.
 //!
@@ -26,7 +26,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Notes that `key` now has a row of this size, which is 0 for a deletion. The first unit is a block.
+    /// Records that `key` now has a row of this size, which is 0 for a deletion. The first unit is a block.
     pub(super) fn record(&mut self, key: &[u8], bytes: u64, config: &LsmConfig) {
         if self.unit_bytes == 0 {
             self.unit_bytes = config.block_bytes as u64;

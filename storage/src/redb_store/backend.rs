@@ -1,12 +1,12 @@
 //! The adapter through which redb reads and writes a [`DiskFile`].
 //!
 //! redb doubles its file and then fills it from the front. Reserving all of it would take up to twice the space in use,
-//! and would find a disk full that has room. So the file is sparse, and only a margin beyond the written part is
+//! and would report a full disk too early. So the file is sparse, and only a margin beyond the written part is
 //! reserved. The margin lets a store on a full disk commit the deletes that free space.
 //!
-//! A plain sync would queue all pages of a commit at the device, and a sync of the log would wait behind them. So a sync
-//! first sends them in small *bursts*, one after the other. That must not begin earlier: redb writes most pages of a
-//! large commit twice, and only the page cache keeps the first copy from the device.
+//! A plain sync would queue all pages of a commit at the device, and a sync of the log would wait behind them. So a
+//! sync first sends them in small sequential bursts. That must not begin earlier: redb writes most pages of a large
+//! commit twice, and only the page cache keeps the first copy from the device.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -36,7 +36,7 @@ impl Backend {
         Self { margin_bytes: 16 << 20, ..Self::dense(Arc::clone(file)) }
     }
 
-    /// Creates a backend that reserves all growth at once, so that `file` can refuse it.
+    /// Creates a backend that reserves all growth up front, so that `file` can refuse it.
     pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file,
@@ -62,8 +62,8 @@ impl Backend {
                 reserved => reserved?,
             }
         }
-        // Space beyond a cut is gone, and space beyond the old end may not be reserved, so a write there must renew the
-        // margin.
+        // Space beyond a truncation is gone, and space beyond the old end may not be reserved, so a write there must
+        // renew the margin.
         self.reserved.fetch_min(before.min(len), Ordering::Relaxed);
         self.file.set_len(len)
     }
@@ -76,13 +76,13 @@ impl Backend {
         if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // A refusal costs several system calls, and a commit on a full disk may write thousands of pages.
+        // A failed reservation costs several system calls, and a commit on a full disk may write thousands of pages.
         if written >= self.rejected.load(Ordering::Relaxed) {
             return Ok(());
         }
         match self.file.allocate((written + margin).min(self.file.len()?)) {
             Ok(()) => self.reserved.store(written + margin, Ordering::Relaxed),
-            // The write goes on, into what is left of the old margin or into free blocks.
+            // The write continues, into what is left of the old margin or into free blocks.
             Err(DiskError::NoSpace { .. }) => self.rejected.store(written, Ordering::Relaxed),
             Err(error) => return Err(error),
         }
@@ -126,7 +126,7 @@ impl StorageBackend for Backend {
     }
 }
 
-/// Divides the file into ranges that each have about [`BURST_BYTES`] of these writes. A smaller rest is left out.
+/// Divides the file into ranges that each have about [`BURST_BYTES`] of these writes. A smaller remainder is left out.
 fn bursts(writes: BTreeMap<u64, u64>) -> Vec<Range<u64>> {
     let mut bursts = Vec::new();
     let mut start = 0;
@@ -157,7 +157,7 @@ mod tests {
     use crate::testdir::TestDir;
     use crate::{Disk as _, FileDisk, OpenMode};
 
-    /// Refuses to reserve more than this many bytes.
+    /// Rejects reservations beyond this many bytes.
     struct Room(u64);
 
     impl Guard for Room {

@@ -2,13 +2,13 @@
 //!
 //! redb compacts a database in place only while no transaction is open, which would stop all readers. So the rows are
 //! copied in key order to `<path>.defrag`, one slice per step. The copy is compacted and renamed over the original.
-//! Only on a disk without room to begin a copy is the store first compacted in place, while readers wait.
+//! Only on a disk without space to begin a copy is the store first compacted in place, while readers wait.
 //!
-//! A *rewrite* has another aim: free pages keep the bytes of deleted rows, and the copy has none of them. It replaces the
-//! store even if it is no smaller. It is not compacted, so that none of its steps is long.
+//! A rewrite has a different purpose: free pages keep the bytes of deleted rows, and the copy has none of them. It
+//! replaces the store even if it is no smaller. It is not compacted, so that none of its steps is long.
 //!
-//! The caller runs `Defragmentation::step` until no work is left. The *cursor* is the last row copied, and the
-//! *journal* collects the commits since the last step.
+//! The caller runs `Defragmentation::step` until no work is left. The cursor is the last row copied, and the journal
+//! collects the commits since the last step.
 //!
 //! ```text
 //! Copying ── last slice: compact, rename, switch readers ──▶ Retiring ── last old view dropped ──▶ Ended
@@ -59,7 +59,7 @@ impl Defragmentation {
         Self::with_aim(store, disk, Aim::Shrink)
     }
 
-    /// Shrinks the file of `store` in place if `disk` has no room to begin a copy. Reads wait meanwhile.
+    /// Shrinks the file of `store` in place if `disk` has no space to begin a copy. Reads wait meanwhile.
     ///
     /// A store can fill its disk to the last block, and deleting its rows does not shrink its file.
     ///
@@ -100,14 +100,15 @@ impl Defragmentation {
         Ok(this)
     }
 
-    /// Does the next piece of work, and returns whether any is left. Commits wait while it runs; reads do not.
+    /// Performs the next step, and returns whether work remains. Commits wait while it runs; reads do not.
     ///
     /// A step copies about 4 MiB, except the last one, which also visits every page of the copy. Work is left for as
     /// long as a view of the old file is open.
     ///
     /// # Errors
-    /// [`DiskError::NoSpace`] when the copy does not fit beside the store. Any error ends the defragmentation and leaves
-    /// the store's contents unchanged. If it is unknown which file a restart would find, the store is also poisoned.
+    /// [`DiskError::NoSpace`] when the copy does not fit alongside the store. Any error aborts the defragmentation and
+    /// leaves the store's contents unchanged. If it is unknown which file a restart would find, the store is also
+    /// poisoned.
     pub fn step(&mut self) -> Result<bool, StoreError> {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Copying(target) => self.copy(target)?,
@@ -154,7 +155,7 @@ impl Defragmentation {
             // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
             let used = file.len()?;
             let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
-            // The copy would save nothing, so it is given up. `drop` removes it.
+            // The copy would save nothing, so it is abandoned. `drop` removes it.
             if bytes >= old.file.len()? {
                 return Ok(Phase::Ended);
             }
@@ -197,8 +198,8 @@ impl Drop for Defragmentation {
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     writes: StoreBatch,
-    /// The error of a failed commit, which ends the defragmentation. If the disk was full, that frees the space of the
-    /// copy.
+    /// The error of a failed commit, which aborts the defragmentation. If the disk was full, that frees the space of
+    /// the copy.
     failure: Option<StoreError>,
 }
 
@@ -320,7 +321,8 @@ mod tests {
         StoreBatch { ops: keys.into_iter().flat_map(|key| TABLES.map(|table| op(table, key))).collect() }
     }
 
-    /// Writes or deletes 3 MB beside the rows of [`fragmented`]. Few large rows take less time than many small ones.
+    /// Writes or deletes 3 MB in addition to the rows of [`fragmented`]. Few large rows take less time than many small
+    /// ones.
     fn ballast(fill: Option<u8>) -> StoreBatch {
         let mut ballast = batch(100..1_500, None);
         for (_, _, value) in &mut ballast.ops {

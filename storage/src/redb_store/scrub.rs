@@ -28,7 +28,7 @@ impl RedbStore {
                 bytes = bytes.saturating_sub((key.len() + value.len()).max(ROW_COST_BYTES_MIN));
                 bytes > 0
             })?;
-            // A scan ignores the keys in the tree's inner pages. If one of them is corrupt, only lookups go astray.
+            // A scan ignores the keys in the tree's inner pages. If one of them is corrupt, only lookups are affected.
             for key in &keys {
                 if view.get(Table(table), key)?.is_none() {
                     return Err(StoreError::Corrupt { table });

@@ -1,11 +1,7 @@
-//! The bytes of the log: encoding for the writer, and decoding for recovery and readers.
+//! The log's on-disk format: encoding for the writer, and decoding for recovery and readers.
 //!
-//! A *stream* is the log of one replica, a *segment* is one file, and a *batch* is one write to a segment, numbered by
-//! its *group-commit seq*. A stream's *base* is the position up to which its entries are discarded. A stream is in
-//! *doubt* if a damaged batch may have held a whole write of it. An entry's payload is a *head* and its *sections*.
-//!
-//! All numbers are little-endian, and all checksums are CRC32C. A *salted* checksum begins with the segment's salt,
-//! so that bytes of another segment, another log or a client's value are never mistaken for valid records.
+//! All numbers are little-endian, and all checksums are CRC32C. A salted checksum begins with the segment's salt, so
+//! that bytes of another segment, another log or a client's value are never mistaken for valid records.
 //!
 //! ```text
 //! segment file  wal/<seq, 16 hex>.seg           batch (starts and ends on a block of 512)
@@ -44,19 +40,19 @@
 //! 2 entry  16 8 index · 24 8 epoch · 32 4 data offset · 36 4 head length · 40 4 head CRC · 44 1 kind
 //!          45 1 flags (zero) · 46 2 sections
 //!          48 8 × sections: length, CRC
-//! 3 base   16 16 base position: the stream's log starts behind it
+//! 3 base   16 16 base position: the stream's log starts after it
 //! 4 table  16 8 seq · 24 8 epoch · 32 16 base · 48 16 last · 64 4 count · 68 4 flags: 1 doubt, 2 state faulty,
 //!          4 state · 72 4 state offset · 76 4 state length · 80 4 state CRC · 84 4 zero
 //! ```
 //!
 //! Offsets in records count from the start of the segment's file. A position is epoch, then index. The commit CRC
-//! covers header and directory, and the directory holds the CRC of every payload piece: each byte is checksummed once,
-//! and each piece can be verified alone.
+//! covers header and directory, and the directory holds the CRC of every payload extent: each byte is checksummed once,
+//! and each extent can be verified alone.
 //!
 //! No block holds two batches, so a later write can repeat the bytes of a synced sector, but never changes them. The log
 //! assumes that a power loss leaves each byte of an interrupted write old or new, which keeps such a sector intact.
 //!
-//! A segment begins with a *checkpoint*: a table record of every stream, so that older segments are needed only for
+//! A segment begins with a checkpoint: a table record of every stream, so that older segments are needed only for
 //! entries.
 
 use bytes::Bytes;
@@ -66,7 +62,7 @@ use crate::{Epoch, Index, IoSeq, Position, StreamId};
 pub(super) const VERSION: u16 = 1;
 /// Batches start on multiples of this many bytes.
 pub(super) const BLOCK: usize = 512;
-/// Where the first batch of a segment starts: after the header and its twin.
+/// Where the first batch of a segment starts: after both copies of the header.
 pub(super) const DATA_START: u64 = 2 * BLOCK as u64;
 
 // The sizes of a batch's fixed parts and of its records, in bytes.
@@ -76,7 +72,7 @@ pub(super) const WRITE_RECORD: usize = 88;
 pub(super) const ENTRY_RECORD: usize = 48;
 pub(super) const BASE_RECORD: usize = 32;
 pub(super) const TABLE_RECORD: usize = 88;
-/// The most sections in one entry. A record's length is stored in 16 bits, in units of 8 bytes.
+/// The maximum number of sections in one entry. A record's length is stored in 16 bits, in units of 8 bytes.
 pub(super) const SECTIONS_MAX: usize = u16::MAX as usize - ENTRY_RECORD / 8;
 
 /// The batch is the first of its boot.
@@ -88,7 +84,8 @@ pub(super) const FLAG_CLEAN: u16 = 4;
 /// Writes of streams that the checkpoint does not list may be lost.
 pub(super) const FLAG_DOUBT: u16 = 8;
 
-/// The largest index, batch number or boot number. A larger one is damage, so arithmetic on them cannot overflow.
+/// The largest index, batch number or boot number. A larger one is treated as corruption, so arithmetic on them cannot
+/// overflow.
 pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"TRIUNEWL";
@@ -120,8 +117,8 @@ impl Salt {
     }
 }
 
-/// The salt of segment `seq`, made in boot `boot`. Each use of a recycled file has another one, so its old batches fail
-/// their checksums.
+/// The salt of segment `seq`, created in boot `boot`. Each use of a recycled file has another one, so its old batches
+/// fail their checksums.
 pub(super) fn segment_salt(config_salt: u64, seq: u64, boot: u64) -> u64 {
     let mut x = config_salt ^ seq.rotate_left(32) ^ boot.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -139,7 +136,7 @@ pub(super) struct SegmentHeader {
     pub(super) chain: u32,
 }
 
-/// A segment header that is intact and from a newer program.
+/// A segment header that is intact and from a newer release.
 pub(super) struct NewerVersion(pub(super) u16);
 
 impl SegmentHeader {
@@ -355,7 +352,7 @@ impl<'a> EntryRecord<'a> {
     pub(super) fn pieces(&self) -> impl Iterator<Item = Piece> + use<'a> {
         let head = (self.head_len, self.head_crc);
         let sections = self.sections.chunks_exact(8).filter_map(|s| Some((u32_at(s, 0)?, u32_at(s, 4)?)));
-        // The pieces lie back to back, so each offset follows from the lengths before it.
+        // The extents are contiguous, so each offset follows from the lengths before it.
         std::iter::once(head).chain(sections).scan(self.data, |offset, (len, crc)| {
             let piece = Piece { offset: *offset, len, crc };
             *offset = offset.saturating_add(len);

@@ -1,8 +1,7 @@
 //! The log's index in memory, which the writer and recovery fill and readers search.
 //!
-//! For each stream it has a *slot* of 20 bytes with the location of each intact entry, a *run* for each epoch, and a
-//! *hole* for each range of entries that damage has destroyed. A *stream* is the log of one replica, and an *epoch* is
-//! one leader's term. The *base* is the position up to which the stream's entries are *released*, that is, discarded.
+//! For each stream it has a slot of 20 bytes with the location of each intact entry, a range for each epoch, and a hole
+//! for each range of entries lost to corruption.
 //!
 //! ```text
 //! base                                           last

@@ -1,9 +1,6 @@
-//! A look inside the log, for tests and fuzzers: where an entry's bytes are, and which segments exist.
+//! Log inspection for tests and fuzzers: where an entry's bytes are, and which segments exist.
 //!
 //! A [`Pin`] keeps segments open as a slow reader would, so that a test can check that they are not reused meanwhile.
-//!
-//! A *stream* is the log of one replica, and a *segment* is one file of the log. A *piece* is an entry's head or one of
-//! its payload sections. To *release* entries is to discard them, up to the stream's *base*.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -17,7 +14,7 @@ use super::reader::{WalReader, entry_at, live_slot, read_exact, segment_of};
 use super::types::ReadError;
 use crate::{Index, Position, StreamId};
 
-/// Where a piece of an entry is stored on disk.
+/// Where a part of an entry is stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     /// The segment's sequence number.
@@ -26,11 +23,11 @@ pub struct Location {
     pub offset: u64,
     /// The length in bytes.
     pub len: u32,
-    /// The CRC32C of the piece.
+    /// The CRC32C of the bytes.
     pub crc: u32,
 }
 
-/// Selects a piece of an entry.
+/// Selects a part of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
     /// The bytes of [`Entry::head`](crate::Entry::head).
@@ -45,7 +42,7 @@ pub struct Pin {
 }
 
 impl WalReader {
-    /// Finds where a piece of an entry is stored, with one small disk read. `None` if there is no such section.
+    /// Finds where a part of an entry is stored, with one small disk read. `None` if there is no such section.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -1,4 +1,4 @@
-//! The write-ahead log of one member: many streams in one sequence of files, and one sync for all writes that wait.
+//! The write-ahead log of one member: many streams in one sequence of files, and one sync for all pending writes.
 //!
 //! Entries are opaque to the log, and it starts no thread. The owner of the [`Wal`] calls `append` and `sync`. Any
 //! number of [`WalReader`]s can read concurrently, including unsynced entries.
@@ -11,15 +11,15 @@
 //!
 //! | term | meaning |
 //! |---|---|
-//! | stream | the log of one replica. Its *base* is the position up to which its entries are released |
-//! | batch | one write to a segment, with a number (*seq*). It has the [`StreamBatch`]es of one `append` |
-//! | segment | one file. To *roll* is to begin the next one, whose first batch is a *checkpoint* of all streams |
+//! | stream | the log of one replica. Its base is the position up to which its entries are released |
+//! | batch | one write to a segment, with a sequence number. It contains the [`StreamBatch`]es of one `append` |
+//! | segment | one file. To roll is to begin the next one, whose first batch is a checkpoint of all streams |
 //! | chain | each batch repeats the checksum of the one before it, so stale bytes cannot continue the log |
-//! | boot | the number of an opening of the log |
-//! | watermark | the last durable batch when a batch was written. It *proves* to recovery that those were synced |
-//! | torn, faulty | damaged and not proven, so never acknowledged; damaged although proven |
+//! | boot | a counter that increases each time the log is opened |
+//! | watermark | the last durable batch when a batch was written. It proves to recovery that those were synced |
+//! | torn, faulty | invalid and not proven, so never acknowledged; invalid although proven |
 //! | doubt | a damaged batch may have contained a whole write of a stream |
-//! | hard state | what a replica stores beside its entries, such as its term and vote |
+//! | hard state | what a replica stores besides its entries, such as its term and vote |
 //! | reserve | a spare segment for the writes that free space on a full disk |
 //!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
@@ -30,7 +30,7 @@
 //! 5. An entry's bytes leave the disk at the latest with the second `purge` after it was written, provided that each
 //!    purge finds the entries from before the previous one released.
 //!
-//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, `pool`
+//! This file is the writer. `format` defines the bytes, `recovery` reads them back, `index` finds entries, `pool`
 //! recycles files, `pages` shapes the writes for a fast sync, and `watermark` records where the log ends.
 
 mod format;
@@ -77,7 +77,7 @@ pub struct Wal {
     config: WalConfig,
     shared: Arc<Shared>,
     pool: Pool,
-    /// The segment that is being written. `None` until the first one is made, or if the last one is unusable.
+    /// The segment that is being written. `None` until the first one is created, or if the last one is unusable.
     segment: Option<Arc<Segment>>,
     /// The offset in `segment` at which the next batch goes.
     position: u64,
@@ -85,7 +85,7 @@ pub struct Wal {
     pages: Option<PageWriter>,
     /// The highest segment number so far.
     last_segment: u64,
-    /// The last two segments that a purge has ended before they were full, the older one first.
+    /// The last two segments that a purge closed before they were full, the older one first.
     ended_early: [u64; 2],
     /// The number of the next batch.
     next_seq: u64,
@@ -106,7 +106,7 @@ pub struct Wal {
     first_segment: u64,
     /// Writes of unknown streams may be lost (see [`Recovered::doubt`]); every checkpoint repeats the flag.
     doubt: bool,
-    /// Whether a write or sync has failed. Nothing is written afterwards.
+    /// Whether a write or sync failed. Nothing is written afterwards.
     poisoned: bool,
     /// Scratch space for one batch: header, directory, small payloads and commit frame. It is kept to save allocations.
     buf: Vec<u8>,
@@ -116,7 +116,7 @@ pub struct Wal {
     batch_bounds: BTreeMap<StreamId, (Index, Index)>,
 }
 
-/// What the writer knows of a stream, beside the index.
+/// The writer's state for a stream, apart from the index.
 #[derive(Clone, Debug, Default)]
 struct StreamTail {
     base: Position,
@@ -304,9 +304,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes and syncs an empty batch with the new boot number, at the place where recovery has ended the log. Batches
-    /// that recovery has cut off may still lie behind it. They do not repeat its checksum, so no later recovery accepts
-    /// them.
+    /// Writes and syncs an empty batch with the new boot number, at the recovered end of the log. Batches that recovery
+    /// truncated may still lie after it. They do not repeat its checksum, so no later recovery accepts them.
     fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
         let written = self.put(content, Reserve::MayUse).and_then(|_| self.sync());
@@ -385,8 +384,8 @@ impl Wal {
         self.free_segments()
     }
 
-    /// Forgets the entries of `stream` up to `upto`, or all that it has. They are unreadable at once. The next synced
-    /// batch makes that durable, and frees the space.
+    /// Compacts `stream` by discarding its entries up to `upto`, or all that it has. They become unreadable
+    /// immediately. The next synced batch makes that durable, and frees the space.
     pub fn release(&mut self, stream: StreamId, upto: Index) {
         let Some(tail) = self.tails.get_mut(&stream) else { return };
         let mut index = self.shared.write();
@@ -401,9 +400,9 @@ impl Wal {
 
     /// Removes released entries from the disk, as far as they do not share a segment with others.
     ///
-    /// Without it they can stay forever in a quiet log: in the segment that is being written, and in the files that
-    /// are kept for reuse. So it begins a new segment, and reuses none of the earlier files. On a full disk it only
-    /// frees what it can. It includes a [`sync`](Self::sync).
+    /// Without it they can stay forever in an idle log: in the segment that is being written, and in the files that are
+    /// kept for reuse. So it begins a new segment, and reuses none of the earlier files. On a full disk it only frees
+    /// what it can. It includes a [`sync`](Self::sync).
     ///
     /// # Errors
     /// As for [`sync`](Self::sync).
@@ -421,11 +420,11 @@ impl Wal {
         self.pool.renew_reserve().map_err(|error| poison(&mut self.poisoned, error))
     }
 
-    /// Begins a new segment for a purge, if the disk has room.
+    /// Begins a new segment for a purge, if the disk has space.
     fn end_segment_early(&mut self) -> Result<(), WalError> {
         let [older, newer] = self.ended_early;
         let current = self.last_segment;
-        // Segments are freed in order. While an old entry stays, each purge would add a nearly empty one behind it.
+        // Segments are freed in order. While an old entry stays, each purge would add a nearly empty one after it.
         if self.needed_from(current) <= older {
             return Ok(());
         }
@@ -497,7 +496,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Fails unless the reserve exists or can be made again. Once it is in use, its remaining space is only for writes
+    /// Fails unless the reserve exists or can be recreated. Once it is in use, its remaining space is only for writes
     /// that free space.
     fn require_reserve(&mut self) -> Result<(), WalError> {
         match self.pool.fill_reserve() {
@@ -516,7 +515,7 @@ impl Wal {
     fn put(&mut self, mut content: Content<'_>, reserve: Reserve) -> Result<Appended, WalError> {
         let mut sizes = self.measure(content)?;
         // Writes of streams leave the end of the segment free. So a batch that only records a release, an opening or a
-        // shutdown still fits when the disk has no room for a new segment.
+        // shutdown still fits when the disk has no space for a new segment.
         let kept_free = if content.batches.is_empty() { 0 } else { KEPT_FREE_BYTES };
         let end = self.position + sizes.total() + kept_free;
         let fits = self.segment.as_ref().is_some_and(|segment| end <= segment.size);
@@ -604,7 +603,7 @@ impl Wal {
         debug_assert_eq!(buf.len() as u64, BATCH_HEADER as u64 + sizes.directory, "`measure` counts every record");
         let crc = segment.salt.crc(&buf);
 
-        // Small pieces of the payload are copied into the buffer. Large ones are written from where they are.
+        // Small parts of the payload are copied into the buffer. Large ones are written without copying.
         let mut large_pieces: Vec<(usize, &[u8])> = Vec::new();
         for piece in self.payload(content) {
             if piece.len() < COPY_BYTES_MAX {
@@ -687,7 +686,7 @@ impl Wal {
         }
     }
 
-    /// Payload pieces in record order, as the directory counted them.
+    /// Payload parts in record order, as the directory counted them.
     fn payload<'a>(&'a self, content: Content<'a>) -> impl Iterator<Item = &'a [u8]> {
         let tables = self.tails.values().filter(move |_| content.tables).filter_map(|tail| tail.state.as_deref());
         let batches = content.batches.iter().flat_map(|batch| {
@@ -740,10 +739,10 @@ impl Wal {
         oldest.unwrap_or(current).min(current).max(self.first_segment)
     }
 
-    /// Ends the current segment durably and begins the next one with a checkpoint of every stream. The checkpoint gets
-    /// `flags` too, and `needed` bytes fit behind it.
+    /// Closes the current segment durably and begins the next one with a checkpoint of every stream. The checkpoint
+    /// gets `flags` too, and `needed` bytes fit after it.
     fn roll(&mut self, flags: u16, needed: u64, reserve: Reserve) -> Result<(), WalError> {
-        // Recovery takes the existence of the next segment as proof that all batches before it are durable.
+        // Recovery treats the existence of the next segment as proof that all batches before it are durable.
         if let Some(segment) = &self.segment
             && self.has_unsynced_batch()
         {
@@ -922,7 +921,7 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// The space at the end of a segment that is kept for releases and open markers. A completely full disk can then still
 /// record the release that frees a segment.
 const KEPT_FREE_BYTES: u64 = format::BLOCK as u64;
-/// Payload pieces below this are copied beside their headers; larger ones are written from where they are.
+/// Payload parts below this size are copied next to their headers; larger ones are written without copying.
 const COPY_BYTES_MAX: usize = 2048;
 
 #[cfg(test)]

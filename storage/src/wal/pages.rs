@@ -1,10 +1,10 @@
 //! Writes the log's batches in whole pages, so that a sync has nothing to do but to store those pages.
 //!
-//! A *segment* is one file of the log, and a *batch* is one write to it. Two things make the sync of a small batch slow:
+//! Two things make the sync of a small batch slow:
 //!
 //! - The blocks of a new segment are only reserved. The first write to each changes the file's metadata, and the sync
-//!   then also commits the file system's journal. So a small batch that reaches such blocks takes a run of zeros along.
-//!   One sync pays for the metadata, and the following ones overwrite.
+//!   then also commits the file system's journal. So a small batch that reaches such blocks also zero-fills ahead. One
+//!   sync pays for the metadata, and the following ones overwrite.
 //! - The page cache must find and write the dirty pages. So a small batch bypasses it, if the disk allows that.
 //!
 //! ```text
@@ -14,7 +14,7 @@
 //! ```
 //! 1. A write repeats the earlier bytes of its first page unchanged, as the page cache would. So each sector of an
 //!    earlier batch is the same whether a power loss keeps, loses or tears its write.
-//! 2. The zeros cover only bytes behind the end of the log. To recovery they are like a longer batch that was torn.
+//! 2. The zeros cover only bytes past the end of the log. To recovery they are like a longer batch that was torn.
 //! 3. A run of zeros is never longer than what the segment already holds, so a quiet log writes few. A reused segment
 //!    and a large batch get none, so neither a steady load nor a bulk load writes its bytes twice.
 
@@ -46,7 +46,7 @@ impl PageWriter {
         let mut filled = 0;
         while filled < earlier.len() {
             match file.read_at(page_start + filled as u64, earlier.split_at_mut(filled).1)? {
-                // Damage has shortened the file. The rest stays zero, as it would read after any write behind it.
+                // Damage has shortened the file. The rest stays zero, as it would read after any write past it.
                 0 => break,
                 count => filled += count,
             }
@@ -97,7 +97,7 @@ impl PageWriter {
         self.size.min(page_end + ahead)
     }
 
-    /// Moves behind the batch that has been written, and keeps its part of the page in which it ends.
+    /// Moves past the batch that has been written, and keeps its part of the page in which it ends.
     fn advance(&mut self, parts: &[&[u8]], batch_end: u64) {
         let page_start = batch_end - batch_end % PAGE;
         let mut to_skip = page_start.saturating_sub(self.position()) as usize;
@@ -115,9 +115,9 @@ impl PageWriter {
 
 const PAGE: u64 = PAGE_BYTES as u64;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-/// The longest run of zeros. The batch that takes it along waits for it.
+/// The longest zero fill. It delays the batch that writes it.
 const ZERO_BYTES_MAX: u64 = 128 << 10;
-/// The largest batch that takes zeros along. For larger ones, writing every byte twice costs more than the metadata.
+/// The largest batch that zero-fills ahead. For larger ones, writing every byte twice costs more than the metadata.
 const ZEROING_BATCH_BYTES_MAX: u64 = 16 << 10;
 /// The largest batch that bypasses the page cache. Larger ones come from bulk loads, whose followers may lag and then
 /// read them back.

@@ -1,7 +1,7 @@
 //! The writer's unused segment files: spares for reuse, and one reserve for a full disk.
 //!
-//! The log's writer calls `take` when it begins a segment, and `give_back` with the segments that it has *freed*: those
-//! whose entries are no longer needed. The *reserve* is taken only on a full disk, for the writes that free space.
+//! The log's writer calls `take` when it begins a segment, and `give_back` with the segments that it has freed: those
+//! whose entries are no longer needed. The reserve is used only on a full disk, for the writes that free space.
 //!
 //! ```text
 //! in use ──freed──▶ unread?   ──▶ reserve missing: wal/reserve
@@ -132,7 +132,7 @@ impl Pool {
         Ok(file)
     }
 
-    /// Makes the reserve if it is wanted, missing, and fits.
+    /// Creates the reserve if it is enabled, missing, and fits.
     pub(super) fn fill_reserve(&mut self) -> Result<(), DiskError> {
         if !self.lacks_reserve() {
             return Ok(());
@@ -146,7 +146,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Removes the spares, and makes no more of the segments up to `last_segment`. A reused file keeps its old bytes
+    /// Removes the spares, and stops recycling the segments up to `last_segment`. A reused file keeps its old bytes
     /// until they are overwritten.
     pub(super) fn end_reuse(&mut self, last_segment: u64) -> Result<(), DiskError> {
         self.reuse_above = last_segment;
@@ -168,7 +168,7 @@ impl Pool {
         }
     }
 
-    /// Whether the reserve is wanted but missing, because it is in use or has never fitted.
+    /// Whether the reserve is enabled but missing, because it is in use or has never fitted.
     pub(super) fn lacks_reserve(&self) -> bool {
         self.wants_reserve && !self.has_reserve
     }

@@ -1,10 +1,8 @@
 //! [`WalReader`]: reads entries while the log is written.
 //!
-//! A *stream* is the log of one replica, a *segment* is one file of the log, and a *batch* is one write to a segment.
-//!
-//! A reader looks up the entries' locations (*slots*) in the index under a short lock, and reads the disk without it. It
-//! keeps the segments open meanwhile, so the writer does not reuse them. Adjacent entries form a *span*, which takes one
-//! or two reads: a batch has all its records first, and then all payloads. Every checksum is verified.
+//! A reader looks up the entries' locations in the index under a short lock, and reads the disk without it. It keeps
+//! the segments open meanwhile, so the writer does not reuse them. Adjacent entries form a span, which takes one or two
+//! reads: a batch has all its records first, and then all payloads. Every checksum is verified.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -24,7 +22,7 @@ pub struct WalReader {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Entries whose records, and whose payloads, lie side by side in one segment.
+/// Entries whose records, and whose payloads, are contiguous in one segment.
 struct Span {
     segment: Arc<Segment>,
     first: Index,
@@ -36,9 +34,8 @@ impl WalReader {
         Self { shared }
     }
 
-    /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a *hole*, which is an
-    /// entry lost to damage. Costs two disk
-    /// reads per group commit; payloads share the read buffers.
+    /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a hole, which is an
+    /// entry lost to damage. Costs two disk reads per group commit; payloads share the read buffers.
     ///
     /// # Errors
     /// Any [`ReadError`] for the first entry; [`ReadError::Disk`] or [`ReadError::Faulty`] for a later one.
@@ -207,5 +204,5 @@ fn decode(
     Ok(Entry { position: Position { epoch: record.epoch, index }, kind: record.kind, head, sections })
 }
 
-/// The largest gap between a span's records and its payload that is read along, to save a second call.
+/// The largest gap between a span's records and its payload that is read too, to save a second call.
 const GAP_BYTES_MAX: usize = 16 << 10;

@@ -1,13 +1,8 @@
-//! Reads the log back for `Wal::open`, and classifies each batch as intact, *torn* or *faulty*. It writes nothing.
-//!
-//! A *stream* is the log of one replica, a *segment* is one file, and a *batch* is one numbered write to a segment. A
-//! batch carries its *boot*, the number of the opening that wrote it, and a *watermark*, the last batch that was then
-//! durable. To *roll* is to begin a new segment. Its first batch is a *checkpoint*, with a *table* record of each
-//! stream's state. A stream's *base* is the position up to which its entries are discarded. `format.rs` has the bytes.
+//! Reads the log back for `Wal::open`, and classifies each batch as intact, torn or faulty. It writes nothing.
 //!
 //! The scan walks each segment batch by batch. A batch must continue the chain: the next number, the checksum of the
-//! batch before it, and no lower boot. Where that fails, after batch `n`, is a *break*. The rest of the segment is then
-//! searched for *proof*, the highest batch number that is known to have been durable. Four things give proof:
+//! batch before it, and no lower boot. Where that fails, after batch `n`, is a break. The rest of the segment is then
+//! searched for proof, the highest batch number that is known to have been durable. Four things give proof:
 //!
 //! - the watermark of any intact header or commit frame after the break;
 //! - the file `watermark`;
@@ -22,7 +17,7 @@
 //!
 //! 1. Truncated data never reappears. Each open writes a batch with a new boot number at the truncation point, so stale
 //!    bytes do not chain and their watermarks are too low.
-//! 2. A stream that may have lost an entire write is in *doubt*, until its write counter shows that none is missing.
+//! 2. A stream that may have lost an entire write is in doubt, until its write counter shows that none is missing.
 //! 3. Damage before the first needed segment is ignored, because later tables and bases supersede it.
 
 use std::collections::BTreeMap;
@@ -226,7 +221,7 @@ impl Replay {
         let (end, unproven) = self.walk(&segment, &bytes, proven.max(header.first_batch));
         if is_last && (bytes.len() as u64) < header.size {
             // A segment has its full size before it gets its name, so no crash shortens it. Only a later segment could
-            // tell how many batches were cut off.
+            // tell how many batches were lost.
             tracing::warn!(
                 segment = opened.seq,
                 bytes = bytes.len(),
@@ -454,7 +449,7 @@ impl Replay {
         }
     }
 
-    /// Builds the report for the embedder.
+    /// Builds the report for the application.
     pub(super) fn recovered(&self) -> Recovered {
         let mut verdicts = self.verdicts;
         verdicts.batches_faulty =
@@ -472,7 +467,7 @@ impl Replay {
 
 impl StreamReplay {
     fn on_write(&mut self, write: &WriteRecord, bytes: &[u8]) {
-        // Each write of a stream carries a count that rises by one.
+        // Each write of a stream carries a count that increases by one.
         let has_lost_write = write.count != self.count.wrapping_add(1);
         // The count has no gap, so the damage contained no write of this stream.
         if !has_lost_write && self.doubt == Some(Doubt::Suspect) {
@@ -483,7 +478,7 @@ impl StreamReplay {
         }
         if let Some(index) = write.truncate_from {
             self.log.truncate_from(index);
-            // The entries that were cut off can no longer be stale.
+            // The entries that were truncated can no longer be stale.
             if let Some(Doubt::Tainted(upto)) = &mut self.doubt {
                 *upto = index.prev().min(*upto);
             }
@@ -595,7 +590,7 @@ fn next_whole(bytes: &[u8], candidates: &[Candidate], last_intact: u64, proof: u
     candidates.iter().copied().find(|c| {
         let Some(h) = c.header else { return false };
         let covered = h.seq <= proof || h.watermark > last_intact;
-        // A batch that an earlier recovery cut off can have a number that the next boot used again. So from
+        // A batch that an earlier recovery truncated can have a number that the next boot used again. So from
         // `boot_first` on, only the batches of the boot of `best` count.
         let same_history = h.boot <= best.boot && (h.seq < best.boot_first || h.boot == best.boot);
         covered && same_history && verify(bytes, c.start, &h, salt).is_some()

@@ -1,5 +1,5 @@
-//! The log against a model: every crash point of a script, every flipped byte, every failed call, and random walks of
-//! operations, crashes and openings. A failure prints its seed.
+//! Tests the log against a model: every crash point of a script, every flipped byte, every failed call, and random
+//! walks of operations, crashes and openings. A failure prints its seed.
 
 use std::collections::BTreeMap;
 
@@ -154,7 +154,7 @@ impl Bench {
         let bases = &self.now;
         let found = self.pictures.iter().position(|m| matches(m, bases, &wal, &recovered));
         let Some(found) = found else {
-            panic!("seed {seed}: {recovered:#?}\nis none of {} pictures: {:#?}", self.pictures.len(), self.pictures)
+            panic!("seed {seed}: {recovered:#?}\nis none of {} legal states: {:#?}", self.pictures.len(), self.pictures)
         };
         let mut now = self.pictures[found].clone();
         for (id, s) in &mut now {
@@ -302,15 +302,15 @@ fn random_walks_of_writes_and_crashes_match_the_model() {
 
 const PAGE_SECTORS: u64 = (crate::PAGE_BYTES / format::BLOCK) as u64;
 
-/// Decides what a power failure does to each unsynced *piece*: the sectors, and then the names.
+/// Decides what a power failure does to each unsynced unit: the sectors, and then the names.
 type Fates = Box<dyn FnMut(u64) -> Fate>;
 
-/// The fates tried at crash point `n`, which has this many pieces: whole ones, random mixes, and three for each of some
-/// sets of pieces. Later writes repeat a sector, so a set is one sector of every page, or else a single piece.
+/// The fates tried at crash point `n`, which has this many units: whole ones, random mixes, and three for each of some
+/// sets of units. Later writes repeat a sector, so a set is one sector of every page, or else a single unit.
 fn fates(n: u64, pieces: u64) -> impl Iterator<Item = Fates> {
     let whole = [Fate::Lost, Fate::Kept, Fate::Torn].into_iter().map(|f| Box::new(move |_| f) as Fates);
     let sectors = (0..PAGE_SECTORS).flat_map(|k| fates_of_set(move |i| i % PAGE_SECTORS == k));
-    // The last piece is a name, if any is unsynced.
+    // The last unit is a name, if any is unsynced.
     let mut rng = Rng(n);
     let sample = (0..pieces.min(6)).map(move |_| rng.below(pieces)).chain(pieces.checked_sub(1));
     let single = sample.flat_map(|k| fates_of_set(move |i| i == k));
@@ -321,7 +321,7 @@ fn fates(n: u64, pieces: u64) -> impl Iterator<Item = Fates> {
     whole.chain(sectors).chain(single).chain(mixed)
 }
 
-/// Only the pieces in a set are lost, only they are kept, or only they are torn.
+/// Only the units in a set are lost, only they are kept, or only they are torn.
 fn fates_of_set(contains: impl Fn(u64) -> bool + Copy + 'static) -> [Fates; 3] {
     [(Fate::Lost, Fate::Kept), (Fate::Kept, Fate::Lost), (Fate::Torn, Fate::Kept)]
         .map(|(inside, outside)| Box::new(move |i| if contains(i) { inside } else { outside }) as Fates)
@@ -511,7 +511,7 @@ fn a_flipped_byte_below_a_watermark_is_faulty_never_torn_or_silent() {
         } else {
             unharmed += 1;
         }
-        // And it stays so: the next opening finds the same.
+        // The next recovery reports the same result.
         drop(wal);
         let (_, again) = open(&disk).unwrap();
         assert_eq!(again.streams, recovered.streams, "byte {offset}");

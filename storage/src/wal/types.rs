@@ -1,10 +1,4 @@
 //! The log's settings, recovery results and errors.
-//!
-//! A *stream* is the log of one replica. All streams share the *segments*, which are the log's files, and a *batch* is
-//! one write to a segment. A damaged batch is *faulty* if a later write proves that it was synced. Otherwise it is
-//! *torn*, and recovery cuts it off. A stream is in *doubt* if a damaged batch may have held a whole write of it. A
-//! batch's *watermark* is the last batch that was durable when it was written, and gives that proof. The *hard state*
-//! is what a replica stores beside its entries, such as its term and vote.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +30,7 @@ impl Default for WalConfig {
     }
 }
 
-/// The state that [`Wal::open`](crate::Wal::open) has found on the disk.
+/// The state that [`Wal::open`](crate::Wal::open) found on the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Every stream the log knows.
@@ -66,7 +60,7 @@ impl Recovered {
 /// One stream as recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredStream {
-    /// The newest hard state, if any was ever written and it is intact.
+    /// The newest hard state (such as the term and vote), if any was ever written and it is intact.
     pub state: Option<Bytes>,
     /// Whether the newest hard state existed and is lost. The replica must not vote then.
     pub state_faulty: bool,
@@ -113,7 +107,7 @@ pub struct Hole {
 pub struct Verdicts {
     /// Intact batches.
     pub batches_ok: u64,
-    /// Damaged batches that no watermark proves durable. They count as never acknowledged, and are cut off.
+    /// Invalid batches that no watermark proves durable. They count as never acknowledged, and are truncated.
     pub batches_torn: u64,
     /// Batches that a later watermark proves durable, and that fail their checks.
     pub batches_faulty: u64,
@@ -140,10 +134,10 @@ pub enum OpenError {
     /// The disk failed during recovery. Check the device.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
-    /// A newer program wrote this log. Use that program.
+    /// A newer release wrote this log. Use that release.
     #[error("wal: {path} has unsupported format version {found} (newest supported: {supported}); use a newer release")]
     Version { path: String, found: u16, supported: u16 },
-    /// The configuration is out of its bounds.
+    /// A configuration value is out of range.
     #[error("wal: {0}")]
     Config(&'static str),
 }
@@ -157,10 +151,10 @@ pub enum WalError {
     /// [`Wal::append_reserved`](crate::Wal::append_reserved) for writes that free space.
     #[error("wal: no space left for another segment")]
     NoSpace,
-    /// The device failed in this call; the log is poisoned from now on. Stop and open again.
+    /// The device failed in this call; the log is poisoned from now on. Stop and reopen it.
     #[error("wal: {0}")]
     Disk(#[source] DiskError),
-    /// An earlier call failed. Stop and open again; a sync is never retried.
+    /// An earlier call failed. Stop and reopen the log; a sync is never retried.
     #[error("wal: unusable after an earlier failure; restart to recover")]
     Poisoned,
     /// The batch is larger than the configuration or the format allows. Nothing was written: split it.
@@ -192,7 +186,7 @@ pub enum ReadError {
     /// The device failed. Use another replica.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
-    /// The entry was released. Use a snapshot instead.
+    /// The entry was compacted. Use a snapshot instead.
     #[error("wal: {stream:?}: entries up to {base:?} are released")]
     Released { stream: StreamId, base: Position },
     /// The entry existed and is lost, or fails its checksum now. Repair from a peer; never treat it as missing.

@@ -18,7 +18,7 @@ use super::format::Salt;
 use crate::{Disk, DiskError, DiskFile, OpenMode};
 
 pub(super) struct Watermark {
-    /// `None` if the disk had no room for the file.
+    /// `None` if the disk had no space for the file.
     file: Option<Arc<dyn DiskFile>>,
     salt: Salt,
 }

@@ -1,4 +1,4 @@
-//! The operations of an etcd-like store, and the reference store against which `order.rs` checks their answers.
+//! The operations of an etcd-like store, and the reference store against which `order.rs` checks their responses.
 //!
 //! A [`Timeline`] is built from the revisions that a watch reported, and has every past value of every key. From it
 //! follows the [`Effect`] that an operation must have at any revision: its events and its results.
@@ -60,7 +60,7 @@ pub struct Revision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Op {
-    /// Compares, then does all of one branch at one revision. A plain put, delete or range is a branch of one.
+    /// Compares, then executes one branch at a single revision. A plain put, delete or range is a branch with one step.
     Txn {
         /// The conditions. `success` runs if all are true, or if there are none.
         compares: Vec<Compare>,
@@ -68,9 +68,9 @@ pub enum Op {
         /// The branch that runs if a condition is false.
         failure: Vec<Act>,
     },
-    /// A range read that any member may answer from the past.
+    /// A range read that any member may serve from stale state.
     Serializable(KeyRange),
-    /// Ends a lease and removes its keys.
+    /// Revokes a lease and removes its keys.
     LeaseRevoke(i64),
 }
 
@@ -90,9 +90,9 @@ pub enum Act {
     /// Reads keys, at the operation's own revision or an older one.
     Range {
         range: KeyRange,
-        /// At most this many; 0 is all.
+        /// The maximum number of keys; 0 is unlimited.
         limit: usize,
-        /// At which revision; `None` is now.
+        /// The revision to read at; `None` is the current one.
         revision: Option<i64>,
     },
 }
@@ -108,7 +108,8 @@ pub struct Compare {
     pub relation: Relation,
 }
 
-/// What a condition looks at. An absent key has revision, version and lease 0; no condition on its value holds.
+/// The field that a condition compares. An absent key has revision, version and lease 0; no condition on its value
+/// holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The key's value.
@@ -123,7 +124,7 @@ pub enum Target {
     Lease(i64),
 }
 
-/// How the key's side relates to the target.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
     /// The key's field equals the operand.
@@ -139,9 +140,9 @@ pub enum Relation {
 /// The response to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// The revision in the answer's header.
+    /// The revision in the response header.
     pub revision: i64,
-    /// Whether the comparisons held; `None` if the answer omits it.
+    /// Whether the comparisons held; `None` if the response omits it.
     pub succeeded: Option<bool>,
     /// One result per act of the chosen branch. Only puts and revokes may leave it empty. An operation that can have no
     /// effect must report its result, or it counts as a write.
@@ -218,7 +219,7 @@ impl Op {
 }
 
 impl Reply {
-    /// Whether the answer itself says that something changed.
+    /// Whether the response itself reports a change.
     pub(super) fn claims_effect(&self) -> bool {
         self.results.iter().any(|result| match result {
             ActResult::Put | ActResult::Replaced(_) => true,
@@ -252,7 +253,7 @@ impl KeyRange {
     }
 }
 
-/// What an operation does and answers.
+/// The events and results of an operation.
 #[derive(Debug)]
 pub(super) struct Effect {
     pub(super) succeeded: bool,
@@ -262,20 +263,20 @@ pub(super) struct Effect {
 }
 
 impl Effect {
-    /// Whether the answered `results` are consistent with this effect's.
+    /// Whether the returned `results` are consistent with this effect's.
     fn gives(&self, results: &[ActResult]) -> bool {
         let agree = |(answered, whole): (&ActResult, &ActResult)| answered.agrees(whole);
         results.len() == self.results.len() && results.iter().zip(&self.results).all(agree)
     }
 
-    /// Whether the answer is the one this effect gives.
+    /// Whether the response matches this effect.
     pub(super) fn agrees(&self, reply: &Reply) -> bool {
         reply.succeeded.is_none_or(|succeeded| succeeded == self.succeeded)
             && (reply.results.is_empty() || self.gives(&reply.results))
     }
 }
 
-/// Every key's past.
+/// The version history of every key.
 pub(super) struct Timeline {
     /// For each key, the revisions that changed it, each with the new pair or `None` for a removal.
     keys: BTreeMap<Key, Vec<(i64, Option<Kv>)>>,
@@ -347,7 +348,7 @@ impl Timeline {
         }
     }
 
-    /// The lease whose end explains `revision`: the revision removes exactly the keys of that lease.
+    /// The lease whose expiry explains `revision`: the revision removes exactly the keys of that lease.
     pub(super) fn ended_lease(&self, revision: i64) -> Option<i64> {
         let events = self.events(revision);
         let lease = self.at(events.first()?.key(), revision - 1)?.lease;

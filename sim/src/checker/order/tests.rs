@@ -1,4 +1,4 @@
-//! Histories of a store that misbehaves on purpose: the good ones pass, each bug is named.
+//! Checks histories from a store with injected bugs: correct ones pass, and each bug is identified.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Good histories pass, each kind of broken store is caught: histories are made by a store that misbehaves on purpose.
+//! Checks histories from a store with injected bugs: correct ones pass, and each bug is caught.
 
 use triune_transport::Nanos;
 
@@ -22,9 +22,9 @@ enum Bug {
     DoubleApply,
     /// A compare-and-set skips its comparison.
     BlindCas,
-    /// A read shows a write that was never asked for.
+    /// A read shows a write that was never requested.
     Invented,
-    /// A refused delete removes.
+    /// A rejected delete removes the key.
     GhostDelete,
 }
 
@@ -97,8 +97,8 @@ impl Store {
     }
 }
 
-/// `clients` at once; each call takes effect at a random instant between call and return; some answers are lost, and of
-/// those some never take effect.
+/// Runs `clients` concurrently. Each call takes effect at a random instant between call and return; some responses are
+/// lost, and of those some never take effect.
 fn history(bug: Bug, seed: u64, clients: u64, ops: usize, revisions: bool) -> History {
     let mut rng = Rng::new(seed);
     let mut store = Store { cell: None, before: None, revision: 1, repeat: None, bug };

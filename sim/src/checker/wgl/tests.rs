@@ -1,4 +1,4 @@
-//! The search against one that tries every order and prunes nothing, on small histories of stores good and bad.
+//! Compares the search with a brute-force one, on small histories of correct and faulty stores.
 
 use triune_transport::Nanos;
 
@@ -17,7 +17,7 @@ enum Ask {
 
 impl Model for Cell {
     type Op = Ask;
-    /// What was read; of a put, nothing.
+    /// The value read, or `None` for a put.
     type Ret = Option<u64>;
     type State = u64;
 
@@ -70,7 +70,7 @@ fn compare<M: Model>(model: &M, histories: impl Iterator<Item = History<M>>) -> 
     (good, bad)
 }
 
-/// Times of `ops` calls by clients that overlap much, and the instant in between at which each takes effect; by effect.
+/// Generates the call, effect and return times of `ops` heavily overlapping calls, sorted by effect time.
 fn times(rng: &mut Rng, ops: usize) -> Vec<(u64, u64, u64, u64)> {
     let mut call = |client: usize| {
         let call = rng.below(40);
@@ -82,7 +82,7 @@ fn times(rng: &mut Rng, ops: usize) -> Vec<(u64, u64, u64, u64)> {
     times
 }
 
-/// One of six answers is lost, and half of those calls never happened; one of eight reads is of some other value.
+/// One in six responses is lost, and half of those calls never happened; one in eight reads returns some other value.
 fn cell_history(seed: u64) -> History<Cell> {
     let mut rng = Rng::new(seed);
     let (mut state, mut history) = (0, Vec::new());
@@ -158,7 +158,7 @@ fn a_write_that_changes_nothing_here_may_be_what_undoes_another_there() {
     let op = |client, (call, ret), op, read| Operation { client, call: Nanos(call), op, ret: Some((Nanos(ret), read)) };
     let history = vec![
         op(1, (0, 1), Ask::Put(1), None),
-        // Done at once the second of these changes nothing; it must come after the first.
+        // Applied immediately, the second of these would change nothing; it must come after the first.
         op(1, (2, 9), Ask::Put(2), None),
         op(2, (2, 9), Ask::Put(1), None),
         op(1, (10, 11), Ask::Get, Some(1)),

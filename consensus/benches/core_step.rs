@@ -1,8 +1,7 @@
-//! What one proposal costs in the cores of three replicas of each protocol wired by a loop: nanoseconds, steps and
-//! allocations.
+//! The cost of one proposal on three directly connected replicas of each protocol: nanoseconds, steps and allocations.
 //!
-//! `CORE_STEP_BATCH=1` measures batches of one size alone; with `-- --test` the loop's own window is all that runs, so that
-//! `valgrind --tool=callgrind` counts the instructions of a step, which do not depend on what else the machine does.
+//! `CORE_STEP_BATCH=1` measures only that batch size. With `-- --test`, only the measurement window runs, so that
+//! `valgrind --tool=callgrind` can count the instructions per step independently of machine load.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a bench")]
 #![allow(unsafe_code, reason = "a counting allocator is one")]
 
@@ -46,7 +45,7 @@ struct Trio<P: Protocol> {
     out: Effects<P::Msg>,
     steps: u64,
     payload: Bytes,
-    /// Vectors of effects carried out, to go back.
+    /// The entry vectors of executed effects, for reuse.
     spent: Vec<Vec<Entry>>,
 }
 
@@ -107,7 +106,7 @@ impl<P: Protocol> Trio<P> {
     }
 }
 
-/// Proposals made while steps and allocations are counted, and as many before, until caches and buffers are full.
+/// The number of measured proposals. As many run first, to warm up caches and buffers.
 const WINDOW: u64 = 20_000;
 
 fn proposals<P: Protocol>(c: &mut Criterion, stand: impl Fn() -> Input<P::Msg>) {
@@ -145,7 +144,7 @@ fn each_protocol(c: &mut Criterion) {
     proposals::<triune_consensus::raft::Raft>(c, || Input::Timeout);
     #[cfg(feature = "paxos")]
     proposals::<triune_consensus::paxos::Paxos>(c, || {
-        // As from a leader that hands over: a replica that is alone with its timer draws no ballot.
+        // Simulates a leadership transfer, because a timeout alone does not make a replica pick a ballot.
         let msg = triune_consensus::paxos::PaxosMsg::Lead { ballot: triune_consensus::Epoch::ZERO };
         Input::Message { from: NodeId(2), link: LinkSession(1), msg }
     });

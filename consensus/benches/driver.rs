@@ -45,7 +45,7 @@ impl App for Count {
     }
 }
 
-/// What a replica tells the load.
+/// What a replica reports to the load generator.
 enum Event {
     Leads(usize),
     Applied(Token),
@@ -94,7 +94,7 @@ impl Cluster {
         self.handles[self.leader].request(request).unwrap();
     }
 
-    /// `proposers` of them keep one command each in the air until `commands` are applied.
+    /// Keeps `proposers` commands in flight until `commands` are applied.
     fn run(&self, proposers: u64, commands: u64) -> Duration {
         let began = Instant::now();
         let mut sent = proposers.min(commands);

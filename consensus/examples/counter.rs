@@ -1,4 +1,4 @@
-//! A counter on three replicas, by the protocol of your choice.
+//! A counter on three replicas, with the protocol of your choice.
 //!
 //! `cargo run -p triune-consensus --features driver,examples --example counter -- raft`
 #![allow(clippy::print_stdout, reason = "an example shows something")]

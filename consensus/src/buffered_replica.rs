@@ -1,10 +1,8 @@
-//! A seat combines one replica with its durability gate and its frame codec, like `RawNode` in etcd's Raft library.
+//! [`BufferedReplica`] combines one replica with its durability gate and its frame codec, like `RawNode` in etcd's Raft
+//! library.
 //!
-//! A driver, machine or simulator has one seat per group. The seat decodes, steps, gates and encodes; it contains no
-//! protocol logic.
-//!
-//! The *gate* delays each effect until the write that it depends on is durable. *Sections* are the payloads of a log
-//! entry; large ones are shared with the frame instead of copied.
+//! A driver, machine or simulator has one per group. It decodes, steps, gates and encodes; it contains no protocol
+//! logic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::IoSeq;
@@ -45,7 +43,7 @@ pub struct BufferedReplica<P: Protocol> {
     released: Vec<Effect<P::Msg>>,
     /// The block from which outgoing frames are cut.
     buf: BytesMut,
-    /// Names the replica in everything it logs. Disabled unless `debug` was on when the seat was created.
+    /// Names the replica in everything it logs. Disabled unless `debug` was on when the replica was created.
     span: tracing::Span,
 }
 

@@ -1,7 +1,4 @@
-//! The settings of one replica, and the rules that they must meet.
-//!
-//! The *embedder* is the program that runs the replica. A *group* is one replicated log, and a *learner* a replica that
-//! does not vote.
+//! The settings of one replica, and their validation.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -22,19 +19,19 @@ pub struct Config {
     /// The maximum election timeout; more than `election_min`. Each timeout is random within the range. Default 2 s.
     pub election_max: Nanos,
     /// The election priority, from 0 to 255. A replica with a lower value waits longer before it campaigns: at 0, by an
-    /// extra `election_max - election_min`. Priority never causes a vote to be refused, so a low-priority replica still
-    /// wins if no other is available. Default 255.
+    /// extra `election_max - election_min`. Priority never causes a vote to be rejected, so a low-priority replica
+    /// still wins if no other is available. Default 255.
     pub priority: u8,
     /// Append messages in flight to one follower. Default 256.
     pub inflight_msgs_max: usize,
     /// Append bytes in flight to one follower. Default 8 MiB.
     pub inflight_bytes_max: usize,
-    /// Payload bytes in one append message; a larger single entry travels alone. Default 1 MiB.
+    /// Payload bytes in one append message; a larger single entry is sent alone. Default 1 MiB.
     pub append_bytes_max: usize,
     /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Entries kept in memory below the applied index for followers that lag a little. While none lags, an eighth of
-    /// it, and at most 1 MiB. Default 32 MiB.
+    /// The bytes of applied entries that are cached for lagging followers. If no follower lags, an eighth of this is
+    /// used, and at most 1 MiB. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,
@@ -44,7 +41,7 @@ pub struct Config {
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,
-    /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
+    /// Log entries kept for followers below the index the application offers to compact. Default 10,000.
     pub keep_entries: u64,
     /// Limits the size of the entries that `keep_entries` retains. 0 means unlimited. Counts entries appended since
     /// startup, accurate to 1 MiB. Default 512 MiB.
@@ -52,14 +49,14 @@ pub struct Config {
     /// For a peer that received a snapshot and has not caught up, the limits are four times `keep_bytes` and eight
     /// times `keep_entries`.
     pub keep_bytes: u64,
-    /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
-    /// must monitor nodes with [`crate::heartbeat`].
+    /// An idle group quiesces after this many heartbeats. 0, the default, disables quiescence. If it is enabled, the
+    /// application must monitor nodes with [`crate::heartbeat`].
     pub quiesce_after: u32,
-    /// A leader begins to batch its messages after this many commits in a row that new entries have followed within
-    /// `batch_delay`. A commit index then waits for the next append, and a follower that the quorum does not need gets
-    /// several entries at once. After as many rounds of reads that have ended within `batch_delay`, it sends its rounds
-    /// only to a quorum. 0, the default, disables this. If it is enabled, the embedder should report forwarded
-    /// proposals with [`crate::Input::Waiting`].
+    /// A leader begins to batch its messages after this many consecutive commits that were followed by new entries
+    /// within `batch_delay`. A commit index then waits for the next append, and a follower that the quorum does not
+    /// need gets several entries in one message. After as many read rounds that completed within `batch_delay`, it
+    /// sends its rounds only to a quorum. 0, the default, disables this. If it is enabled, the application should
+    /// report forwarded proposals with [`crate::Input::Waiting`].
     pub batch_after: u32,
     /// The longest time for which `batch_after` delays a message. Default 2 ms.
     pub batch_delay: Nanos,
@@ -106,7 +103,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The defaults for this replica.
+    /// Returns the default settings for a replica.
     pub fn new(group: GroupId, node: NodeId, boot: u64) -> Self {
         Self {
             group,
@@ -147,7 +144,7 @@ impl Config {
     /// Checks the relations between the fields.
     ///
     /// # Errors
-    /// The first relation that does not hold.
+    /// The first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.node.0 == 0 {
             return Err(ConfigError::NodeZero);

@@ -10,7 +10,7 @@
 //!                  └──────────────────────────────── Fetched ─────────────────────────────────┴─ Persisted ┘
 //! ```
 //!
-//! In one *turn* the driver dequeues a bounded number of inputs, reads the clock, steps each input and any expired
+//! In one turn the driver dequeues a bounded number of inputs, reads the clock, steps each input and any expired
 //! deadline, and calls [`Machine::idle`]. It then passes all writes to the log thread as one batch and executes the
 //! other effects in order. A batch costs two wake-ups regardless of its size: one for the machine and one for the log
 //! thread. If the machine has [postponed work](Machine::has_postponed_work), the effects of the steps are a batch of
@@ -23,7 +23,7 @@
 //! 2. Writes reach the log in request order. [`MachineInput::Persisted`] follows the sync that covers the write.
 //! 3. A failed write or sync stops all writing. The machine receives [`MachineInput::IoFailed`], its last outputs are
 //!    delivered, and the driver exits with [`DriverExit::Poisoned`].
-//! 4. A panic of the machine ends the driver as [`DriverExit::Panicked`]; no further write is begun.
+//! 4. A panic of the machine terminates the driver with [`DriverExit::Panicked`]; no further write starts.
 //! 5. Every queue is bounded, see [`DriverConfig`].
 
 mod handle;
@@ -87,7 +87,7 @@ pub struct DriverConfig {
     pub space_retry: Nanos,
     /// How long a stop waits for accepted requests and unsynced writes. Default 10 s.
     pub drain_max: Nanos,
-    /// The machine's clock. Default: time since this configuration was made, by [`Instant`].
+    /// The machine's clock. Default: time since this configuration was created, measured with [`Instant`].
     pub clock: ClockFn,
     /// Called on the log thread after each sync, for a latency histogram. It must not block. Default: does nothing.
     pub on_sync: SyncObserver,
@@ -163,7 +163,7 @@ impl<M: Machine + 'static> Driver<M> {
         self.inbox.on_capacity(inbox::CapacityFn(Box::new(room)));
     }
 
-    /// Starts the threads. The embedder feeds [`Driver::event_sink`], or spawns [`DriverHandle::pump`] on a runtime.
+    /// Starts the threads. The application feeds [`Driver::event_sink`], or spawns [`DriverHandle::pump`] on a runtime.
     ///
     /// # Errors
     /// If a thread cannot be spawned.
@@ -226,7 +226,7 @@ impl<M: Machine + 'static> Driver<M> {
         Ok(turn::Runner { config, machine, inbox, log: log_side, reads, transport, outputs, stats })
     }
 
-    /// Makes the queues, starts the threads, and pumps `transport` on the current tokio runtime.
+    /// Creates the queues, starts the threads, and pumps `transport` on the current tokio runtime.
     ///
     /// # Errors
     /// If a thread cannot be spawned.

@@ -4,11 +4,11 @@
 //! Effects wait in independent queues: one for each peer and channel, one for applying, and one for replies.
 //!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
-//! 2. The effects of one queue leave in the order in which they came.
+//! 2. The effects of one queue leave in the order in which they arrived.
 //! 3. A waiting effect does not block other queues.
 //!
-//! The gate is pure. [`crate::BufferedReplica`], which is a replica together with its gate, passes the effects of each step to
-//! `admit`, and calls `persisted` when a write is durable. All simulations use the same implementation.
+//! The gate is pure. [`crate::BufferedReplica`] passes the effects of each step to `admit`, and calls `persisted` when
+//! a write is durable. All simulations use the same implementation.
 
 use std::collections::VecDeque;
 
@@ -55,7 +55,7 @@ impl<M> Gate<M> {
         Self { durable, queues: Vec::new(), waiting: 0 }
     }
 
-    /// Takes the effects of one step; appends to `released` those that wait for nothing, in order.
+    /// Accepts the effects of one step, and appends those that need not wait to `released`, in order.
     pub fn admit(&mut self, effects: &mut Effects<M>, released: &mut Vec<Effect<M>>) {
         // The common case: nothing waits, so the effects move as a whole.
         if self.waiting == 0 && effects.wait_for() <= self.durable {

@@ -1,6 +1,6 @@
-//! Tracks node liveness once for all groups, so that idle groups can sleep.
+//! Tracks node liveness once for all groups, so that idle groups can quiesce.
 //!
-//! A sleeping group ([`crate::Protocol::is_quiescent`]) exchanges no heartbeats. The embedder keeps one
+//! A quiescent group ([`crate::Protocol::is_quiescent`]) exchanges no heartbeats. The application keeps one
 //! [`HeartbeatBatcher`] instead. It records when each node last sent any frame, sends an 8-byte heartbeat on links that
 //! are otherwise idle, and reports which groups to wake when a node goes silent or returns.
 //!
@@ -9,17 +9,17 @@
 //!   silent ──────────────────────▶ alive ────────────────────────────────────────────▶ silent
 //!               Wake::Heard                              Wake::Silent
 //! ```
-//! **The embedder must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame,
+//! **The application must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame,
 //! [`HeartbeatBatcher::sent`] for each outgoing frame, [`HeartbeatBatcher::on_quiesce`] and [`HeartbeatBatcher::awake`]
 //! when a replica changes state, and [`HeartbeatBatcher::tick`] at [`HeartbeatBatcher::next_deadline`]. It executes
 //! each [`HeartbeatEffect`] immediately.
 //!
-//! 1. A sleeping follower wakes at most one heartbeat after its leader's node has been silent for the minimum election
+//! 1. A quiescent follower wakes at most one heartbeat after its leader's node has been silent for the minimum election
 //!    timeout. If that node is already silent, the follower wakes immediately.
-//! 2. Monitoring is mutual: both nodes send heartbeats, so neither mistakes sleep for a failure.
+//! 2. Monitoring is mutual: both nodes send heartbeats, so neither mistakes quiescence for a failure.
 //! 3. A silent node is reported once, until it is heard from again.
 //! 4. Safety does not depend on this module. A needless wake-up costs messages, and a late one costs time.
-//! 5. Without a sleeping group there is no timer and no frame.
+//! 5. Without a quiescent group there is no timer and no frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub fn is_heartbeat(frame: &[u8]) -> bool {
     frame.len() == FRAME_HEADER_BYTES && frame.get(2..4) == Some(&BEAT.to_le_bytes()[..])
 }
 
-/// The nodes that a sleeping replica monitors.
+/// The nodes that a quiescent replica monitors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Monitored {
     /// A follower: its leader's node.
@@ -57,7 +57,7 @@ pub enum Monitored {
     Peers(BTreeSet<NodeId>),
 }
 
-/// An action that the embedder must execute immediately.
+/// An action that the application must execute immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeartbeatEffect {
     /// Send [`heartbeat_frame`] to this node.
@@ -72,13 +72,13 @@ struct Peer {
     heard_at: Option<Nanos>,
     /// When this node gets a heartbeat, unless another frame goes to it first.
     send_at: Nanos,
-    /// While this is set, no follower of this node sleeps.
+    /// While this is set, no follower of this node quiesces.
     silent: bool,
-    /// The sleeping groups that depend on this node.
+    /// The quiescent groups that depend on this node.
     monitored_by: BTreeSet<GroupId>,
 }
 
-/// Replaces the heartbeats of all sleeping groups with one heartbeat per node.
+/// Replaces the heartbeats of all quiescent groups with one heartbeat per node.
 #[derive(Clone, Debug)]
 pub struct HeartbeatBatcher {
     heartbeat: Nanos,
@@ -94,7 +94,7 @@ impl HeartbeatBatcher {
         Self { heartbeat, timeout, peers: BTreeMap::new(), groups: BTreeMap::new() }
     }
 
-    /// How many groups sleep.
+    /// The number of quiescent groups.
     pub fn quiescent_groups(&self) -> usize {
         self.groups.len()
     }
@@ -119,7 +119,7 @@ impl HeartbeatBatcher {
         }
     }
 
-    /// Starts monitoring nodes for a replica that fell asleep.
+    /// Starts monitoring nodes for a replica that quiesced.
     pub fn on_quiesce(&mut self, now: Nanos, group: GroupId, monitored: Monitored, out: &mut Vec<HeartbeatEffect>) {
         self.awake(group);
         let timeout = self.timeout;
@@ -134,7 +134,7 @@ impl HeartbeatBatcher {
             };
             peer.monitored_by.insert(group);
             peer.silent = peer.is_overdue(now, timeout);
-            // A leader may sleep while a peer is silent. A follower must stay awake to replace its leader.
+            // A leader may quiesce while a peer is silent. A follower must stay awake to replace its leader.
             if peer.silent && follows {
                 out.push(HeartbeatEffect::Wake(group, Wake::Silent(node)));
             }
@@ -152,7 +152,7 @@ impl HeartbeatBatcher {
         }
     }
 
-    /// When to call [`HeartbeatBatcher::tick`] next. `None`: nothing sleeps.
+    /// When to call [`HeartbeatBatcher::tick`] next. `None`: no group is quiescent.
     pub fn next_deadline(&self) -> Option<Nanos> {
         let monitored = self.peers.values().filter(|peer| !peer.monitored_by.is_empty());
         monitored
@@ -182,14 +182,15 @@ impl HeartbeatBatcher {
 
     /// How late the next frame of an awake group may be, before a heartbeat takes its place.
     ///
-    /// Such a group sends a frame in each interval, but timers fire a little late. Without this time, a heartbeat would
-    /// leave just before most of those frames. It is short enough that one lost heartbeat never makes a node silent.
+    /// Such a group sends a frame in each interval, but timers fire a little late. Without this grace period, a
+    /// heartbeat would be sent just before most of those frames. It is short enough that one lost heartbeat never makes
+    /// a node silent.
     fn grace(&self) -> Nanos {
         let margin = self.timeout.0.saturating_sub(self.heartbeat.0.saturating_mul(2));
         Nanos(self.heartbeat.0.min(margin) / 10)
     }
 
-    /// Returns a node's entry, and creates it if there is room.
+    /// Returns a node's entry, and creates it if there is capacity.
     fn peer(&mut self, node: NodeId) -> Option<&mut Peer> {
         let full = self.peers.len() >= PEERS_MAX;
         if full && !self.peers.contains_key(&node) {

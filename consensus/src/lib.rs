@@ -32,7 +32,7 @@
 //! # }
 //! ```
 //!
-//! **Duties of the embedder**, if it runs replicas itself rather than with the driver:
+//! **Duties of the application**, if it runs replicas itself rather than with the driver:
 //! 1. Recover each replica from its disk: [`Recovered`].
 //! 2. Read `now` after dequeuing the input, then call [`Protocol::step`].
 //! 3. Execute effects in order, each only after the write in its `after` field is durable. [`Gate`] does this.

@@ -37,7 +37,7 @@ pub enum MachineInput<R> {
     Timeout,
     /// Every write ≤ `seq` of this group's replica is durable.
     Persisted { group: GroupId, seq: IoSeq },
-    /// An answer to [`MachineEffect::Fetch`].
+    /// A response to [`MachineEffect::Fetch`].
     Fetched {
         group: GroupId,
         req: FetchId,
@@ -47,11 +47,11 @@ pub enum MachineInput<R> {
     /// The disk is full and the log is using its reserve. Reject commands that add data and allow those that free
     /// space. If the reserve fills too, the driver delays further writes and retries.
     NoSpace,
-    /// The disk takes ordinary writes again.
+    /// The disk accepts ordinary writes again.
     SpaceAvailable,
-    /// A write or sync failed permanently. The machine stops, and the embedder must stop the member.
+    /// A write or sync failed permanently. The machine stops, and the application must stop the member.
     IoFailed,
-    /// A request from the embedder.
+    /// A request from the application.
     Request(R),
 }
 
@@ -64,7 +64,7 @@ pub enum MachineEffect<O> {
     Persist(StreamBatch),
     /// Send immediately. A rejected frame is treated as lost.
     Send { to: NodeId, channel: Channel, frame: FrameParts },
-    /// Read entries from the log; answer [`MachineInput::Fetched`].
+    /// Read entries from the log; respond with [`MachineInput::Fetched`].
     Fetch {
         group: GroupId,
         /// Identifies the response.
@@ -80,17 +80,17 @@ pub enum MachineEffect<O> {
         /// The last index that can be discarded.
         upto: Index,
     },
-    /// Remove the released entries of all groups from the disk, also from files that the log would reuse.
+    /// Remove the compacted entries of all groups from the disk, also from files that the log would reuse.
     Purge,
-    /// An output for the embedder.
+    /// An output for the application.
     Output(O),
 }
 
 /// A pure composition of replicas that a driver can run.
 pub trait Machine: Send {
-    /// Input from the embedder.
+    /// Input from the application.
     type Request: Send + 'static;
-    /// Responses and events for the embedder.
+    /// Responses and events for the application.
     type Output: Send + 'static;
 
     /// Handles one input and appends its effects to `out`.
@@ -113,7 +113,7 @@ pub trait Machine: Send {
     }
 
     /// Whether the machine has paused long work that [`Machine::idle`] continues. Its deadline must then be in the
-    /// past. The driver lets other tasks and the sockets run, and makes the next turn without waiting for a timer.
+    /// past. The driver lets other tasks and the sockets run, and runs the next turn without waiting for a timer.
     fn has_backlog(&self) -> bool {
         false
     }

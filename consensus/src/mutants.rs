@@ -41,7 +41,7 @@ pub struct MutantSpec {
 }
 
 impl Mutant {
-    /// Its name on a command line: `vote-before-durable`.
+    /// The mutant's name on the command line: `vote-before-durable`.
     pub fn name(self) -> String {
         let mut name = String::new();
         for letter in format!("{self:?}").chars() {

@@ -36,7 +36,7 @@ pub trait Protocol: Sized + Clone {
     /// When to call `step(Timeout)` next, if nothing else happens. `None`: never.
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from
+    /// Whether the replica is quiescent. It then has no timer and relies on [`Input::Wake`] from
     /// [`crate::heartbeat::HeartbeatBatcher`]. Always false if [`Config::quiesce_after`] is 0.
     fn is_quiescent(&self) -> bool {
         false
@@ -44,15 +44,15 @@ pub trait Protocol: Sized + Clone {
 
     /// Returns [`View::lease`] without the cost of a whole view.
     ///
-    /// A leadership transfer ends the lease early. An embedder that uses the lease on another thread must read it after
-    /// each step and revoke it there before it sends that step's messages.
+    /// A leadership transfer ends the lease early. An application that uses the lease on another thread must read it
+    /// after each step and revoke it there before it sends that step's messages.
     fn lease(&self) -> Option<Nanos> {
         self.view().lease
     }
 
     /// Returns the last index that `peer` has acknowledged to this leader. `None` if this replica does not lead.
     ///
-    /// A transfer blocks proposals until its target has the whole log, so ask this before choosing one.
+    /// A transfer blocks proposals until its target has the whole log, so call this before choosing one.
     fn matched(&self, peer: NodeId) -> Option<Index>;
 
     /// Returns the replica's current status.

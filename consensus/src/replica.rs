@@ -8,17 +8,11 @@
 //!                   └──────Rejected──▶ Rejected         └── snapshot beyond it ──▶ Unknown
 //! ```
 //!
-//! 1. Each request is answered once, with its token; a proposal is answered from this replica's own apply.
+//! 1. Each request gets exactly one response, with its token; a proposal's comes from this replica's own apply.
 //! 2. After `Rejected` or `Lost`, the command is never applied. After `Unknown`, it may have been.
 //! 3. Entries reach [`App::apply`] once each, in log order, starting from [`App::restore`] or an empty application.
-//! 4. The log is released only up to a state that the embedder has reported as saved.
-//! 5. A snapshot from a peer is output for saving before any request is answered from it.
-//!
-//! A snapshot's *mark* is its last position and the configuration there. The *seat* is the protocol's replica together
-//! with the queues that delay its effects until their writes are durable.
-//!
-//! The *embedder* is the program that runs the replica. A *turn* is one batch of inputs, which ends with a call of
-//! `idle`. Entries are *released* when compaction discards them.
+//! 4. The log is compacted only up to a state that the application has reported as saved.
+//! 5. A snapshot from a peer is output for saving before any request is served from it.
 
 mod ascending;
 mod snapshots;
@@ -39,7 +33,7 @@ use crate::{
     RecoverError, Recovered, RoleChange, SnapshotMark, SnapshotMeta, View,
 };
 
-/// A program's state machine. Apply must be deterministic: same entries, same state, same answers.
+/// An application's state machine. Apply must be deterministic: same entries, same state, same results.
 pub trait App: Send + 'static {
     /// The result of a command, returned to its proposer.
     type Response: Send + 'static;
@@ -71,7 +65,7 @@ pub type AppError = Box<dyn Error + Send + Sync>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// A request from the embedder.
+/// A request from the application.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -82,15 +76,15 @@ pub enum ReplicaRequest<Q> {
     Read { token: Token, query: Q },
     /// Run a query immediately against local state, which may be stale.
     Peek { token: Token, query: Q },
-    /// Change the configuration, or hand the leadership over.
+    /// Change the configuration, or transfer leadership.
     Admin { token: Token, op: AdminOp },
     /// Report the replica's status.
     View { token: Token },
-    /// The oldest state handed out by [`ReplicaOutput::Save`] and not yet answered is durable.
+    /// The oldest unacknowledged state from [`ReplicaOutput::Save`] is durable.
     Saved,
 }
 
-/// A response or event for the embedder.
+/// A response or event for the application.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -109,10 +103,10 @@ pub enum ReplicaOutput<R, N, D> {
         /// The query result, or why the read was rejected.
         answer: Result<N, ReadError>,
     },
-    /// An administrative request was carried out or refused.
+    /// An administrative request was executed or rejected.
     Admin {
         token: Token,
-        /// `Ok` once the request is carried out.
+        /// `Ok` once the request is executed.
         outcome: Result<(), AdminError>,
     },
     /// The replica's status.
@@ -153,8 +147,8 @@ pub struct ReplicaConfig {
     pub snapshot_bytes_max: u64,
     /// Save the state and release the log after this many entries. 0, the default, disables it.
     pub save_every: u64,
-    /// Whether the embedder saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose log
-    /// was released cannot be recovered. Default true.
+    /// Whether the application saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose
+    /// log was compacted cannot be recovered. Default true.
     pub durable: bool,
 }
 
@@ -178,7 +172,7 @@ pub enum ReplicaError {
     /// The protocol cannot recover from the log.
     #[error(transparent)]
     Recover(#[from] RecoverError),
-    /// The saved state is damaged, or of another version.
+    /// The saved state is corrupt, or of another version.
     #[error("the saved state is malformed")]
     Malformed,
     /// The application rejected the saved state.
@@ -186,7 +180,7 @@ pub enum ReplicaError {
     App(#[source] AppError),
 }
 
-/// One replica of one group with a program's state.
+/// One replica of one group with an application's state.
 pub struct Replica<P: Protocol, A: App> {
     group: GroupId,
     inner: BufferedReplica<P>,
@@ -196,27 +190,27 @@ pub struct Replica<P: Protocol, A: App> {
     mark: SnapshotMark,
     /// The effects that are being executed. Empty between steps.
     effects: Vec<Effect<FrameParts>>,
-    /// The effects that the seat has produced and that wait for execution. Empty between steps.
+    /// The effects that the protocol has produced and that wait for execution. Empty between steps.
     scratch: Vec<Effect<FrameParts>>,
     next_id: u64,
-    /// Whether the disk is full, so that proposals are refused.
+    /// Whether the disk is full, so that proposals are rejected.
     full: bool,
-    /// Whether the log has failed. Proposals and reads are refused from then on.
+    /// Whether the log has failed. Proposals and reads are rejected from then on.
     failed: bool,
 
     /// The proposals of this turn, which `idle` passes on together.
     proposals: Vec<Proposal>,
-    /// Proposals that the protocol has not answered yet.
+    /// Proposals that await the protocol's reply.
     awaiting_reply: Ascending<ProposalId, Token>,
     /// The proposals in the log, by index, each with its epoch.
     accepted: Ascending<Index, (Epoch, Token)>,
-    /// The results of entries that were applied while proposals were unanswered, and may belong to one of them. Empty
-    /// if `awaiting_reply` is.
+    /// The results of entries that were applied while proposals were pending, and may belong to one of them. Empty if
+    /// `awaiting_reply` is.
     early: BTreeMap<Position, A::Response>,
 
     /// The reads of this turn, which `idle` passes on together.
     reads: Vec<ReadId>,
-    /// Reads that the protocol has not answered yet.
+    /// Reads that await the protocol's confirmation.
     queries: BTreeMap<ReadId, (Token, A::Query)>,
     /// Reads that wait for an index to be applied.
     ready: BTreeMap<Index, Vec<(Token, A::Query)>>,
@@ -226,14 +220,14 @@ pub struct Replica<P: Protocol, A: App> {
     outgoing: BTreeMap<Position, (SnapshotMeta, Bytes)>,
     /// The snapshot that is being received.
     incoming: Option<(SnapshotMeta, BytesMut)>,
-    /// The states that the embedder is saving, oldest first. At most two, because the log is frozen until a received
+    /// The states that the application is saving, oldest first. At most two, because the log is frozen until a received
     /// one is installed.
     saving: VecDeque<Saving>,
     /// The index of the last state saved.
     saved: Index,
 }
 
-/// A state that the embedder has been asked to save.
+/// A state that the application has been asked to save.
 struct Saving {
     mark: SnapshotMark,
     /// Whether the state is a peer's snapshot, whose install ends with this save.
@@ -321,7 +315,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.execute_pending(now, out);
     }
 
-    /// Executes the effects in `scratch`, and those that their answers cause.
+    /// Executes the effects in `scratch`, and those that their responses cause.
     fn execute_pending(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         // Process in order, so that follow-up effects come after all earlier ones.
         let mut effects = std::mem::take(&mut self.effects);
@@ -336,7 +330,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.effects = effects;
     }
 
-    /// Executes one effect. Returns the input that answers it, if that is known at once.
+    /// Executes one effect. Returns its completion, if that is available immediately.
     fn execute(
         &mut self,
         effect: Effect<FrameParts>,
@@ -424,7 +418,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         entries.last().map(|_| Input::Applied { upto: self.mark.position.index })
     }
 
-    /// Answers reads whose index has been applied or installed.
+    /// Serves reads whose index has been applied or installed.
     fn serve_ready_reads(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let upto = self.mark.position.index;
         if self.ready.first_key_value().is_some_and(|(index, _)| *index <= upto) {
@@ -549,7 +543,7 @@ where
             let reads = std::mem::take(&mut self.reads);
             self.advance(now, Input::Read(reads), out);
         }
-        // No `Save` was output, so no `Saved` will come. The save counts as done, which lets the log be released.
+        // No `Save` was output, so no `Saved` will come. The save counts as done, which lets the log be compacted.
         if !self.config.durable && !self.saving.is_empty() {
             self.on_saved(now, out);
         }
@@ -596,7 +590,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
     }
 
-    /// Answers all waiting requests after a log failure.
+    /// Responds to all waiting requests after a log failure.
     fn on_failed(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         self.failed = true;
         self.proposals.clear();

@@ -15,12 +15,9 @@
 //! command valid again.
 //!
 //! 1. A (session, seq) is applied at most once.
-//! 2. A command of a session that is not open is refused.
+//! 2. A command of a session that is not open is rejected.
 //! 3. A member has at most one open session. Beyond 4,096 sessions, the least recently used session is closed.
 //! 4. Applied seqs are remembered from `acked_below` on, and never further ahead than `WINDOW_MAX`.
-//!
-//! A *boot* identifies one run of a member's process, so a restarted member gets a new session. The table is stored as
-//! *rows*, one key and value per session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +48,7 @@ pub struct SessionTag {
     pub session: SessionId,
     /// The command's number in that session.
     pub seq: Seq,
-    /// Every smaller seq was answered and is never sent again.
+    /// Every smaller seq has received its response and is never resent.
     pub acked_below: Seq,
 }
 
@@ -82,7 +79,7 @@ pub struct Opened {
     pub closed: Vec<SessionId>,
 }
 
-/// Every open session of one group.
+/// Every open session of one group. It is stored as one row (a key and a value) per session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
@@ -95,7 +92,7 @@ pub struct SessionTable {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Session {
     member: u64,
-    /// The run of the member that opened the session.
+    /// The start of the member's process that opened the session. A restarted member gets a new session.
     boot: u64,
     acked_below: Seq,
     /// The index of the last entry that used the session.
@@ -153,7 +150,7 @@ impl SessionTable {
         Opened { session: id, closed }
     }
 
-    /// Closes a session, so that its commands are refused. Returns whether it was open.
+    /// Closes a session, so that its commands are rejected. Returns whether it was open.
     pub fn close(&mut self, id: SessionId) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_member.remove(&session.member);
@@ -206,7 +203,7 @@ impl SessionTable {
         self.sessions.iter().map(|(id, session)| (row_key(*id), session.encode()))
     }
 
-    /// The rows that changed since the last call, by key; `None`: the row is gone.
+    /// The rows that changed since the last call, by key; `None`: the row was deleted.
     pub fn take_changes(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|id| (row_key(id), self.sessions.get(&id).map(Session::encode))).collect()
@@ -215,7 +212,7 @@ impl SessionTable {
     /// Rebuilds a table from its rows.
     ///
     /// # Errors
-    /// If a row is damaged. Treat the whole state as damaged.
+    /// If a row is corrupt. Treat the whole state as corrupt.
     pub fn from_rows<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, SessionRowError> {

@@ -2,16 +2,8 @@
 //!
 //! The `after` field of an effect is the safety contract. Each replica numbers its writes without gaps. An effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order per
-//! *queue*: there is one for each peer and channel, one for applying and one for replies. A waiting effect blocks only
+//! queue: there is one for each peer and channel, one for applying and one for replies. A waiting effect blocks only
 //! its own queue, so a vote that waits for its sync never delays a heartbeat. [`crate::Gate`] implements this.
-//!
-//! The *embedder* is the code that runs a replica: it supplies the inputs and executes the effects. An entry has a
-//! small *head* and any number of payload *sections*. The *hard state* is what a replica stores beside its log, such as
-//! its term and vote.
-//!
-//! An *epoch* is a Raft term, a Paxos ballot or a Zab epoch, and a *position* is an epoch with a log index. A *witness*
-//! is a voter that stores positions but no payloads. A *link session* is one period in which the frames of a peer
-//! arrive in order and without loss. A replica *sleeps* while its group is idle, and then has no timer.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, RecoveredStream, StreamBatch};
@@ -55,7 +47,7 @@ pub struct Recovered {
     pub base: Position,
     /// The log's epochs, ascending, without gap from `base`.
     pub runs: Vec<EpochRange>,
-    /// The ranges of damaged entries, as first and last index.
+    /// The ranges of corrupt entries, as first and last index.
     pub holes: Vec<(Index, Index)>,
     /// The position that the state machine has durably applied, and the configuration there.
     ///
@@ -64,15 +56,15 @@ pub struct Recovered {
     pub applied: Option<SnapshotMark>,
     /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,
-    /// The configuration the cluster was formed with; used only where nothing newer is on disk.
+    /// The initial configuration. Used only if nothing newer is on disk.
     pub formed: Option<Configuration>,
 }
 
 impl Recovered {
-    /// Converts one group's part of the recovered write-ahead log. The embedder fills in `applied` and `formed`.
+    /// Converts one group's part of the recovered write-ahead log. The application fills in `applied` and `formed`.
     ///
     /// Check [`RecoveredStream::is_doubtful`] first: a replica whose hard state is lost or in doubt must not vote.
-    /// Damaged entries alone are repaired from the leader.
+    /// Corrupt entries alone are repaired from the leader.
     pub fn from_log(stream: &RecoveredStream) -> Self {
         Self {
             state: stream.state.clone(),
@@ -102,12 +94,12 @@ pub enum RecoverError {
     /// The initial configuration has an invalid quorum system.
     #[error("invalid quorum settings for these voters: {0}")]
     Quorums(#[from] QuorumError),
-    /// The log is damaged, and the other replicas cannot elect a leader to repair it.
+    /// The log is corrupt, and the other replicas cannot elect a leader to repair it.
     #[error("log entries {first:?} to {last:?} are damaged")]
     Faulty {
-        /// The first damaged index.
+        /// The first corrupt index.
         first: Index,
-        /// The last damaged index.
+        /// The last corrupt index.
         last: Index,
     },
     /// The log, hard state and applied position do not agree.
@@ -149,12 +141,12 @@ pub struct Proposal {
 pub enum AdminOp {
     /// Transfer leadership to `to`, or to the best follower. Times out after the maximum election timeout.
     Transfer { to: Option<NodeId> },
-    /// Give up the leadership as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
+    /// Step down as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
     StepDown,
     /// Campaign without waiting for the election timer. It has no effect on a replica that leads, may not campaign, or
-    /// has heard a leader within the minimum election timeout. A campaign that is under way goes on, and may repeat its
-    /// requests. In Raft, it starts again if a voter has granted the pre-vote and refused the vote. The outcome is `Ok`
-    /// in any case.
+    /// has heard from a leader within the minimum election timeout. A campaign that is in progress continues, and may
+    /// resend its requests. In Raft, it starts again if a voter has granted the pre-vote and rejected the vote. The
+    /// outcome is `Ok` in any case.
     Campaign,
     /// Change the configuration.
     Change {
@@ -164,7 +156,7 @@ pub enum AdminOp {
     },
 }
 
-/// An event that the embedder passes to a replica.
+/// An event that the application passes to a replica.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -204,7 +196,7 @@ pub enum Input<M> {
         /// The last durably applied index.
         upto: Index,
     },
-    /// An answer to [`Effect::Fetch`].
+    /// A response to [`Effect::Fetch`].
     Entries {
         req: FetchId,
         /// Contiguous entries from the requested first index: at least one, but possibly fewer than requested. `None`
@@ -216,9 +208,9 @@ pub enum Input<M> {
     /// A link session from a peer started or ended.
     Link { peer: NodeId, session: LinkSession, up: bool },
     /// The process of this peer seems to be gone. If it leads, its followers elect another without waiting for a
-    /// timeout. A false hint shortens no lease, and deposes no leader that a quorum still hears.
+    /// timeout. A false hint shortens no lease, and deposes no leader that a quorum still hears from.
     CrashHint(NodeId),
-    /// The embedder needs [`View::lease`]. A replica that does not lead ignores it.
+    /// The application needs [`View::lease`]. A replica that does not lead ignores it.
     Lease(LeaseNeed),
     /// A monitored node went silent or returned. Harmless if the replica is awake.
     Wake(Wake),
@@ -226,7 +218,7 @@ pub enum Input<M> {
     IoFailed,
 }
 
-/// Which lease the embedder needs. After a crash of the leader, the election waits until the lease has ended.
+/// Which lease the application needs. After a crash of the leader, the election waits until the lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseNeed {
     /// A lease of less than one heartbeat interval, which extra heartbeats renew for [`LeaseNeed::BRIEF_FOR`]. It
@@ -241,7 +233,7 @@ impl LeaseNeed {
     pub const BRIEF_FOR: Nanos = Nanos::from_millis(500);
 }
 
-/// Why a sleeping replica should wake.
+/// Why a quiescent replica should wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
     /// This node sent no frame, for any group, during the minimum election timeout.
@@ -272,17 +264,18 @@ pub struct SnapshotMeta {
     pub crc: u32,
 }
 
-/// A snapshot operation for the embedder, which stores the bytes.
+/// A snapshot operation for the application, which stores the bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SnapshotOp {
-    /// Make a snapshot at or above this index available; answered by [`SnapshotEvent::Taken`]. Asked once at a time.
+    /// Make a snapshot at or above this index available; the result is [`SnapshotEvent::Taken`]. At most one is
+    /// pending.
     Take {
         /// The least useful index.
         at_least: Index,
     },
-    /// Read a chunk of the snapshot at `position`; answered by [`SnapshotEvent::Chunk`].
+    /// Read a chunk of the snapshot at `position`; the result is [`SnapshotEvent::Chunk`].
     ///
     /// After a chunk below `len_max`, the sender waits until the receiver has said which offset it needs next.
     Read {
@@ -294,14 +287,15 @@ pub enum SnapshotOp {
         /// The maximum chunk size in bytes.
         len_max: usize,
     },
-    /// Keep a received chunk; answered by [`SnapshotEvent::Written`]. Offset 0 of another snapshot discards the older.
+    /// Store a received chunk; the result is [`SnapshotEvent::Written`]. Offset 0 of another snapshot discards the
+    /// older.
     Write {
         meta: SnapshotMeta,
         /// The chunk's byte offset.
         offset: u64,
         data: Bytes,
     },
-    /// Verify the complete snapshot, replace the state durably, then answer [`SnapshotEvent::Installed`].
+    /// Verify the complete snapshot, replace the state durably, then respond with [`SnapshotEvent::Installed`].
     Install { meta: SnapshotMeta },
     /// The snapshot is no longer needed.
     Drop { position: Position },
@@ -312,7 +306,7 @@ pub enum SnapshotOp {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SnapshotEvent {
-    /// A snapshot can be sent. `None`: it could not be made; ask again later.
+    /// A snapshot can be sent. `None`: it could not be created; retry later.
     Taken(Option<SnapshotMeta>),
     /// A chunk to send. `data` is `None` when that snapshot is gone.
     Chunk {
@@ -323,7 +317,7 @@ pub enum SnapshotEvent {
     },
     /// All bytes below `upto` are stored or not needed. An offset beyond the written chunk makes the sender skip ahead.
     ///
-    /// An embedder that skips must answer a write beyond its own offset, or an early install, with `Failed`.
+    /// An application that skips must respond to a write beyond its own offset, or an early install, with `Failed`.
     Written { position: Position, upto: u64 },
     /// The state is now the snapshot's, durably.
     Installed(SnapshotMark),
@@ -331,12 +325,12 @@ pub enum SnapshotEvent {
     Failed { position: Position },
 }
 
-/// An action that the embedder must execute.
+/// An action that the application must execute.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Effect<M> {
-    /// Make this durable; answer [`Input::Persisted`]. Writes are made in the order they are asked.
+    /// Make this durable; respond with [`Input::Persisted`]. Writes are executed in request order.
     Persist(StreamBatch),
     /// Send a message to a peer.
     Send {
@@ -346,7 +340,7 @@ pub enum Effect<M> {
         /// The write that must be durable first.
         after: IoSeq,
     },
-    /// Apply these entries, in order; they are committed. Answer [`Input::Applied`].
+    /// Apply these entries, in order; they are committed. Respond with [`Input::Applied`].
     Apply {
         /// Contiguous entries that follow the last applied one.
         entries: Vec<Entry>,
@@ -366,13 +360,13 @@ pub enum Effect<M> {
         /// The index that must be applied before reading.
         outcome: Result<Index, ReadError>,
     },
-    /// An administrative request was carried out or refused.
+    /// An administrative request was executed or rejected.
     Admin {
         id: AdminId,
-        /// `Ok` once the request is carried out. For a configuration change, that is its commit.
+        /// `Ok` once the request is executed. For a configuration change, that is its commit.
         outcome: Result<(), AdminError>,
     },
-    /// Entries `first ..= last` are needed from the log on disk; answer [`Input::Entries`].
+    /// Entries `first ..= last` are needed from the log on disk; respond with [`Input::Entries`].
     Fetch {
         /// Identifies the response.
         req: FetchId,
@@ -516,16 +510,16 @@ pub enum ProposeOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// This replica does not lead. Ask `leader`, if it is known.
+    /// This replica does not lead. Retry on `leader`, if it is known.
     #[error("not the leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Too many uncommitted bytes. Wait for some to commit, then try again.
+    /// Too many uncommitted bytes. Wait for some to commit, then retry.
     #[error("too many uncommitted bytes")]
     Busy,
-    /// The leadership is being handed over. Try again at the new leader.
+    /// Leadership is being transferred. Retry on the new leader.
     #[error("leadership is being transferred")]
     Transferring,
     /// The replica stopped after a failed write. Use another member.
@@ -543,28 +537,28 @@ pub enum ReadError {
     /// Too many reads are pending.
     #[error("too many pending reads; retry later")]
     Busy,
-    /// This replica is a witness and has no state to read. Ask another.
+    /// This replica is a witness and has no state to read. Use another replica.
     #[error("a witness cannot serve reads; use another member")]
     Witness,
 }
 
-/// Why an administrative request was refused.
+/// Why an administrative request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// This replica does not lead. Ask `leader`, if it is known.
+    /// This replica does not lead. Retry on `leader`, if it is known.
     #[error("not the leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Another change or transfer is in progress. Try again when it is done.
+    /// Another change or transfer is in progress. Retry when it is done.
     #[error("another change is in progress")]
     InProgress,
-    /// This leader has not yet committed an entry of its own epoch. Try again shortly.
+    /// This leader has not yet committed an entry of its own epoch. Retry shortly.
     #[error("the leader has not yet committed in its own epoch")]
     NotReady,
-    /// The learner is too far behind. Try again when it has caught up.
+    /// The learner is too far behind. Retry when it has caught up.
     #[error("the learner has not caught up with the leader")]
     LearnerLags,
     /// The removal would leave too few reachable voters for a quorum. Retry when they are back.
@@ -592,7 +586,7 @@ pub enum Role {
     Follower,
     /// Runs a pre-vote, which changes no state.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
     /// Accepts proposals and replicates the log.
     Leader,
@@ -631,7 +625,7 @@ pub struct View<D> {
     /// The active configuration.
     pub config: Configuration,
     /// No other leader can be elected before this time on the leader's clock. Unless [`crate::ReadMode::Lease`] or
-    /// [`Input::Lease`] asks for a lease, the time may stay in the past.
+    /// [`Input::Lease`] requests a lease, the time may stay in the past.
     pub lease: Option<Nanos>,
     /// Protocol-specific status.
     pub detail: D,

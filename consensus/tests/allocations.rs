@@ -1,5 +1,5 @@
-//! In steady state a command costs no allocation: not in the cores of three replicas, and with frames between them only
-//! the blocks frames are cut from. Rings and buffers may grow while they warm up; that is over when the count begins.
+//! In steady state, a command causes no allocation in the cores of three replicas. With encoding, only the blocks that
+//! hold the frames are allocated. Counting starts after the buffers have warmed up.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 #![allow(unsafe_code, reason = "a counting allocator is one")]
 #![cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
@@ -18,7 +18,7 @@ use triune_transport::{FrameParts, GroupId, LinkSession, Nanos, NodeId};
 struct Counting;
 
 thread_local! {
-    /// Allocations of this thread: tests run beside each other.
+    /// Allocations of this thread: tests run concurrently.
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -67,7 +67,7 @@ fn formed() -> Recovered {
     Recovered { formed: Some(Configuration::of(NODES)), ..Recovered::default() }
 }
 
-/// Three replicas, as cores or as seats, which share what is around them.
+/// Three replicas, bare or buffered, with a shared harness.
 trait Trio {
     fn propose(&mut self, proposals: u64);
     fn applied(&self) -> u64;
@@ -88,7 +88,7 @@ fn allocations(trio: &mut impl Trio, batch: u64) -> u64 {
     made
 }
 
-/// Cores that pass messages as values; their disks are done at once.
+/// Cores that pass messages as values; their writes complete instantly.
 struct Cores<P: Protocol> {
     replicas: [P; 3],
     /// Shared: what a follower persists came in the leader's message.
@@ -157,7 +157,7 @@ impl<P: Protocol> Trio for Cores<P> {
     }
 }
 
-/// Seats that pass frames.
+/// Buffered replicas that exchange frames.
 struct Replicas<P: Protocol> {
     replicas: [BufferedReplica<P>; 3],
     inputs: VecDeque<(usize, Turn<P::Msg>)>,
@@ -293,7 +293,7 @@ mod paxos {
 
     use super::{LINK, NODES};
 
-    /// As from a leader that hands over: a replica that is alone with its timer draws no ballot.
+    /// Simulates a leadership transfer, because a timeout alone does not make a replica pick a ballot.
     fn lead() -> Input<PaxosMsg> {
         Input::Message { from: NODES[1], link: LINK, msg: PaxosMsg::Lead { ballot: Epoch::ZERO } }
     }

@@ -160,17 +160,17 @@ fn texts(entries: &[Entry]) -> Vec<String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogMode {
     Healthy,
-    /// Holds each commit until the mood changes.
+    /// Blocks each commit until the mode changes.
     Slow,
     OrdinaryFull,
     Full,
     Broken,
 }
 
-/// The mood, and how many writes each commit held.
+/// The mode, and the number of writes in each commit.
 type Log = (LogMode, Vec<usize>);
 
-/// A log in memory with moods, which remembers each commit.
+/// An in-memory log that injects faults and records each commit.
 #[derive(Clone)]
 struct FaultyLog {
     inner: MemLog,
@@ -193,7 +193,7 @@ impl FaultyLog {
         self.shared.1.notify_all();
     }
 
-    /// Waits until the log has been called so often.
+    /// Waits until the log has been called this many times.
     fn await_calls(&self, calls: usize) {
         let guard = self.shared.0.lock().unwrap();
         let (_guard, timeout) =
@@ -201,7 +201,7 @@ impl FaultyLog {
         assert!(!timeout.timed_out(), "the log was called {} times, not {calls}", self.calls.load(SeqCst));
     }
 
-    /// How many writes each commit that succeeded held.
+    /// The number of writes in each successful commit.
     fn commits(&self) -> Vec<usize> {
         self.shared.0.lock().unwrap().1.clone()
     }
@@ -295,7 +295,7 @@ fn writes_that_wait_share_one_sync() {
     for _ in 0..100 {
         bench.ask(Command::Append("b"));
     }
-    // An answer to the last request proves that all before it were stepped.
+    // A response to the last request proves that all before it were stepped.
     bench.ask(Command::Echo(1));
     bench.expect(Output::Echo(1));
     bench.log.set(LogMode::Healthy);
@@ -443,7 +443,7 @@ fn a_deadline_wakes_an_idle_machine() {
     bench.stop();
 }
 
-/// Blocks the machine thread at each output until told to go on.
+/// Blocks the machine thread at each output until the test resumes it.
 fn stuck_sink() -> (impl OutputSink<Output>, mpsc::Sender<()>, mpsc::Receiver<Output>) {
     let (go, wait) = mpsc::channel::<()>();
     let (tell, received) = mpsc::channel();
@@ -549,7 +549,7 @@ fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     // The machine takes only the write's completion now, not requests.
     assert!(bench.received.try_recv().is_err(), "a request was heard while the disk was behind");
     bench.log.set(LogMode::Healthy);
-    // Which of the two it hears first is open once the disk has caught up.
+    // Once the disk has caught up, the two may arrive in either order.
     let mut received = [bench.received.recv_timeout(TIMEOUT).unwrap(), bench.received.recv_timeout(TIMEOUT).unwrap()];
     received.sort_by_key(|received| matches!(received, Output::Echo(_)));
     assert_eq!(received, [Output::Durable(1), Output::Echo(1)]);
@@ -650,7 +650,7 @@ async fn a_machine_that_panics_on_another_task_stops() {
     let [(one, _), (two, mut heard)] =
         [&ends[0], &ends[1]].map(|end| start_task(end, MemLog::new().open(), one_each()));
     assert_eq!(heard.recv().await, Some(Output::Link(true)));
-    // The first one's turns follow each other before the second one's task hears how its machine ended.
+    // The first one's turns follow each other before the second one's task learns how its machine ended.
     for text in ["panic", "after"] {
         one.request(Command::Send { to: NodeId(2), text }).unwrap();
     }

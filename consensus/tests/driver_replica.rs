@@ -1,6 +1,6 @@
 //! Whole replicas on the driver: three of them in one process, over links and logs in memory.
 //!
-//! Nothing here sleeps: a test waits for outputs. Crashes are drivers that end while others go on.
+//! Nothing here sleeps: a test waits for outputs. Crashes are drivers that end while others continue.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -162,7 +162,7 @@ impl Cluster {
         }
     }
 
-    /// A linearizable read at `node`, asked again until it is let through.
+    /// A linearizable read at `node`, retried until it succeeds.
     async fn read(&mut self, node: NodeId) -> Vec<u64> {
         loop {
             self.ask(node, ReplicaRequest::Read { token: Token(0), query: () });
@@ -294,7 +294,7 @@ async fn a_replica_far_behind_catches_up_by_snapshot() {
     assert_eq!(cluster.read(absent).await, (1..=written).collect::<Vec<_>>());
     assert!(cluster.view(absent).await.base.index > lagging, "it cannot have replayed what nobody has any more");
     assert!(cluster.saved.contains_key(&absent), "a snapshot is saved before it counts");
-    // What it installed survives it.
+    // The installed snapshot survives a restart.
     cluster.halt(absent).await;
     cluster.boot(absent);
     assert_eq!(cluster.read(absent).await, (1..=written).collect::<Vec<_>>());
@@ -362,7 +362,7 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
             break;
         }
     }
-    // Power goes while it runs; what was applied was durable.
+    // Power fails while it runs. Everything that was applied must be durable.
     let after = Arc::new(disk.power_loss(&mut |_| Fate::Lost));
     transport.shutdown(0).await;
     handle.stop();

@@ -1,4 +1,4 @@
-//! Replicas whose answers are futures: three of them in one process, over links and logs in memory.
+//! Replicas whose responses are futures: three of them in one process, over links and logs in memory.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
@@ -67,7 +67,7 @@ async fn a_command_is_answered_by_the_leader_and_read_everywhere() {
         for replica in &replicas {
             assert_eq!(replica.read(()).await, Ok(7));
         }
-        // It has heard of the leader by now: its read was confirmed there.
+        // It knows the leader by now: its read was confirmed there.
         let rejected = ProposeError::NotLeader { leader: Some(leader) };
         assert_eq!(replicas[other].propose(add(1)).await, Err(CallError::Rejected(RejectedError::Protocol(rejected))));
         let to = Some(NODES[other]);
@@ -78,7 +78,7 @@ async fn a_command_is_answered_by_the_leader_and_read_everywhere() {
 
 #[tokio::test]
 async fn waiting_calls_fail_when_the_replica_stops() {
-    // Alone of three: nothing is ever let through.
+    // One replica of three has no quorum, so no call succeeds.
     let replicas = start(&MemNetwork::new(MemConfig::default()), &NODES[..1]);
     let alone = &replicas[0];
     let stopped = async {

@@ -1,6 +1,6 @@
-//! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
-//! holds without the bug. This test prints the first part of `docs/internals/injected-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
-//! `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
+//! Mutation tests: each known bug is found by the seeded simulation within its budget of seeds, and the seed that finds
+//! it passes without the bug. This test prints the first part of `docs/internals/injected-bugs.md`;
+//! `TRIUNE_MUSEUM_WRITE=1` updates it. `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
 
@@ -13,7 +13,7 @@ use triune_consensus::{Mutant, MutantSpec};
 use triune_sim::Plan as Seeds;
 
 const STEPS: u64 = 5_000;
-/// Bugs are looked for on this many threads.
+/// The number of threads that search for bugs.
 const THREADS: usize = 2;
 
 /// The seed that finds the bug. An error names a survivor, or a seed that fails for another reason.
@@ -31,7 +31,7 @@ fn find<S: Subject>(mutant: Mutant) -> Result<u64, String> {
     held.map(|_| failure.seed).map_err(|error| format!("seed {} fails without {mutant:?}: {error}", failure.seed))
 }
 
-/// Every bug that the museum has of a protocol must be found.
+/// Every mutant of the protocol must be found.
 #[cfg_attr(
     not(any(feature = "raft", feature = "paxos", feature = "zab")),
     expect(dead_code, reason = "a build without protocols has no bugs")

@@ -1,5 +1,5 @@
-//! Multi-Paxos in the seeded world. `SEED` names the first seed, `SEEDS` how many,
-//! `TRIUNE_SIM_STEPS` the steps of each; a failure prints the one command that replays it.
+//! Multi-Paxos in the seeded simulation. `SEED` names the first seed, `SEEDS` how many, `TRIUNE_SIM_STEPS` the steps of
+//! each; a failure prints the one command that replays it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 

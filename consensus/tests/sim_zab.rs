@@ -1,5 +1,5 @@
-//! Zab in the seeded world. `SEED` names the first seed, `SEEDS` how many,
-//! `TRIUNE_SIM_STEPS` the steps of each; a failure prints the one command that replays it.
+//! Zab in the seeded simulation. `SEED` names the first seed, `SEEDS` how many, `TRIUNE_SIM_STEPS` the steps of each; a
+//! failure prints the one command that replays it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr, reason = "tests")]
 #![cfg(all(feature = "zab", feature = "world"))]
 

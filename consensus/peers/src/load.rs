@@ -1,5 +1,5 @@
-//! The load, the same for all libraries: proposers in a closed loop, a fresh 128 B payload each time, every latency
-//! kept.
+//! The workload for all libraries: closed-loop proposers with a fresh 128 B payload per command. Every latency is
+//! recorded.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ pub const PAYLOAD: usize = 128;
 /// Entries applied between two compactions of the log, everywhere.
 pub const COMPACT_EVERY: u64 = 10_000;
 
-/// A running cluster of three, seen by a proposer. Clones name the same one.
+/// A running cluster of three, seen by a proposer. Clones share it.
 pub trait Cluster: Clone + Send + Sync + 'static {
     /// Proposes at the leader and waits until the leader has applied it.
     fn propose(&self, payload: Bytes) -> impl Future<Output = ()> + Send;
@@ -49,7 +49,7 @@ impl Stats {
     }
 }
 
-/// A histogram that takes every latency there can be.
+/// A histogram that covers all possible latencies.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the bounds are in order")
 }

@@ -1,4 +1,5 @@
-//! Consensus in process, ours beside openraft 0.9.21, raft-rs 0.7.0 and omnipaxos 0.2.4: the same three replicas, load and runtime for each.
+//! Compares Triune's consensus, in one process, with openraft 0.9.21, raft-rs 0.7.0 and omnipaxos 0.2.4: the same three
+//! replicas, load and runtime for each.
 //!
 //! `cargo run --release` prints both tables as markdown, then as JSON. See README.md for what is compared, and what not.
 
@@ -54,7 +55,7 @@ impl Options {
     }
 }
 
-/// What our peers' names begin with, before the protocol's.
+/// The prefix of Triune's rows, before the protocol name.
 const OURS: &str = "triune ";
 
 /// Runs one cell once.
@@ -117,7 +118,7 @@ fn main() {
     }
 }
 
-/// Alternates the peers, run by run, so that a slow minute of the machine meets all of them.
+/// Interleaves the libraries' runs, so that machine noise affects all of them equally.
 fn measure(table: &Table, options: &Options) -> Vec<Row> {
     let mut rows = Vec::new();
     for proposers in PROPOSERS.into_iter().filter(|n| options.proposers.is_none_or(|only| only == *n)) {

@@ -1,10 +1,11 @@
 //! omnipaxos: its `OmniPaxos` over its own `MemoryStorage`.
 //!
-//! It ships no driver either (its `async_runtime` is a feature for messages). In `driver` each node is a task that takes
-//! what its channel holds, handles it, and sends what came out, as its examples do (which sleep 1 to 10 ms a turn; this
-//! one waits for the channel). Messages travel as Rust values; nothing is encoded. Settings: the defaults, which put no
-//! more than one append into a batch of their own, but join appends that leave in one turn; ticks of 100 ms, so that
-//! heartbeats and timeouts are as slow as everybody's. The log is trimmed by the leader, as it wants it.
+//! It ships no driver either (its `async_runtime` is a feature for messages). In `driver` each node is a task that
+//! drains its channel, handles the inputs and sends the resulting messages, as its examples do (which sleep 1 to 10 ms
+//! a turn; this one waits for the channel). Messages travel as Rust values; nothing is encoded. Settings: the defaults,
+//! which put no more than one append into a batch of their own, but join appends that leave in one turn; ticks of 100
+//! ms, so that heartbeats and timeouts match the other libraries'. The log is trimmed by the leader, as the library
+//! requires.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -60,7 +61,7 @@ impl Node {
         self.paxos.append(Command(payload)).expect("the benchmark never reconfigures");
     }
 
-    /// Applies what was decided; how many commands that were.
+    /// Applies the decided commands, and returns their number.
     fn apply(&mut self) -> usize {
         if self.paxos.get_decided_idx() == self.applied {
             return 0;
@@ -75,7 +76,7 @@ impl Node {
         self.applied += decided.len();
         if self.leads() && self.applied >= self.trimmed + 2 * COMPACT_EVERY as usize {
             let upto = self.applied - COMPACT_EVERY as usize;
-            // Refused while a follower has not decided so much; asked again with the next.
+            // Fails while a follower lags behind this index. The next apply retries.
             if self.paxos.trim(Some(upto)).is_ok() {
                 self.trimmed = upto;
             }

@@ -40,7 +40,7 @@ pub fn driver(proposers: usize, time: Duration) -> Stats {
     runtime.block_on(run(proposers, time))
 }
 
-/// The nearest there is to its core in a loop: everything on one thread, so that no wake-up leaves it.
+/// The closest equivalent of stepping its core: everything runs on one thread, without cross-thread wake-ups.
 pub fn one_thread(proposers: usize, time: Duration) -> Stats {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime of one thread");
     runtime.block_on(run(proposers, time))
@@ -248,7 +248,7 @@ struct Counted {
     snapshot: Option<(SnapshotMeta<u64, BasicNode>, u64)>,
 }
 
-/// A snapshot as openraft wants it: the count is all there is.
+/// Builds a snapshot, which contains only the count.
 fn snapshot(meta: SnapshotMeta<u64, BasicNode>, count: u64) -> Snapshot<Types> {
     Snapshot { meta, snapshot: Box::new(Cursor::new(count.to_le_bytes().to_vec())) }
 }

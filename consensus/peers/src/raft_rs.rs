@@ -1,10 +1,11 @@
 //! raft-rs: its `RawNode` over its own `MemStorage`.
 //!
-//! It ships no driver. In `driver` each node is a task that takes what its channel holds, steps it, and handles one
+//! It ships no driver. In `driver` each node is a task that drains its channel, steps the inputs, and handles one
 //! `Ready`, as its five-node example does (which sleeps 10 ms a turn; this one waits for the channel). Messages travel
 //! as Rust values; nothing is encoded. Settings as TiKV's: 1 MiB a message, 256 in flight, pre-vote, check-quorum; and
-//! `batch_append`, without which every proposal of a batch is a message. Twice: telling followers the commit at once, as
-//! its default is and as ours and openraft do, and with the next append (`skip_bcast_commit`), as TiKV does.
+//! `batch_append`, without which every proposal of a batch is a message. It runs twice: sending the commit index
+//! immediately, as its default is and as ours and openraft do, and with the next append (`skip_bcast_commit`), as TiKV
+//! does.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -30,7 +31,8 @@ struct Node {
 }
 
 impl Node {
-    /// `prompt`: followers are told the commit at once, as by default; or with the next append, as by TiKV.
+    /// With `prompt`, followers get the commit index immediately (the default); otherwise with the next append, as in
+    /// TiKV.
     fn new(id: u64, prompt: bool) -> Self {
         let config = Config {
             id,

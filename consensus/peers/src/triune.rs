@@ -1,4 +1,4 @@
-//! Ours, of any protocol: its core in a loop, and `consensus::driver` with `MemLog` and the mem transport.
+//! Triune, with any protocol: its core in a loop, and `consensus::driver` with `MemLog` and the mem transport.
 //!
 //! In `cores` messages travel as Rust values, as raft-rs's do. In `driver` every message is encoded into a frame and
 //! decoded again, as between processes: payloads are copied once into each frame, and decoded without a copy.
@@ -159,7 +159,7 @@ pub fn cores<P: Protocol>(proposers: usize, time: Duration) -> Stats {
     Stats::of(&latencies, time, cpu_time() - before.unwrap_or_default())
 }
 
-/// Lets the first node's timer fire until it leads; when that was.
+/// Fires the first node's timer until it leads, and returns that time.
 fn lead<P: Protocol>(nodes: &mut [Node<P>; 3], mail: &mut Mail<P::Msg>) -> Nanos {
     let mut now = Nanos::ZERO;
     for _ in 0..100 {
@@ -254,7 +254,7 @@ impl Waiters {
     }
 }
 
-/// Answers a turn's proposers together.
+/// Responds to a turn's proposers together.
 struct Sink {
     waiters: Arc<Mutex<Waiters>>,
     applied: Vec<(Token, u64)>,

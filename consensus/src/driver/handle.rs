@@ -1,8 +1,6 @@
-//! The embedder's handle to a running driver: it submits requests, stops the driver and reports how it ended.
+//! The application's handle to a running driver: it submits requests, stops the driver and reports its exit status.
 //!
 //! Requests go into the driver's `inbox`. The exit arrives through a watch channel, after the log is closed.
-//!
-//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
 
 use std::fmt;
 use std::pin::pin;
@@ -17,10 +15,10 @@ use super::inbox::{EventSink, Inbox, PushEvent, Rejected};
 use super::log::LogError;
 use super::stats::{Counters, DriverStats};
 
-/// The limit on events that [`DriverHandle::pump`] moves at once.
+/// The limit on events that [`DriverHandle::pump`] moves in one batch.
 const PUMP_EVENTS: usize = 256;
 
-/// How a driver ended.
+/// A driver's exit status.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DriverExit {
@@ -41,7 +39,7 @@ pub enum RequestError<R> {
     /// The queue is full. Shed load, or wait with [`DriverHandle::request_wait`].
     #[error("too many pending requests; retry later")]
     Busy(R),
-    /// The driver is stopping or has ended. Give up.
+    /// The driver is stopping or has exited. Do not retry.
     #[error("the driver has stopped")]
     Stopped(R),
 }
@@ -62,7 +60,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         Self { inbox, exited, stats }
     }
 
-    /// Hands `request` to the machine without waiting.
+    /// Submits `request` to the machine without waiting.
     ///
     /// # Errors
     /// [`RequestError`]; the request was not and will not be stepped.
@@ -73,13 +71,13 @@ impl<R: Send + 'static> DriverHandle<R> {
         })
     }
 
-    /// Hands `request` to the machine, waiting while the queue is full. Waiters are served in order.
+    /// Submits `request` to the machine, waiting while the queue is full. Waiters are served in order.
     ///
     /// # Errors
     /// [`RequestError::Stopped`] only.
     ///
     /// # Cancel safety
-    /// A cancelled call has not handed the request over.
+    /// A cancelled call has not submitted the request.
     pub async fn request_wait(&self, request: R) -> Result<(), RequestError<R>> {
         self.inbox.request_wait(request).await.map_err(RequestError::Stopped)
     }
@@ -105,7 +103,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         EventSink::new(Arc::clone(&self.inbox) as Arc<dyn PushEvent>)
     }
 
-    /// Moves events from `transport` to the machine until either ends. While the machine's queue is full, the
+    /// Moves events from `transport` to the machine until either stops. While the machine's queue is full, the
     /// transport is not read.
     pub async fn pump(self, transport: Arc<dyn Transport>) {
         let sink = self.event_sink();
@@ -134,7 +132,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         self.inbox.abort();
     }
 
-    /// Waits until the driver has ended: its log is closed and may be opened again.
+    /// Waits until the driver has exited: its log is closed and may be opened again.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -146,7 +144,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         }
     }
 
-    /// How the driver ended, if it has.
+    /// The exit status, or `None` while the driver runs.
     pub fn exit(&self) -> Option<DriverExit> {
         self.exited.borrow().clone()
     }

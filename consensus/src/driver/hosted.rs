@@ -1,9 +1,9 @@
 //! An async interface to a replica on a driver: the simplest way to replicate an [`App`].
 //!
-//! 1. Each call is answered once, also when the driver ends while it waits.
+//! 1. Each call completes exactly once, even if the driver exits while it waits.
 //! 2. A dropped call is not undone: its command may be applied.
 //!
-//! Each call registers a reply channel under a new *token*, and sends the token with its request. The replica's output
+//! Each call registers a reply channel under a new token, and sends the token with its request. The replica's output
 //! carries the same token, which selects the channel.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub enum CallError {
     /// The read was rejected. Retry it.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The change was not carried out.
+    /// The administrative request failed.
     #[error(transparent)]
     Admin(#[from] AdminError),
     /// The replica has stopped. A command in progress may have been applied.
@@ -55,7 +55,7 @@ pub struct Hosted<P: Protocol, A: App> {
 
 type Reply<T> = oneshot::Sender<Result<T, CallError>>;
 
-/// The calls that wait for an answer.
+/// The calls that wait for a response.
 struct Waiting<A: App> {
     /// The last token that was issued.
     token: u64,
@@ -140,10 +140,10 @@ where
     /// Changes the configuration or transfers leadership.
     ///
     /// # Errors
-    /// When it was refused, or its outcome is not known.
+    /// If the request was rejected, or its outcome is unknown.
     ///
     /// # Cancel safety
-    /// A cancelled call may still be carried out.
+    /// A cancelled call may still be executed.
     pub async fn admin(&self, op: AdminOp) -> Result<(), CallError> {
         self.call(|waiting| &mut waiting.changes, |token| ReplicaRequest::Admin { token, op }).await
     }

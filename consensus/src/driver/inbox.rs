@@ -1,17 +1,13 @@
-//! The machine's inbox: three bounded queues under one lock. The log threads, the transport and the embedder fill it,
-//! and the machine's thread or task takes one batch per turn.
+//! The machine's inbox: three bounded queues under one lock. The log threads, the transport and the application fill
+//! it, and the machine's thread or task takes one batch per turn.
 //!
-//! *Completions* of writes and reads are always accepted, because the machine's own requests bound them. *Frames* are
-//! bounded by count and bytes; the pump waits, and a push is refused. *Requests* are bounded by a semaphore, which
+//! Completions of writes and reads are always accepted, because the machine's own requests bound them. Frames are
+//! bounded by count and bytes; the pump waits, and a push is rejected. Requests are bounded by a semaphore, which
 //! serves waiters in order.
 //!
 //! 1. Each queue keeps its order.
-//! 2. The sleeping machine is woken once, by the first input after it fell asleep.
+//! 2. The sleeping machine is woken once, by the first input after it began to wait.
 //! 3. A closed inbox accepts nothing. Accepted inputs are processed unless the driver fails.
-//!
-//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
-//! The *pump* is the task that moves frames here from the transport. A *neighbour* is another machine's task in this
-//! process, which may run a small turn itself to save a thread switch.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -33,7 +29,7 @@ pub(crate) enum Rejected<R> {
     Closed(R),
 }
 
-/// Whether inputs are still taken.
+/// Which inputs are still accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// All inputs are accepted.
@@ -50,19 +46,19 @@ pub(crate) struct Inbox<R> {
     state: Mutex<State<R>>,
     /// Wakes the machine's thread.
     wake: Condvar,
-    /// One permit per free place for a request.
+    /// One permit per free slot in the request queue.
     permits: Semaphore,
-    /// Wakes the pump when there is room again after a refused push.
+    /// Wakes the pump when there is capacity again after a rejected push.
     frames_taken: Notify,
     frames_max: usize,
     frame_bytes_max: usize,
     /// Set by an abort. The log checks it before each write.
     aborted: Arc<AtomicBool>,
-    /// Called when frames are taken again after a push was refused.
+    /// Called when frames are taken again after a push was rejected.
     on_capacity: OnceLock<CapacityFn>,
 }
 
-/// Tells a pushing transport that there is room again.
+/// Notifies a pushing transport that capacity is available.
 pub(crate) struct CapacityFn(pub(crate) Box<dyn Fn() + Send + Sync>);
 
 impl fmt::Debug for CapacityFn {
@@ -77,7 +73,7 @@ struct State<R> {
     /// Invariant: the sum of the frames' lengths.
     frame_bytes: usize,
     requests: VecDeque<R>,
-    /// A push was refused for lack of room since frames were taken last.
+    /// Whether a push was rejected by a full queue since frames were last dequeued.
     frames_rejected: bool,
     /// Set while the machine sleeps and has not been woken.
     sleeper: Option<Sleeper>,
@@ -88,7 +84,7 @@ struct State<R> {
 pub(crate) enum Sleeper {
     /// A thread that waits on [`Inbox::wake`].
     Thread,
-    /// A task, whose turns a neighbour may run instead.
+    /// A task, whose turns another machine's task may run instead (see [`Neighbours`]).
     Task { waker: Waker, help: Arc<dyn Help> },
     /// A task that is stopping, and waits for a completion.
     Drainer(Waker),
@@ -147,7 +143,8 @@ impl<R: Send + 'static> Inbox<R> {
         Arc::clone(&self.aborted)
     }
 
-    /// Sets the callback that tells a pushing transport that there is room again. Only the first call has an effect.
+    /// Sets the callback that notifies a pushing transport that there is capacity again. Only the first call has an
+    /// effect.
     pub(crate) fn on_capacity(&self, room: CapacityFn) {
         drop(self.on_capacity.set(room));
     }
@@ -219,7 +216,7 @@ impl<R: Send + 'static> Inbox<R> {
         state.frame_bytes = 0;
         let forgotten = std::mem::take(&mut state.requests);
         drop(state);
-        // Dropping a request may run the embedder's code: not under the lock.
+        // Dropping a request may run the application's code: not under the lock.
         drop(forgotten);
     }
 
@@ -312,7 +309,7 @@ impl<R: Send + 'static> Inbox<R> {
         (phase, requests)
     }
 
-    /// Whether nothing waits.
+    /// Whether all queues are empty.
     pub(crate) fn is_empty(&self) -> bool {
         let state = self.lock();
         state.completions.is_empty() && state.frames.is_empty() && state.requests.is_empty()
@@ -443,7 +440,7 @@ impl EventSink {
     /// Like [`EventSink::push_all`], but waits while the queue is full. Returns false if the driver has stopped.
     ///
     /// # Cancel safety
-    /// Cancel safe: what was not taken is still in `events`.
+    /// Cancel safe: events that were not queued remain in `events`.
     pub(super) async fn push_all_wait(&self, events: &mut Vec<Event>) -> bool {
         loop {
             let taken = self.inbox.frames_taken().notified();

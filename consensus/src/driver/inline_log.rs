@@ -4,8 +4,6 @@
 //!
 //! 1. Writes are made in the order of submission, and reported in the same turn.
 //! 2. After any error nothing more is written, as on the log thread.
-//!
-//! A *stream* is one group's part of the shared log, and a *release* discards its old entries.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,7 +39,7 @@ impl LogSide {
         }
     }
 
-    /// Ends the log and waits for that. With `finish` it is closed cleanly, otherwise abandoned.
+    /// Shuts the log down and waits for it. With `finish` it is closed cleanly, otherwise abandoned.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         match self {
             Self::Thread(thread) => thread.end(finish),

@@ -1,10 +1,7 @@
-//! What a driver needs of a log: one writer that appends and syncs, one reader that fetches old entries.
+//! The driver's interface to a log: a writer that appends and syncs, and a reader that fetches old entries.
 //!
 //! The standard implementation is the write-ahead log of `triune-storage` (`DriverLog::from(wal)`). Use
 //! [`super::MemLog`] if nothing needs to survive the process.
-//!
-//! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
-//! that the log sets aside, so that commands that free space can still commit on a full disk.
 
 use std::error::Error;
 use std::fmt;
@@ -17,7 +14,8 @@ use triune_storage::{Entry, Index, StreamBatch, StreamId};
 pub enum Space {
     /// Free disk space, excluding the log's reserve.
     Ordinary,
-    /// The log's reserve as well: the disk is full, and only what frees space is still proposed.
+    /// Also the log's reserve: space that is set aside so that commands that free space can still commit on a full
+    /// disk.
     Reserve,
 }
 
@@ -75,7 +73,7 @@ pub trait LogWrite: Send + 'static {
     /// Removes released entries from the disk, if [`LogWrite::release`] alone can leave their bytes there.
     ///
     /// # Errors
-    /// Any error is final. A full disk is none.
+    /// Any error is final. A full disk is not an error.
     fn purge(&mut self) -> Result<(), LogError> {
         Ok(())
     }
@@ -95,7 +93,7 @@ pub trait LogRead: Send + 'static {
     /// `None`: `first` is not (or no longer) in the log.
     ///
     /// # Errors
-    /// [`LogError::Faulty`] or [`LogError::Failed`]; both end the driver.
+    /// [`LogError::Faulty`] or [`LogError::Failed`]; both terminate the driver.
     fn entries(
         &mut self,
         stream: StreamId,

@@ -3,8 +3,8 @@
 //!
 //! 1. Writes are made in the order of submission. A `Persisted` follows the sync that covers it.
 //! 2. After any error except "no space" nothing more is written, and [`super::DriverExit::Poisoned`] follows.
-//! 3. On a full disk the thread uses the log's reserve. When that is full too, it keeps the writes and tries again
-//!    after `space_retry`, or when a release may have freed a segment. Nothing is lost, and nothing is acknowledged.
+//! 3. On a full disk the thread uses the log's reserve. When that is full too, it keeps the writes and retries after
+//!    `space_retry`, or when a release may have freed a segment. Nothing is lost, and nothing is acknowledged.
 //!
 //! ```text
 //!             ordinary fails: NoSpace         reserve fails
@@ -12,9 +12,6 @@
 //!     ▲                                 │
 //!     └── ordinary succeeds: SpaceAvailable ┘   (tried with each write, and every `space_retry` while idle)
 //! ```
-//!
-//! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
-//! that the log sets aside, so that commands that free space can still commit on a full disk.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -34,7 +31,7 @@ use super::log::{LogError, LogWrite, Space};
 use super::stats::Counters;
 use super::{Completion, DriverConfig};
 
-/// Hands a completion to the machine.
+/// Delivers a completion to the machine.
 pub(crate) type Deliver = Arc<dyn Fn(Completion) + Send + Sync>;
 
 /// The limit on the payload of one commit, unless a single write is larger. It is below any log's own batch limit.
@@ -121,7 +118,8 @@ impl LogThread {
         self.shared.writes.load(Acquire) == 0
     }
 
-    /// Ends the thread and waits for it. With `finish` it first writes its queue; otherwise only the write in progress.
+    /// Stops the thread and waits for it. With `finish` it first writes its queue; otherwise only the write in
+    /// progress.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         let mut queue = self.shared.lock();
         queue.run_mode = if finish { RunMode::Finish } else { RunMode::Abandon };
@@ -231,7 +229,7 @@ impl Worker {
             let mut queue = self.shared.lock();
             while !queue.has_work() && queue.run_mode == RunMode::Serve {
                 queue = self.shared.sleep(queue, (self.space == Space::Reserve).then_some(self.space_retry));
-                // On a full disk the thread also runs without work, to look for free space.
+                // On a full disk the thread also runs without work, to check for free space.
                 if self.space == Space::Reserve {
                     break;
                 }
@@ -262,8 +260,8 @@ impl Worker {
             if wants_purge {
                 self.writer.purge().map_err(LogEnd::Failed)?;
             }
-            // The machine refuses most writes while the disk is full, so no write may come that would notice free
-            // space. The idle thread therefore checks for it.
+            // The machine rejects most writes while the disk is full, so there may be no write to detect free space.
+            // The idle thread therefore checks for it.
             if is_idle && self.space == Space::Reserve {
                 match self.writer.find_space() {
                     Ok(()) => self.set_space(Space::Ordinary),
@@ -359,7 +357,7 @@ impl Worker {
             queue = self.shared.sleep(queue, Some(self.space_retry));
         }
         let releases = std::mem::take(&mut queue.releases);
-        // What waits on a full disk was never acknowledged: a stop need not wait for space.
+        // Writes that are blocked by a full disk were never acknowledged, so a stop need not wait for space.
         let stopped = queue.run_mode != RunMode::Serve;
         drop(queue);
         self.release(releases)?;
@@ -369,7 +367,7 @@ impl Worker {
     fn release(&mut self, releases: BTreeMap<StreamId, Index>) -> Result<(), LogEnd> {
         for (stream, upto) in releases {
             match self.writer.release(stream, upto) {
-                // Freeing needs a little space itself. What is not freed now is freed with the next release.
+                // Freeing space needs a little space itself. The next release retries.
                 Ok(()) | Err(LogError::NoSpace) => {}
                 Err(error) => return Err(LogEnd::Failed(error)),
             }

@@ -4,16 +4,13 @@
 //! A wake-up then costs a slot in the runtime's queue instead of a thread switch, which on few cores costs more than
 //! the work. The machine must not block its worker.
 //!
-//! *Neighbours.* Machines in one process would wake each other's tasks for every message, and each such wake-up also
+//! **Neighbours.** Machines in one process would wake each other's tasks for every message, and each such wake-up also
 //! wakes a thread. So a task that gives a sleeping neighbour a small input runs the neighbour's turn right after its
 //! own, when it has no transport lock. If the neighbour is locked, the task only wakes it.
 //!
-//! *Contention.* The runtime runs the most recently woken task first, so each of many proposers would get a separate
+//! **Contention.** The runtime runs the most recently woken task first, so each of many proposers would get a separate
 //! turn. While turns contain several requests, the task therefore yields once before each turn, and one turn serves all
 //! ready proposers.
-//!
-//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs. A
-//! machine has a *backlog* while it has paused long work, which continues in the next turn even without input.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -67,7 +64,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
     });
 }
 
-/// The task's reference to its machine. Dropping it ends the driver, also if the runtime shuts down first.
+/// The task's reference to its machine. Dropping it stops the driver, even if the runtime shuts down first.
 struct Task<M: Machine + 'static>(Arc<Shared<M>>);
 
 impl<M: Machine + 'static> Drop for Task<M> {
@@ -121,7 +118,7 @@ impl<M: Machine + 'static> Shared<M> {
         let mut core = self.lock();
         let mut pause = core.yield_policy.should_yield();
         for _ in 0..TURNS_MAX {
-            // `Ready` means that another turn may follow at once, and `Pending` that the task waits for a wake-up.
+            // `Ready` means that another turn may follow immediately, and `Pending` that the task waits for a wake-up.
             let woken = match core.turn(self, cx.waker(), &mut pause) {
                 TurnOutcome::Continue => Poll::Ready(()),
                 TurnOutcome::Asleep if core.has_backlog() => {
@@ -149,7 +146,7 @@ impl<M: Machine + 'static> Shared<M> {
                 return Poll::Pending;
             }
         }
-        // `TURNS_MAX` turns have run in a row. Let other tasks run, and continue afterwards.
+        // `TURNS_MAX` consecutive turns have run. Let other tasks run, and continue afterwards.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -244,7 +241,7 @@ impl<M: Machine + 'static> Help for Shared<M> {
     }
 }
 
-/// Turns the embedder's panics into the end of the driver.
+/// Catches the application's panics, which terminate the driver.
 fn guarded<T>(work: impl FnOnce() -> T) -> std::thread::Result<T> {
     catch_unwind(AssertUnwindSafe(work))
 }
@@ -276,7 +273,7 @@ impl YieldPolicy {
         must_yield
     }
 
-    /// Records how many requests a turn had. More than one is a sign of contention.
+    /// Records how many requests a turn had. More than one indicates contention.
     const fn record_turn(&mut self, requests: usize) {
         self.turns_left = if requests > 1 { CONTENDED_TURNS } else { self.turns_left.saturating_sub(1) };
     }

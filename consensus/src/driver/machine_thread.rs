@@ -2,8 +2,6 @@
 //!
 //! The thread sleeps in the inbox until an input arrives or the machine's deadline passes, then runs one turn (see
 //! `turn`). `machine_task` is the alternative for short turns.
-//!
-//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

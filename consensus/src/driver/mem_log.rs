@@ -1,9 +1,7 @@
-//! A log in memory: for tests, benches and programs whose state need not survive the process.
+//! A log in memory: for tests, benches and applications whose state need not survive the process.
 //!
 //! It is not durable, but a later driver in the same process can reopen it. A test can therefore crash a driver and
 //! recover its replica.
-//!
-//! A *stream* is one group's part of the shared log, and a *release* discards its old entries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
 //! Lets a task run the turns of machines that it sent inputs to, instead of waking their tasks. Such machines in the
-//! same process are its *neighbours*. This saves a thread switch per message (see `machine_task`).
+//! same process are its neighbours. This saves a thread switch per message (see `machine_task`).
 //!
 //! While a task runs its own machine, it has a [`Neighbours`] guard. An inbox that would wake another machine's task
 //! offers that machine to the guard of the current thread instead.

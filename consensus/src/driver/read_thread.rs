@@ -1,7 +1,7 @@
 //! The read thread: fetches old entries from the log, so that the machine never waits for a disk to read.
 //!
-//! Requests are answered in order. A disk error ends the driver. So does a damaged entry, because a replica must not
-//! continue as if that entry had never existed.
+//! Requests are served in order. A disk error terminates the driver. So does a corrupt entry, because a replica must
+//! not continue as if that entry had never existed.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -48,7 +48,7 @@ pub(crate) struct ReadThread {
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
-    /// The number of unanswered requests.
+    /// The number of pending requests.
     backlog: AtomicUsize,
 }
 
@@ -72,12 +72,12 @@ impl ReadThread {
         self.shared.wake.notify_one();
     }
 
-    /// The number of unanswered requests.
+    /// The number of pending requests.
     pub(crate) fn backlog(&self) -> usize {
         self.shared.backlog.load(Acquire)
     }
 
-    /// Ends the thread after the read in progress, and waits for it. Returns its failure, if it had one.
+    /// Stops the thread after the read in progress, and waits for it. Returns its failure, if it had one.
     pub(crate) fn end(&mut self) -> Option<ReadEnd> {
         self.shared.lock().ended = true;
         self.shared.wake.notify_one();
@@ -129,7 +129,7 @@ impl Worker {
         while let Some(Fetch { group, req, first, last, bytes_max }) = self.shared.next() {
             let entries = self.reader.entries(StreamId(group.0), first, last, bytes_max)?;
             (self.deliver)(Completion::Fetched { group, req, entries });
-            // Decrement after delivery, so that an empty backlog means that all answers have arrived.
+            // Decrement after delivery, so that an empty backlog means that all responses have arrived.
             self.shared.backlog.fetch_sub(1, AcqRel);
         }
         Ok(())

@@ -2,8 +2,6 @@
 //!
 //! The machine's thread and the log thread update [`Counters`]. [`super::DriverHandle::stats`] copies them into a
 //! [`DriverStats`].
-//!
-//! A *machine* is the pure state machine that the driver runs, and a *turn* is one run of it over a batch of inputs.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -1,12 +1,8 @@
 //! A machine's turns and its shutdown, shared by `machine_thread` and `machine_task`.
 //!
-//! A *turn* steps a batch of inputs, submits all resulting writes together, and then executes the other effects. It
-//! does so twice if the machine has postponed work. After a stop, turns continue until all accepted work is durable;
-//! this is called *draining*.
-//!
-//! A *machine* is the pure state machine that the driver runs. Its *inbox* queues requests, frames from peers, and
-//! *completions*: the results of log writes and reads. A *stream* is one group's part of the shared log, and a
-//! *release* discards its old entries.
+//! A turn steps a batch of inputs, submits all resulting writes together, and then executes the other effects. It does
+//! so twice if the machine has postponed work. After a stop, turns continue until all accepted work is durable; this is
+//! called draining.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -65,11 +61,11 @@ pub(crate) struct Buffers<M: Machine> {
     effects: Vec<MachineEffect<M::Output>>,
     batches: Vec<StreamBatch>,
     releases: Vec<(StreamId, Index)>,
-    /// The writes that an inline log has completed, and that the machine has not been told about yet.
+    /// The writes that an inline log has completed, and that are not yet reported to the machine.
     persisted: Vec<(GroupId, IoSeq)>,
     /// The entry vectors of completed writes, which go back to the machine for reuse.
     spent: Vec<(StreamId, Vec<Entry>)>,
-    /// When draining is given up. Set by the first turn after a stop.
+    /// The deadline for draining. Set by the first turn after a stop.
     drain_until: Option<Nanos>,
 }
 
@@ -123,7 +119,7 @@ impl<M: Machine> Runner<M> {
         let mut failed = false;
         self.stats.turn(buffers.inputs.len() as u64);
         for input in buffers.inputs.drain(..) {
-            // After a log failure, only requests are processed, so that they get an answer.
+            // After a log failure, only requests are processed, so that they get a response.
             if failed && !matches!(input, MachineInput::Request(_)) {
                 continue;
             }
@@ -265,7 +261,7 @@ impl<M: Machine> Runner<M> {
         let log = self.log.end(finish);
         self.inbox.close();
         let Self { machine, outputs, .. } = self;
-        // A panic in the embedder's destructors must not hide the exit status.
+        // A panic in the application's destructors must not hide the exit status.
         let dropped = catch_unwind(AssertUnwindSafe(move || drop((machine, outputs))));
         // Several things may have gone wrong. A panic is reported in preference to an I/O error.
         let end = match (turns, log, reads) {

@@ -1,8 +1,5 @@
 //! Makes the write-ahead log of `triune-storage` ([`Wal`]) a driver's log: it implements [`LogWrite`] and [`LogRead`],
 //! and translates the errors.
-//!
-//! A *stream* is one group's part of the shared log, and a *release* discards its old entries. The *reserve* is space
-//! that the log sets aside, so that commands that free space can still commit on a full disk.
 
 use std::sync::Arc;
 

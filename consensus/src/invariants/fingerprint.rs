@@ -1,4 +1,4 @@
-//! Hashes what exhaustive search keeps beside the replicas: messages, pending writes and disks.
+//! Hashes what exhaustive search keeps besides the replicas: messages, pending writes and disks.
 //!
 //! The search hashes a whole cluster to recognise states that it has seen. Replicas hash themselves, and these methods
 //! add the rest.

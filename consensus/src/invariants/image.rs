@@ -63,13 +63,13 @@ impl Image {
         self.corrupt = self.corrupt.split_off(&self.base.index.next());
     }
 
-    /// Damages the existing entries in this range.
+    /// Corrupts the existing entries in this range.
     pub fn corrupt_entries(&mut self, first: Index, last: Index) {
         let existing = first.0.max(self.base.index.0 + 1)..=last.0.min(self.last().index.0);
         self.corrupt.extend(existing.map(Index));
     }
 
-    /// The position of the last entry, damaged or not.
+    /// The position of the last entry, corrupt or not.
     pub fn last(&self) -> Position {
         self.entries.back().map_or(self.base, |entry| entry.position)
     }
@@ -80,7 +80,7 @@ impl Image {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Whether the log or the state machine contains this committed position. A damaged entry counts, because its
+    /// Whether the log or the state machine contains this committed position. A corrupt entry counts, because its
     /// replica casts no vote that could lose it.
     pub(crate) fn contains(&self, position: Position) -> bool {
         position.index <= self.base.index.max(self.applied.index)
@@ -107,7 +107,7 @@ impl Image {
         (last, intact)
     }
 
-    /// Answers [`crate::Effect::Fetch`].
+    /// Responds to [`crate::Effect::Fetch`].
     pub fn read(&self, first: Index, last: Index, bytes_max: usize) -> Option<Vec<Entry>> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;

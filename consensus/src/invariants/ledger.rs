@@ -1,6 +1,7 @@
 //! The history of a simulated cluster: what it has written, committed and applied so far, and who led.
 //!
-//! The [`super::Observer`] records the first sight of each fact here, and checks that no replica contradicts it later.
+//! The [`super::Observer`] records the first observation of each fact here, and checks that no replica contradicts it
+//! later.
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //! A simulation reports each write, message and step to an [`Observer`], and a violation panics with the invariant's
 //! label. The observer checks the invariants common to all protocols (G1, G2, …). A [`Watch`] adds those of Raft (R),
 //! Multi-Paxos (P) or Zab (Z). A [`Model`] is a specification that every step must match. A protocol takes part by
-//! implementing [`Subject`], and an [`Image`] stands for a replica's disk.
+//! implementing [`Subject`], and an [`Image`] represents a replica's disk.
 
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 mod fingerprint;

@@ -5,21 +5,17 @@
 //! | G1 | one command at one position, everywhere | [`Observer::applied`], [`Observer::stepped`] |
 //! | G3 | what is committed stays on the disks of a quorum | [`Observer::check_state`] |
 //! | G4 | a message promises only what is on the sender's disk | [`Observer::sent`] |
-//! | G5 | what is newly committed is durable on a quorum of the configuration in force | `stepped` |
-//! | G6 | epochs, commits and applied marks never go back | `stepped`, [`Observer::restarted`] |
-//! | G7 | released ≤ applied ≤ committed ≤ last | [`Subject::check_invariants`] |
+//! | G5 | what is newly committed is durable on a quorum of the configuration in effect | `stepped` |
+//! | G6 | epochs, commits and applied indexes never decrease | `stepped`, [`Observer::restarted`] |
+//! | G7 | base ≤ applied ≤ committed ≤ last | [`Subject::check_invariants`] |
 //! | G9 | a read's index is not below what was applied anywhere when it began | [`Observer::read`] |
-//! | R1, P2, Z1 | one leader an epoch | `stepped` |
+//! | R1, P2, Z1 | one leader per epoch | `stepped` |
 //! | R3, P2, Z6 | one entry, one content, one predecessor | [`Observer::written`] |
 //! | R4, P3, Z3 | a leader has every committed entry | `stepped` |
 //! | R10, Z8 | a snapshot ends at a committed position, above the commit | [`Observer::installed`] |
 //!
 //! A violation panics with the invariant's name. Exhaustive search also calls [`Observer::check_state`] in every state,
 //! and includes the observer in the state ([`Observer::hash_into`]).
-//!
-//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
-//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
-//! its log before it was damaged, or 0 if no repair is in progress.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -81,7 +77,7 @@ impl<S: Subject> Observer<S> {
     /// Checks the new durable contents of the disk of `node`.
     pub fn durable(&mut self, node: NodeId, image: &Image) {
         let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
-        // The write that stores a repair target must also truncate the damage above the applied index.
+        // The write that stores a repair target must also truncate the corruption above the applied index.
         let left = image.corrupt.range(image.applied.index.next()..).next();
         assert!(
             !repairing || left.is_none(),
@@ -90,7 +86,7 @@ impl<S: Subject> Observer<S> {
         self.watch.durable(node, image);
     }
 
-    /// Checks a message that leaves `from` against that node's disk.
+    /// Checks a message that `from` sends against that node's disk.
     pub fn sent(&mut self, from: NodeId, to: NodeId, msg: &S::Msg, cluster: &impl Cluster<S>) {
         let DurabilityRequirement { epoch: Some(epoch), stored } = S::durability_requirement(msg) else {
             return;
@@ -126,7 +122,7 @@ impl<S: Subject> Observer<S> {
 
         self.watch.stepped(node, replica, &before, &state);
         if state.commit > before.commit {
-            // A leader that commits its own removal steps down in the same step, or goes on in another epoch.
+            // A leader that commits its own removal steps down in the same step, or continues in another epoch.
             let led = before.role == Role::Leader || state.role == Role::Leader;
             self.check_commit(node, replica, &state, led, cluster);
         }

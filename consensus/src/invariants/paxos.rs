@@ -5,19 +5,13 @@
 //! | P1 | a disk's promise never falls, and it accepted nothing above it | `durable` |
 //! | P1, G4 | a promise names the log on the sender's disk, unless decided entries have replaced its end | `sent` |
 //! | P2 | only a ballot's leader sends leader messages | `sent` |
-//! | P5 | only an undecided suffix is cut | `written` |
+//! | P5 | only an undecided suffix is truncated | `written` |
 //! | P5, G10 | what an acceptor confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |
 //! | P6 | the next configuration's ballots begin exactly after the stop-sign | `applied` |
 //!
 //! The rest of P2 (one value per ballot and slot) and P3 (a leader has all decided entries) are R3 and R4 of the
 //! [`super::Observer`]. P4 is G5 with the configuration that decides an index. P7 is not visible from outside, so each
 //! replica asserts it when it campaigns and after each election round.
-//!
-//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
-//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
-//! its log before it was damaged, or 0 if no repair is in progress.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next.
 
 use std::collections::BTreeMap;
 
@@ -102,7 +96,8 @@ impl Watch<Paxos> for PaxosWatch {
         if let Some(first) = batch.truncate_from {
             let decided = replica.state().decided.max(replica.state().applied);
             let new = batch.entries.first().map(|entry| entry.position.index);
-            // `decided` is read after the step, which may have replaced the cut entries and then decided the new ones.
+            // `decided` is read after the step, which may have replaced the truncated entries and then decided the new
+            // ones.
             assert!(first > decided || new == Some(first), "P5: {node} cuts {first:?}, {decided:?} is decided");
         }
     }
@@ -122,7 +117,7 @@ impl Watch<Paxos> for PaxosWatch {
                 let image = cluster.image(from).expect("a sender has a disk");
                 let (disk_promised, disk_accepted) = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
                 // The promise has waited for a sync, which can also cover later writes. A leader may have changed the
-                // log in those, or a handover may have replaced its end with decided entries.
+                // log in those, or a log migration may have replaced its end with decided entries.
                 let has_same_ballots = disk_promised == *ballot && disk_accepted == *accepted;
                 if has_same_ballots && !has_decided_entry(image, last.index, ledger) {
                     assert!(
@@ -136,7 +131,7 @@ impl Watch<Paxos> for PaxosWatch {
             }
             PaxosMsg::Accept(accept) => assert_is_leader(from, accept.ballot, ledger),
             PaxosMsg::Heartbeat { ballot, .. } => assert_is_leader(from, *ballot, ledger),
-            // Ballot zero marks a handover from a non-leader.
+            // Ballot zero marks a log migration from a non-leader.
             PaxosMsg::Offer { ballot, .. } | PaxosMsg::Chunk { ballot, .. } if *ballot > Epoch::ZERO => {
                 assert_is_leader(from, *ballot, ledger);
             }

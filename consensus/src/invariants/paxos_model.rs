@@ -20,14 +20,10 @@
 //! | `Learn` | its log agrees with the decided prefix so far | its decided mark |
 //! | `Ground` | a stop-sign is decided here, and always then (P4) | promised and accepted, at least the next configuration's |
 //! | `Restart` | any time | the contents of its disk, up to the first hole above what is applied |
-//! | `Repair` | while its log is damaged | the damaged suffix is truncated |
+//! | `Repair` | while its log is corrupt | the corrupt suffix is truncated |
 //!
-//! A replica with a damaged log makes no promises. Its earlier accepts still count, but its remaining log is in no
+//! A replica with a corrupt log makes no promises. Its earlier accepts still count, but its remaining log is in no
 //! phase-1 quorum.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
-//! configuration, which no proposer uses. A *ceiling* is a ballot without a proposer, promised in order to reject every
-//! leader so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -194,7 +190,7 @@ impl PaxosModel {
         writes: &[StreamBatch],
         copied: Vec<&Entry>,
     ) -> Result<Position, String> {
-        // Damaged entries after the end are not part of the log.
+        // Corrupt entries after the end are not part of the log.
         let cut = |batch: &StreamBatch| batch.truncate_from.filter(|first| *first <= before.last.index);
         let mut end = before.last;
         for batch in writes {

@@ -2,16 +2,12 @@
 //!
 //! | check | says | called |
 //! |--|--|--|
-//! | G4, R7 | a vote granted, or asked for, is on the sender's disk; one a term | `durable`, `sent` |
+//! | G4, R7 | a vote granted, or requested, is on the sender's disk; one per term | `durable`, `sent` |
 //! | R1 | only a term's leader sends leader messages | `sent` |
 //! | R2 | a leader only appends | `written` |
 //! | R6 | counting commits entries of the leader's own term | `commits` |
 //! | R8 | one uncommitted configuration, after a commit of the own term | `stepped` |
 //! | R9, G10 | what a follower confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |
-//!
-//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
-//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
-//! its log before it was damaged, or 0 if no repair is in progress.
 
 use std::collections::BTreeMap;
 

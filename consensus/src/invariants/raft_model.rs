@@ -11,17 +11,15 @@
 //! | `BecomeLeader` | a quorum has durably voted for it | `history[t]` is its log |
 //! | `ClientRequest` | leader of t | `history[t]` and its log grow by entries of t |
 //! | `AppendEntries` | follower in t | its log is a prefix of `history[t]` |
-//! | `Pull` | not a leader (no part of the thesis: the pull rule) | its log is a prefix of a newer leader's; term + 1 if it was cut |
+//! | `Pull` | not a leader (no part of the thesis: the pull rule) | its log is a prefix of a newer leader's; term + 1 if it was truncated |
 //! | `InstallSnapshot` | the snapshot ends at a committed position | its log ends there |
 //! | `AdvanceCommit` | leader of t; an entry of t is on the disks of a quorum | the committed prefix |
 //! | `LearnCommit` | its log agrees with the committed prefix so far | its commit |
 //! | `Restart` | any time | the contents of its disk, up to the first hole above what is applied |
-//! | `Repair` | with any write, while its log is damaged | the damaged suffix is truncated |
+//! | `Repair` | with any write, while its log is corrupt | the corrupt suffix is truncated |
 //!
-//! Damaged entries still count as stored. A leader may have counted them, and the replica does not vote until they are
+//! Corrupt entries still count as stored. A leader may have counted them, and the replica does not vote until they are
 //! repaired.
-//!
-//! In a *pull*, a replica without a leader copies the newer log of a voter that refused to elect it.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +51,7 @@ struct Server {
     leads: bool,
     last: Position,
     commit: Index,
-    /// The end of the log on disk. During a repair, its end before the damage.
+    /// The end of the log on disk. During a repair, its end before the corruption.
     durable: Position,
     /// The end of the readable part of the log on disk.
     intact: Position,
@@ -65,7 +63,7 @@ impl Server {
         self.intact != self.durable
     }
 
-    /// The index from which `write` truncates a log that ends at `last`. Removing damaged entries (`Repair`) does not
+    /// The index from which `write` truncates a log that ends at `last`. Removing corrupt entries (`Repair`) does not
     /// count.
     fn cut(&self, last: Position, write: &StreamBatch) -> Option<Index> {
         write.truncate_from.filter(|first| *first <= last.index || !self.repairing())
@@ -120,7 +118,7 @@ impl Model<Raft> for RaftModel {
 
     fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String> {
         let server = self.servers.entry(node).or_default();
-        // A snapshot does not remove damaged entries from the log. The next write does, as the action `Repair`.
+        // A snapshot does not remove corrupt entries from the log. The next write does, as the action `Repair`.
         if !server.repairing() && mark.position.index > server.intact.index {
             server.intact = mark.position;
         }
@@ -131,7 +129,7 @@ impl Model<Raft> for RaftModel {
     }
 
     fn restarted(&mut self, node: NodeId, replica: &Raft, image: &Image) -> Result<(), String> {
-        // The disk changed since its last write, by damage or by a checkpoint past the damage.
+        // The disk changed since its last write, by corruption or by a checkpoint past the corruption.
         self.durable(node, image);
         let RaftState { term, last, commit, .. } = replica.state();
         let server = self.servers.entry(node).or_default();

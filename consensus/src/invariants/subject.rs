@@ -1,7 +1,7 @@
 //! The interface beyond [`Protocol`] that lets the checker, the simulation and the exhaustive search serve all
 //! protocols.
 //!
-//! - A [`Subject`] answers questions about one replica, one message, one durable hard state. It decides nothing.
+//! - A [`Subject`] exposes the properties of a replica, a message or a durable hard state. It decides nothing.
 //! - A [`Watch`] is the part of the [`super::Observer`] that only one protocol has: R1–R11, P1–P7, Z1–Z10. The observer
 //!   checks the common G1–G12.
 
@@ -44,7 +44,7 @@ pub struct DurabilityRequirement {
     pub stored: Option<Index>,
 }
 
-/// What the checker, the seeded world and the exhaustive search need of a protocol beyond [`Protocol`].
+/// What the checker, the seeded simulation and the exhaustive search need of a protocol beyond [`Protocol`].
 pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The protocol-specific invariants.
     type Watch: Watch<Self>;
@@ -57,12 +57,12 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// Whether it needs links that report loss ([`crate::Input::Link`]). If not, it is also tested on a network that
     /// loses, duplicates and reorders messages.
     const NEEDS_SESSIONS: bool;
-    /// Whether idle groups fall asleep ([`crate::Config::quiesce_after`]).
+    /// Whether idle groups quiesce ([`crate::Config::quiesce_after`]).
     const QUIESCES: bool;
     /// Whether clusters are also formed with quorum systems other than majorities ([`crate::QuorumSystem`]).
     const QUORUMS: bool = false;
 
-    /// Draws settings that only this protocol has, for a seeded world; `below(n)` is a random number below n.
+    /// Draws settings that only this protocol has, for a seeded simulation; `below(n)` is a random number below n.
     fn draw(cfg: &mut Config, below: impl FnMut(u64) -> u64) {
         let _ = (cfg, below);
     }
@@ -97,7 +97,7 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The highest epoch a durable hard state takes part in; zero when it is not this protocol's.
     fn durable_epoch(state: &Bytes) -> Epoch;
 
-    /// Reads the repair target from a hard state: the last index of the log before it was damaged. Zero means that no
+    /// Reads the repair target from a hard state: the last index of the log before it was corrupted. Zero means that no
     /// repair is in progress.
     fn repairing(state: &Bytes) -> Index {
         let _ = state;
@@ -125,7 +125,7 @@ pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
         let _ = (node, image);
     }
 
-    /// Checks a message that leaves `from`.
+    /// Checks a message that `from` sends.
     fn sent(&mut self, from: NodeId, to: NodeId, msg: &S::Msg, ledger: &Ledger, cluster: &impl Cluster<S>) {
         let _ = (from, to, msg, ledger, cluster);
     }

@@ -2,22 +2,16 @@
 //!
 //! | check | says | called |
 //! |--|--|--|
-//! | Z1 | one leader is elected an epoch, and only it speaks as its leader | `sent` |
+//! | Z1 | one leader is elected per epoch, and only it sends leader messages | `sent` |
 //! | Z2 | f.a ≤ f.p on every disk, neither goes back, an epoch is promised to one leader | `durable` |
 //! | Z3 | the initial history of an epoch has every committed entry | `sent` (NEWLEADER) |
 //! | Z4 | ACK-LD: history and f.a are on the sender's disk | `sent` |
 //! | Z5 | agreement, total order, integrity | the common checks (G1, G2) |
 //! | Z6 | only the leader of its epoch creates a transaction | `written` |
 //! | Z7 | DIFF, NEWLEADER and proposals of one synchronization leave no gap, no commit comes before its proposal | `sent` |
-//! | Z8 | TRUNC cuts nothing that is committed | `sent` |
-//! | Z9 | no counter passes its end | [`Zab::check_invariants`] |
+//! | Z8 | TRUNC truncates nothing that is committed | `sent` |
+//! | Z9 | no counter overflows | [`Zab::check_invariants`] |
 //! | Z10, G10 | `matched` is never too high | `check_leader` |
-//!
-//! The simulators call these checks. An *image* is the durable contents of one replica's disk. The *ledger* records
-//! what the cluster has written, committed and applied so far, and who led. A replica's *repair target* is the end of
-//! its log before it was damaged, or 0 if no repair is in progress.
-//!
-//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted.
 
 use std::collections::BTreeMap;
 
@@ -326,12 +320,13 @@ fn check_has_committed(node: NodeId, epoch: Epoch, ledger: &Ledger, cluster: &im
     }
 }
 
-/// Z8: a TRUNC of epoch `sent_in` cuts nothing committed at a node that could still obey it.
+/// Z8: a TRUNC of epoch `sent_in` truncates nothing committed at a node that could still obey it.
 fn check_trunc(node: NodeId, sent_in: Epoch, place: Position, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
     let Some(image) = cluster.image(node) else {
         return;
     };
-    // A deposed leader may answer an old ACK-E. A node that has durably promised a later epoch ignores the answer.
+    // A deposed leader may respond to an old ACK-E. A node that has durably promised a later epoch ignores the
+    // response.
     if image.state.as_ref().and_then(hard_state_of).is_some_and(|(accepted, ..)| accepted > sent_in) {
         return;
     }

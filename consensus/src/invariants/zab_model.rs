@@ -1,4 +1,4 @@
-//! A specification of Zab that looks only at disks: every write that becomes durable must be one of its steps.
+//! A specification of Zab that considers only disks: every write that becomes durable must be one of its steps.
 //! [`super::ZabWatch`] calls it.
 //!
 //! A disk has the promised epoch f.p, the current epoch f.a and a history h. An epoch e begins when its leader adopts
@@ -11,7 +11,7 @@
 //! | take (f.2.1) | f.a → e | f.p = e, and I_e is a prefix of h, h one of I_e ∘ β_e |
 //! | accept (f.3.2) | h grows | f.a = f.p = e, and h stays a prefix of I_e ∘ β_e |
 //! | install (SNAP) | h → nothing after a mark | the mark is committed (checked where it is installed) |
-//! | repair | h → what was left of it, and grows | it was damaged, and its hard state says so until the repair ends |
+//! | repair | h → what was left of it, and grows | it was corrupted, and its hard state says so until the repair ends |
 //!
 //! Several may be one write. While it is repaired, h still counts as it was. Not modelled: quorum membership (checked
 //! where something is committed).
@@ -48,7 +48,7 @@ struct History {
     leader: NodeId,
     /// The end of I_e.
     initial: Index,
-    /// Entries up to here were released, so they are committed.
+    /// Entries up to here were compacted, so they are committed.
     base: Index,
     /// The epoch of each transaction.
     epochs: BTreeMap<Index, Epoch>,

@@ -2,9 +2,6 @@
 //!
 //! 1. A rejection of an already acknowledged index, or of an older probe, is stale and ignored.
 //! 2. `matched` never decreases.
-//!
-//! `matched` is the index up to which a peer's log is known to equal the leader's. A leader *probes* with one append at
-//! a time until the logs agree, and then keeps a *window* of appends in flight.
 
 use bytes::{BufMut, BytesMut};
 use triune_storage::{Index, Position};
@@ -129,10 +126,10 @@ impl Progress {
         Some(prev)
     }
 
-    /// Treats the appends in flight as lost, and probes from the first of them. A snapshot goes on.
+    /// Treats the appends in flight as lost, and probes from the first of them. A snapshot continues.
     pub(crate) fn probe_again(&mut self) {
         match self.state {
-            // `matched` is 0 until the peer first answers this leader. Going back there would read the log from its
+            // `matched` is 0 until the peer first responds to this leader. Going back there would read the log from its
             // start, or send a needless snapshot.
             State::Probe => self.probe(self.next),
             State::Replicate => self.probe(self.matched.next()),
@@ -140,7 +137,7 @@ impl Progress {
         }
     }
 
-    /// Whether the peer answered this leader recently. A new leader grants no grace period, because a configuration
+    /// Whether the peer responded to this leader recently. A new leader grants no grace period, because a configuration
     /// that needs a dead voter would block the log.
     pub(crate) fn is_alive(&self, now: Nanos, cfg: &Config) -> bool {
         self.matched > Index::ZERO && now.since(self.heard_at) < cfg.election_min

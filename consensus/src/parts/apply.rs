@@ -98,7 +98,7 @@ impl Applying {
         self.applied == self.emitted
     }
 
-    /// Emits the entries up to `commit`, as far as the backlog allows. `ungated` plants a bug: the entries do not wait
+    /// Emits the entries up to `commit`, as far as the backlog allows. `ungated` injects a bug: the entries do not wait
     /// for their write.
     pub(crate) fn emit<M>(
         &mut self,

@@ -1,15 +1,15 @@
-//! Decides when a busy leader may wait with a message to one peer, so that it can share a frame with the next one.
+//! Decides when a busy leader may delay a message to one peer, so that it can share a frame with the next one.
 //!
 //! An entry normally costs three frames for each peer: the append, its acknowledgement and the commit index. While
 //! entries follow each other closely, two things can wait for up to [`Config::batch_delay`]:
 //!
 //! - A commit index without entries. The next append carries it.
-//! - The entries for a *spare* peer, which is one that the last commit has not needed. If the other peers are late, its
+//! - The entries for a spare peer, which is one that the last commit did not need. If the other peers are late, its
 //!   batch completes the next quorum. It is then no longer spare, and the late ones are.
 //!
 //! ```text
-//!              `batch_after` commits in a row were soon followed by entries
-//! at once ───────────────────────────────────────────────────────────────────▶ batching
+//!              `batch_after` consecutive commits were soon followed by entries
+//! immediate ─────────────────────────────────────────────────────────────────▶ batching
 //!    ▲─────── a commit is not, the peer waits for one, or an append is large ─────┘
 //! ```
 //! 1. Nothing waits for longer than the delay. To the protocol, that is like a slower link.
@@ -24,7 +24,7 @@ use crate::Config;
 /// An append of this size gains nothing from a delay, because its bytes cost far more than its frame.
 const LARGE_APPEND_BYTES: usize = 256 << 10;
 
-/// How far the leader's log has come.
+/// The current indexes of the leader's log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogEnds {
     pub(crate) last: Index,
@@ -47,7 +47,7 @@ pub(crate) struct Batching {
     seen: LogEnds,
     /// When the commit index first rose after the newest entry was appended.
     committed_at: Option<Nanos>,
-    /// The number of commits in a row that entries have followed within the delay.
+    /// The number of consecutive commits that were followed by entries within the delay.
     streak: u32,
     /// Whether the last commit came before the peer's acknowledgement.
     is_spare: bool,
@@ -59,17 +59,17 @@ pub(crate) struct Batching {
 }
 
 impl Batching {
-    /// Sends everything at once again, until a new streak is long enough.
+    /// Stops batching until a new streak is long enough.
     pub(crate) const fn interrupt(&mut self) {
         self.streak = 0;
     }
 
-    /// When the leader must step again to send what waits.
+    /// When the leader must step again to send the delayed messages.
     pub(crate) const fn deadline(&self) -> Option<Nanos> {
         self.deadline
     }
 
-    /// Takes note of new entries and commits. `matched` is what the peer has acknowledged.
+    /// Records new entries and commits. `matched` is what the peer has acknowledged.
     pub(super) fn observe(&mut self, ends: LogEnds, matched: Index, now: Nanos, cfg: &Config) {
         if self.committed_at.is_some_and(|at| now.since(at) >= cfg.batch_delay) {
             self.committed_at = None;
@@ -86,7 +86,7 @@ impl Batching {
         self.seen = ends;
     }
 
-    /// Takes note of an append that ends at `last`.
+    /// Records an append that ends at `last`.
     pub(super) fn on_append(&mut self, last: Index, bytes: usize) {
         self.is_behind = last < self.seen.commit;
         if bytes >= LARGE_APPEND_BYTES {

@@ -1,4 +1,4 @@
-//! The switch for planted bugs. The protocols write `has_bug!(cfg, Name)` where a known bug would deviate, and tests
+//! The switch for injected bugs. The protocols write `has_bug!(cfg, Name)` where a known bug would deviate, and tests
 //! check that the simulator finds each. Without the feature `mutants` it is always false.
 
 /// Whether these settings enable one of the named [`crate::Mutant`]s.

@@ -2,8 +2,6 @@
 //!
 //! Each protocol decides when a configuration takes effect: Raft at append, Paxos when the stop-sign is decided, Zab at
 //! commit. The stack keeps them in log order and removes truncated ones.
-//!
-//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left.
 
 use triune_storage::Index;
 
@@ -49,7 +47,7 @@ impl ConfigStack {
         self.iter().filter(move |(at, _)| *at >= first).map(|(_, config)| config)
     }
 
-    /// The configuration before the newest, unless it was released.
+    /// The configuration before the newest, unless it was compacted.
     #[cfg(feature = "raft")]
     pub(crate) fn previous(&self) -> Option<&Configuration> {
         self.0.iter().rev().nth(1).map(|(_, config)| config)
@@ -110,7 +108,7 @@ impl ConfigStack {
     }
 }
 
-/// Releases the log up to `target`, if there is one.
+/// Compacts the log up to `target`, if there is one.
 pub(crate) fn release<M>(log: &mut Log, configs: &mut ConfigStack, target: Option<Index>, out: &mut Effects<M>) {
     if let Some(upto) = target {
         log.release(upto);

@@ -8,7 +8,7 @@ use triune_transport::NodeId;
 use super::{Applying, Receiver};
 use crate::Configuration;
 
-/// The reason to refuse a candidate while the promise to the last leader holds.
+/// The reason to reject a candidate while the promise to the last leader holds.
 pub(crate) const LEADER_ACTIVE: &str = "this replica heard from a leader, or restarted, within the election timeout";
 /// The reason why a healthy replica does not campaign.
 pub(crate) const NOT_A_VOTER: &str = "this replica is not a full voter in its configuration";

@@ -1,25 +1,25 @@
-//! A follower's side of a fast election after a *crash hint*: a report that its leader's process seems to be gone.
+//! A follower's side of a fast election after a crash hint: a report that its leader's process seems to be gone.
 //!
-//! Two things keep a follower from supporting another candidate. For the minimum election timeout after hearing a
-//! leader it is *sticky*, which only keeps the leadership stable. For the time that it has granted in a heartbeat reply
-//! it is bound by a *promise*, on which the leader's lease rests. A hint ends the first, and never the second.
+//! Two things prevent a follower from supporting another candidate. For the minimum election timeout after hearing from
+//! a leader it is sticky, which only keeps the leadership stable. For the time that it has granted in a heartbeat reply
+//! it is bound by a promise, on which the leader's lease depends. A hint ends the first, and never the second.
 //!
 //! ```text
 //!   heartbeat     hint     promise ends                                  stickiness would end
 //!   ────┼──────────┼───────────┼──────┼──────┼──────┼───── … ────────────────────┼────▶
 //!                              B      C      B      C        turns of the survivors
 //! ```
-//! The other voters then take *turns* to run a pre-vote, so that they do not split the vote. A refused one is repeated
-//! at the next turn, because the hint may reach the others a little later.
+//! The other voters then take turns to run a pre-vote, so that they do not split the vote. A rejected one is retried at
+//! the next turn, because the hint may reach the others a little later.
 //!
 //! 1. A hint may be false. It shortens no promise, so no leader is elected while an earlier lease lasts.
 //! 2. A turn changes no epoch by itself. A leader is replaced only if a quorum has lost it.
-//! 3. The turns end when a leader is heard, when the epoch changes, or after the minimum election timeout. The election
-//!    timer runs as without a hint, and takes over if they have failed.
+//! 3. The turns end when a leader is heard from, when the epoch changes, or after the minimum election timeout. The
+//!    election timer runs as without a hint, and takes over if they have failed.
 //!
-//! LeaseGuard (Davis, Demirbas and others, 2025) elects at once, and delays the winner's commits instead. That would
-//! save the few milliseconds of the election, but every user of a lease would have to know that a later leader may
-//! exist.
+//! LeaseGuard (Davis, Demirbas and others, 2025) elects immediately, and delays the winner's commits instead. That
+//! would save the few milliseconds of the election, but every user of a lease would have to know that a later leader
+//! may exist.
 
 use triune_storage::Epoch;
 use triune_transport::{Nanos, NodeId};
@@ -31,7 +31,7 @@ use crate::{Config, Configuration};
 
 /// The number of turns in a heartbeat interval. By default, a turn lasts 20 ms.
 const TURNS_PER_HEARTBEAT: u64 = 5;
-/// A low priority delays the first turn by this part of what it adds to an election timeout.
+/// A low priority delays the first turn by this fraction of what it adds to an election timeout.
 const PRIORITY_PARTS: u64 = 4;
 
 /// When a follower may support a new leader, and its turns after a crash hint.
@@ -42,7 +42,7 @@ pub(crate) struct Failover {
     /// No candidate gets a vote before this time. It keeps the promise to the last leader after a restart or a crash
     /// hint, when that leader is forgotten.
     no_vote_before: Nanos,
-    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
+    /// How long this replica withholds its vote after hearing from a leader. Durable before a leader relies on it.
     vote_delay: Nanos,
     /// The end of the last promise that was made since the start. The hard state covers earlier ones.
     promised_until: Nanos,
@@ -66,7 +66,7 @@ struct Turns {
 }
 
 impl Failover {
-    /// Starts with the `vote_delay` of the hard state. A leader may have been heard just before the restart.
+    /// Starts with the `vote_delay` of the hard state. A leader may have been heard from just before the restart.
     pub(crate) fn recover(vote_delay: Nanos, now: Nanos) -> Self {
         let no_vote_before = if vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(vote_delay) };
         Self { heard: None, no_vote_before, vote_delay, promised_until: Nanos::ZERO, turns: None }
@@ -98,7 +98,7 @@ impl Failover {
         self.turns = None;
     }
 
-    /// The leader that was heard last, unless a crash hint has followed.
+    /// The leader that was heard from last, unless a crash hint has followed.
     #[cfg(any(feature = "paxos", feature = "zab"))]
     pub(crate) fn last_leader(&self) -> Option<NodeId> {
         self.heard.map(|(leader, _)| leader)
@@ -191,7 +191,7 @@ impl Failover {
         self.turns.as_ref().filter(|turns| turns.continue_in(epoch))?.last_at
     }
 
-    /// Notes that this replica has granted `candidate` a pre-vote. Returns whether it must give up its own, because
+    /// Records that this replica has granted `candidate` a pre-vote. Returns whether it must abandon its own, because
     /// that candidate is ahead of it. Two whose turns overlap would otherwise both succeed, and then split the vote.
     #[cfg(any(feature = "raft", feature = "zab"))]
     pub(crate) fn yield_to(&mut self, candidate: NodeId, epoch: Epoch, now: Nanos) -> bool {

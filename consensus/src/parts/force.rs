@@ -11,8 +11,7 @@
 //!
 //! Each protocol decodes its old hard state and supplies the new one.
 //!
-//! `force_sole_voter` of each protocol calls this. The *hard state* is what a replica stores beside its log, such as
-//! its term and vote.
+//! `force_sole_voter` of each protocol calls this.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch, StreamId};
@@ -41,7 +40,7 @@ pub(crate) struct PriorState {
     pub(crate) epoch: Epoch,
     /// A lower bound on the commit index.
     pub(crate) committed: Index,
-    /// The repair target: the last index before the damage, or 0 if the log is intact.
+    /// The repair target: the last index before the corruption, or 0 if the log is intact.
     pub(crate) repair_target: Index,
     /// The stored configurations, each with its log index.
     pub(crate) configs: Vec<(Index, Configuration)>,
@@ -71,7 +70,7 @@ pub(crate) fn force(
         Some(bytes) => decode_state(bytes)?,
         None => PriorState::default(),
     };
-    // A repair was under way, so the log lacks entries that this replica may have acknowledged.
+    // A repair was in progress, so the log is missing entries that this replica may have acknowledged.
     if repair_target > log.last().index {
         return Err(RecoverError::Faulty { first: log.last().index.next(), last: repair_target });
     }

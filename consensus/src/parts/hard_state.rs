@@ -1,5 +1,5 @@
-//! The encoding that the hard states of Raft, Multi-Paxos and Zab share. The *hard state* is what a replica must
-//! remember beside its log, such as its term and vote.
+//! The encoding that the hard states of Raft, Multi-Paxos and Zab share. The hard state is what a replica must persist
+//! besides its log, such as its term and vote.
 //!
 //! All numbers are little-endian:
 //!

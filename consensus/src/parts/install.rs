@@ -5,7 +5,7 @@ use triune_storage::Index;
 use super::{Applying, ConfigStack, LogParts, Replicates};
 use crate::{Effects, SnapshotMark};
 
-/// A replica that installs snapshots. The protocol says when it may, and what the sender is told.
+/// A replica that installs snapshots. The protocol decides when it may, and how it responds to the sender.
 pub(crate) trait InstallsSnapshots: Replicates {
     /// Raises the commit index to that of a snapshot whose last entry is in the log.
     fn commit_by_snapshot(&mut self, index: Index, out: &mut Effects<Self::Msg>);
@@ -13,7 +13,7 @@ pub(crate) trait InstallsSnapshots: Replicates {
     /// Continues replication without the snapshot.
     fn on_snapshot_declined(&mut self, out: &mut Effects<Self::Msg>);
 
-    /// Ends whatever depends on the current log. Returns false if the install must wait instead.
+    /// Cancels everything that depends on the current log. Returns false if the install must wait instead.
     fn prepare_install(&mut self, out: &mut Effects<Self::Msg>) -> bool;
 
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the snapshot may be

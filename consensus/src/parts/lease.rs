@@ -1,4 +1,4 @@
-//! Which lease a leader asks its followers for.
+//! Decides the length of the lease that a leader requests from its followers.
 //!
 //! A follower keeps a promise even after a crash hint (see `failover`), so every promise delays the election that
 //! follows a crash. A leader therefore asks only for a lease that is used, and for little more than it takes to renew
@@ -20,7 +20,7 @@ use crate::{Config, LeaseNeed, ReadMode};
 /// The number of rounds in a heartbeat interval while a brief lease is needed.
 const BRIEF_ROUNDS: u64 = 3;
 
-/// What the embedder has asked of one leader with [`Input::Lease`](crate::Input::Lease).
+/// The lease that the application has requested from one leader with [`Input::Lease`](crate::Input::Lease).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseDemand {
     is_standing: bool,
@@ -29,7 +29,8 @@ pub(crate) struct LeaseDemand {
 }
 
 impl LeaseDemand {
-    /// Takes a request. Returns whether the heartbeats so far have asked for less, so that a round is due at once.
+    /// Records a request. Returns whether the heartbeats so far have requested less, so that a round is due
+    /// immediately.
     pub(crate) fn add(&mut self, need: LeaseNeed, now: Nanos, cfg: &Config) -> bool {
         let before = self.renewal_interval(now, cfg);
         match need {
@@ -49,7 +50,7 @@ impl LeaseDemand {
         now.after(self.renewal_interval(now, cfg).unwrap_or(cfg.heartbeat))
     }
 
-    /// The promise that a heartbeat asks of `peer`. It outlasts the loss of one round, also on a slow link.
+    /// The promise that a heartbeat requests from `peer`. It outlasts the loss of one round, even on a slow link.
     pub(crate) fn length(&self, peer: &Progress, now: Nanos, cfg: &Config) -> Nanos {
         let length = |interval: Nanos| Nanos(interval.0 / 2 * 5).after(peer.round_trip);
         self.renewal_interval(now, cfg).map_or(Nanos::ZERO, length)

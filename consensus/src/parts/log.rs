@@ -1,8 +1,7 @@
 //! The replicated log as a replica keeps it in memory: the epochs of all entries, and the recent entries themselves.
 //!
 //! The log does no I/O. The protocols change it together with the step's `Batch`, which carries the same change to the
-//! disk. A *run* is a range of consecutive entries of one epoch. The *base* is the position before the first entry;
-//! everything up to it was *released* (compacted).
+//! disk. The base is the position before the first entry; everything up to it was compacted.
 //!
 //! ```text
 //!   base            cache_first                    last
@@ -14,9 +13,7 @@
 //!    `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
-//! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.
-//!
-//! A *mark* notes how many bytes had been appended at an index, so that retention can be limited by size.
+//! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are compacted first.
 
 use std::collections::VecDeque;
 
@@ -39,12 +36,12 @@ pub(crate) struct Log {
     cache_bytes: usize,
     /// Bytes appended since the start.
     appended: u64,
-    /// Pairs of an index and the value of `appended` after it, one per [`MARK_BYTES`].
+    /// Pairs of an index and the value of `appended` after it, one per [`MARK_BYTES`]. They limit retention by size.
     marks: VecDeque<(Index, u64)>,
 }
 
 impl Log {
-    /// Rebuilds the log from the runs that were found on disk. The cache starts empty.
+    /// Rebuilds the log from the epoch ranges that were found on disk. The cache starts empty.
     pub(crate) fn recover(base: Position, runs: Vec<EpochRange>) -> Result<Self, RecoverError> {
         let mut last = base;
         let mut merged: VecDeque<EpochRange> = VecDeque::with_capacity(runs.len());
@@ -134,7 +131,7 @@ impl Log {
         self.base
     }
 
-    /// The epochs of the entries above `index`, limited to the newest `count_max` runs.
+    /// The epochs of the entries above `index`, limited to the newest `count_max` ranges.
     #[cfg(feature = "zab")]
     pub(crate) fn runs_above(&self, index: Index, count_max: usize) -> Vec<EpochRange> {
         let first = self.runs.partition_point(|run| run.last <= index);
@@ -168,7 +165,7 @@ impl Log {
         newest.map_or(Index::ZERO, |(index, _)| *index)
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: Index) {
         assert!(index > self.base.index, "a truncation reaches below the base");
         assert!(index <= self.last.index, "a truncation beyond the end");
@@ -266,12 +263,12 @@ impl Log {
         entries.iter().position(|entry| !self.matches(entry.position)).unwrap_or(entries.len())
     }
 
-    /// The index up to which the log may be released, given that `upto` is durably applied. `None` if that frees
+    /// The index up to which the log may be compacted, given that `upto` is durably applied. `None` if that frees
     /// nothing.
     ///
     /// The entries within `keep_entries` and `keep_bytes` stay for lagging followers. `retained` has an index for each
     /// peer that is catching up from a snapshot (see [`super::Progress::retained_index`]). The entries above it stay
-    /// within wider limits, or that peer would need another snapshot at once.
+    /// within wider limits, or that peer would need another snapshot immediately.
     pub(crate) fn release_target(
         &self,
         cfg: &Config,
@@ -283,13 +280,13 @@ impl Log {
         if cfg.keep_bytes > 0 {
             oldest = oldest.max(self.index_bytes_back(cfg.keep_bytes.saturating_mul(4)));
         }
-        // An index below `oldest` is given up, so that one slow peer cannot fill the disk.
+        // An index below `oldest` is ignored, so that one slow peer cannot fill the disk.
         let target = retained.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
         (target > self.base.index).then_some(target)
     }
 
-    /// The release target on a full disk, where keeping entries for lagging peers would block all writes. `in_step` has
-    /// the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limits.
+    /// The compaction target on a full disk, where keeping entries for lagging peers would block all writes. `in_step`
+    /// has the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limits.
     /// Other followers need a snapshot later.
     pub(crate) fn forced_release_target(
         &self,
@@ -338,7 +335,7 @@ impl Log {
     }
 }
 
-/// Takes the place of a smaller `keep_entries` in the limit for the receiver of a snapshot.
+/// Replaces a smaller `keep_entries` in the limit for the receiver of a snapshot.
 const RETAINED_ENTRIES_MIN: u64 = 1_024;
 
 /// What an idle replica caches at most. A follower that lags by more after a change of leader is served from the disk.

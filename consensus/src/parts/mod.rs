@@ -16,18 +16,18 @@
 //! | `apply` | passing committed entries to the state machine |
 //! | `reads` | linearizable reads: heartbeat rounds and leases |
 //! | `thrift` | which peers a round of reads goes to |
-//! | `lease` | which lease a leader asks for |
+//! | `lease` | which lease a leader requests |
 //! | `failover` | leader stickiness, lease promises, and the election after a crash hint |
 //! | `snapshots`, `install` | sending, receiving and installing snapshots |
 //! | `recovery` | rebuilding the log and its configurations after a restart |
-//! | `repair` | recovery from a damaged log |
+//! | `repair` | recovery from a corrupt log |
 //! | `membership` | the configuration that results from a change |
 //! | `force` | turning a stopped replica into a single-member cluster |
 //! | `transfer`, `timer` | leadership transfer; the election timer |
 //! | `pull` | requests for entries outside normal replication |
 //! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
-//! | `bugs` | the switch for planted bugs |
+//! | `bugs` | the switch for injected bugs |
 //! | `wire`, `hard_state` | the encoding of messages and of durable state |
 //! | `hash` | state hashing for exhaustive search |
 //!

@@ -17,9 +17,6 @@
 //! 2. `matched` never decreases within an epoch, and is at most what the peer has stored durably.
 //! 3. No timer retransmits entries, because a late acknowledgement may only mean a busy link. The leader sends an empty
 //!    append behind them, as TCP sends a tail loss probe (RFC 8985). The peer rejects it if they were lost.
-//!
-//! Entries are *released* when compaction discards them. A *round* is one numbered broadcast of heartbeats. A *boot* is
-//! the random number that identifies one start of a replica.
 
 use std::collections::VecDeque;
 
@@ -39,26 +36,26 @@ pub(crate) enum State {
     Probe,
     /// Appends are pipelined within a window, without waiting for responses.
     Replicate,
-    /// The peer needs released entries, so it gets a snapshot and no appends.
+    /// The peer needs compacted entries, so it gets a snapshot and no appends.
     Snapshot,
 }
 
-/// A snapshot on its way to a peer.
+/// A snapshot transfer to a peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Sending {
     pub(crate) meta: SnapshotMeta,
-    /// The bytes that the peer has stored. `None` until it answers the offer.
+    /// The bytes that the peer has stored. `None` until it responds to the offer.
     pub(crate) kept: Option<u64>,
     /// The offset of the next chunk to send.
     pub(crate) sent: u64,
     /// Whether the last chunk was below the size limit. Such a chunk ends a part of the snapshot, and the peer may
     /// already have the next part. So the next chunk waits for the reply, which says where to continue.
     pub(crate) sent_short_chunk: bool,
-    /// Whether the offer was repeated as a loss probe, and the peer has not replied since.
+    /// Whether the offer was resent as a loss probe, and the peer has not replied since.
     pub(crate) is_probing: bool,
     /// The pending disk read of the next chunk.
     pub(crate) reading: Option<FetchId>,
-    /// When the peer last made progress. The offer is repeated after a timeout.
+    /// When the peer last made progress. The offer is resent after a timeout.
     pub(crate) progressed_at: Nanos,
 }
 
@@ -89,9 +86,9 @@ pub(crate) struct Progress {
     pub(crate) progressed_at: Nanos,
     /// When the peer's last message in this epoch arrived.
     pub(crate) heard_at: Nanos,
-    /// The newest heartbeat round that the peer has answered.
+    /// The newest heartbeat round that the peer has responded to.
     pub(crate) round: u64,
-    /// How long the peer took to answer `round`.
+    /// How long the peer took to respond to `round`.
     pub(crate) round_trip: Nanos,
     /// The peer votes for no other leader before this time, by the leader's clock.
     pub(crate) no_vote_until: Nanos,
@@ -102,7 +99,7 @@ pub(crate) struct Progress {
     pub(crate) batching: Batching,
     /// The snapshot transfer in progress.
     pub(crate) sending: Option<Sending>,
-    /// While this is set, a snapshot is sent in any state, beside the entries.
+    /// While this is set, a snapshot is sent in any state, concurrently with the entries.
     pub(crate) snapshot_request: Option<SnapshotRequest>,
     /// `Some` from when the peer needs a snapshot until it has been sent the end of the log. Counts the snapshot
     /// transfers that have ended in that time.
@@ -182,7 +179,7 @@ impl Progress {
         self.batching.hold(unsent, now, cfg)
     }
 
-    /// Notes that entries up to `last` were sent.
+    /// Records that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Nanos) {
         debug_assert!(last >= self.next, "an append without entries is not counted");
         self.batching.on_append(last, bytes);
@@ -243,12 +240,12 @@ impl Progress {
         self.catch_up_snapshots.get_or_insert(0);
     }
 
-    /// Handles a request for the entries after `after`, which are released. Starts a snapshot unless a useful one is in
-    /// flight.
+    /// Handles a request for the entries after `after`, which are compacted. Starts a snapshot unless a useful one is
+    /// in flight.
     ///
-    /// A peer that repairs a damaged log never acknowledges a snapshot, and neither does a Paxos peer that gets one
-    /// from a non-leader. If the log was released beyond that snapshot in the meantime, this request is the only sign
-    /// that the peer needs a newer one.
+    /// A peer that repairs a corrupt log never acknowledges a snapshot, and neither does a Paxos peer that gets one
+    /// from a non-leader. If the log was compacted beyond that snapshot in the meantime, this request is the only
+    /// indication that the peer needs a newer one.
     pub(crate) fn need_snapshot(&mut self, after: Index) {
         let outdated = self.sending_position().is_some_and(|position| position.index <= after);
         if self.state != State::Snapshot || outdated {
@@ -258,7 +255,7 @@ impl Progress {
 
     /// Handles a request for a snapshot at or above `at_least`. The leader has applied its log up to `applied`.
     pub(crate) fn on_snapshot_request(&mut self, at_least: Index, applied: Index, now: Nanos) {
-        // A new leader may not have that state yet. Waiting for it would hold up the snapshots of other peers, whose
+        // A new leader may not have that state yet. Waiting for it would block the snapshots of other peers, whose
         // acknowledgements it may need first.
         if at_least <= applied {
             self.snapshot_request = Some(SnapshotRequest { at_least, heard_at: now });
@@ -266,7 +263,7 @@ impl Progress {
         }
     }
 
-    /// Ends a request that the peer no longer repeats, because it is repaired or down.
+    /// Expires a request that the peer no longer resends, because it is repaired or down.
     pub(crate) fn expire_snapshot_request(&mut self, now: Nanos, cfg: &Config) {
         let expired = self.snapshot_request.take_if(|request| now.since(request.heard_at) >= cfg.election_min);
         if expired.is_some() && self.state != State::Snapshot {
@@ -317,7 +314,7 @@ impl Progress {
     }
 
     /// Sends missing entries within the peer's window, using `append` to build messages. Uncached entries are fetched,
-    /// and released ones require a snapshot. Sends do not wait for the leader's own write.
+    /// and compacted ones require a snapshot. Sends do not wait for the leader's own write.
     pub(crate) fn send_appends<M>(
         &mut self,
         node: NodeId,
@@ -343,7 +340,7 @@ impl Progress {
         out: &mut Effects<M>,
     ) {
         while self.next <= last && self.may_send(send_context.cfg) {
-            // The position before the next entry is unknown if it was released.
+            // The position before the next entry is unknown if it was compacted.
             let Some(prev) = log.position_at(self.next.prev()) else {
                 self.snapshot();
                 return;

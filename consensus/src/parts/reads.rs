@@ -1,23 +1,21 @@
 //! Linearizable reads (Raft thesis 6.4), shared by all protocols through the trait [`ServesReads`].
 //!
-//! A leader notes its commit index and sends a *round* of heartbeats. If a quorum answers, no other leader existed when
-//! the round was sent. The noted index, the *read index*, then covers every acknowledged write.
+//! A leader records its commit index and sends a round of heartbeats. If a quorum responds, no other leader existed
+//! when the round was sent. The recorded index, the read index, then covers every acknowledged write.
 //!
 //! - All reads that arrive during a round share the next one. That starts when the round ends, or after 2 ms. So rounds
 //!   overlap between distant members, where a read would otherwise wait for two, and a busy member sends few.
 //! - A busy leader sends its rounds only to a quorum: see `thrift`.
-//! - A follower asks its leader for the read index in the same rhythm, and serves the read itself.
-//! - The answer to a round or a request also confirms the reads of all earlier ones.
-//! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*: the time that the heartbeat has
-//!   asked for (see `lease`), up to its minimum election timeout. If the round was sent at t, the follower votes for no
+//! - A follower asks its leader for the read index on the same schedule, and serves the read itself.
+//! - The response to a round or a request also confirms the reads of all earlier ones.
+//! - Lease reads (6.4.1) need no round. A follower's reply carries its vote delay: the time that the heartbeat has
+//!   requested (see `lease`), up to its minimum election timeout. If the round was sent at t, the follower votes for no
 //!   other candidate until t + delay, less the clock drift. This promise survives a restart, so members can use
 //!   different timeouts and change them.
 //!
 //! 1. A round's id (boot, count) is never reused.
 //! 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
-//!
-//! A *boot* is the random number that identifies one start of a replica.
 
 use std::collections::VecDeque;
 
@@ -60,7 +58,8 @@ pub(crate) enum ReadRole {
     NoLeader,
 }
 
-/// A replica that serves reads. The protocol says who leads and which replicas count; the provided methods do the rest.
+/// A replica that serves reads. The protocol decides which replica leads and which replicas count; the provided methods
+/// do the rest.
 pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     /// The waiting reads, and the context in which a follower sends its request.
     fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>);
@@ -70,7 +69,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     /// Sends this round of heartbeats.
     fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<Self::Msg>);
 
-    /// Whether this replica leads, and a quorum has answered this round or a later one.
+    /// Whether this replica leads, and a quorum has responded to this round or a later one.
     fn quorum_responded(&self, round: u64) -> bool;
 
     /// Confirms local reads immediately if this leader needs no round for them, and queues them otherwise.
@@ -120,7 +119,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         }
     }
 
-    /// Confirms the waiting reads if a quorum has answered their round.
+    /// Confirms the waiting reads if a quorum has responded to their round.
     fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
         let mut has_confirmed = false;
         while let Some(round) = self.reads_mut().0.oldest_round()
@@ -154,7 +153,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         if let ReadRole::Follower(leader) = role {
             reads.retransmit(leader, &send_context, out);
         }
-        // This may begin a round that overlaps the late one, and so takes its place.
+        // This may begin a round that overlaps the late one, and so replaces it.
         self.drive_reads(out);
 
         let (reads, send_context) = self.reads_mut();
@@ -167,7 +166,7 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
 /// Reads that wait together for one read index.
 #[derive(Clone, Debug, Default)]
 struct ReadBatch {
-    /// The reads of this replica's embedder.
+    /// The reads of this replica's application.
     local: Vec<ReadId>,
     /// The read-index requests of followers, at most one from each.
     remote: Vec<(NodeId, RoundId)>,
@@ -223,7 +222,7 @@ struct PendingRound {
     index: Index,
     /// When the request was sent.
     sent_at: Nanos,
-    /// When all peers are asked. `None` unless the round is thrifty.
+    /// When the round is resent to all peers. `None` unless the round is thrifty.
     widen_at: Option<Nanos>,
 }
 
@@ -272,7 +271,7 @@ impl Reads {
         RoundId { boot: self.boot, count }
     }
 
-    /// Queues local reads. Those beyond [`READS_MAX`] are refused.
+    /// Queues local reads. Those beyond [`READS_MAX`] are rejected.
     fn push_local<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
         let room = READS_MAX - self.len();
         self.start_timeout(now);
@@ -345,7 +344,7 @@ impl Reads {
         round
     }
 
-    /// Returns a round for all peers, if the newest one is thrifty and late. Its answers also confirm the late one.
+    /// Returns a round for all peers, if the newest one is thrifty and late. Its responses also confirm the late one.
     fn widen(&mut self, now: Nanos, cfg: &Config) -> Option<u64> {
         self.in_flight.back_mut()?.widen_at.take_if(|at| *at <= now)?;
         Some(self.next_round(cfg))
@@ -366,7 +365,7 @@ impl Reads {
         self.in_flight.front().map(|in_flight| in_flight.round)
     }
 
-    /// Confirms the reads of the oldest round, after a quorum has answered it.
+    /// Confirms the reads of the oldest round, after a quorum has responded to it.
     fn confirm_oldest<M: ReadMsg>(&mut self, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         if let Some(in_flight) = self.in_flight.pop_front() {
             self.thrift.on_confirmed(in_flight.round, send_context.now.since(in_flight.sent_at), send_context.cfg);
@@ -380,13 +379,13 @@ impl Reads {
         self.thrift = Thrift::default();
         self.overlap_at = None;
         while let Some(in_flight) = self.in_flight.pop_back() {
-            // The older batch keeps its timeout. Newer requests of followers are dropped, and they repeat them.
+            // The older batch keeps its timeout. Newer requests of followers are dropped, and they resend them.
             let newer = std::mem::replace(&mut self.waiting, in_flight.batch);
             self.waiting.local.extend(newer.local);
         }
     }
 
-    /// Redirects local reads to a new leader. Followers repeat their own requests.
+    /// Redirects local reads to a new leader. Followers resend their own requests.
     pub(crate) fn reroute(&mut self) {
         self.requeue();
         self.waiting.remote.clear();
@@ -411,7 +410,7 @@ impl Reads {
         std::mem::take(&mut self.waiting).fail(out);
     }
 
-    /// Sends the newest read-index request again if its response is overdue.
+    /// Retransmits the newest read-index request if its response is overdue.
     fn retransmit<M: ReadMsg>(&mut self, leader: NodeId, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         let SendContext { cfg, now, .. } = *send_context;
         if self.in_flight.back().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
@@ -483,8 +482,8 @@ impl Rounds {
         self.0.push_back((count, now));
     }
 
-    /// The local time until which a peer that answered round `count` with `vote_delay` votes for no other leader. Zero
-    /// if the round is too old to be remembered.
+    /// The local time until which a peer that responded to round `count` with `vote_delay` votes for no other leader.
+    /// Zero if the round is too old to be remembered.
     pub(crate) fn no_vote_until(&self, count: u64, vote_delay: Nanos, cfg: &Config) -> Nanos {
         self.sent_at(count).map_or(Nanos::ZERO, |at| at.after(by_own_clock(vote_delay, cfg)))
     }
@@ -517,7 +516,7 @@ pub(crate) fn lease_until(
     now: Nanos,
     no_vote_until: impl Fn(NodeId) -> Option<Nanos>,
 ) -> Option<Nanos> {
-    // The leader counts as if it had just answered a round. A peer without a promise gets time zero.
+    // The leader counts as if it had just responded to a round. A peer without a promise gets time zero.
     let own = now.after(by_own_clock(cfg.election_min, cfg));
     let until = |node: NodeId| if node == cfg.node { own } else { no_vote_until(node).unwrap_or(Nanos::ZERO) };
     let voters = config.voters.iter().chain(&config.outgoing);

@@ -1,8 +1,6 @@
 //! The steps of a restart that do not depend on the protocol: rebuilding the log and its configurations.
 //!
-//! Each protocol decodes its own hard state, and decides whether it can start with a damaged log.
-//!
-//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left.
+//! Each protocol decodes its own hard state, and decides whether it can start with a corrupt log.
 
 use triune_storage::{Index, Position};
 use triune_transport::NodeId;
@@ -23,7 +21,7 @@ pub(crate) fn check_state(applied: Index, log: &Log, config: &Configuration, nod
     Ok(())
 }
 
-/// Returns the intact part of the log and, if the rest is damaged, its first and last index.
+/// Returns the intact part of the log and, if the rest is corrupt, its first and last index.
 pub(crate) fn recover_log(from: &Recovered) -> Result<(Log, Option<(Index, Index)>), RecoverError> {
     let Intact { base, runs, lost } = intact(from);
     let log = Log::recover(base, runs)?;

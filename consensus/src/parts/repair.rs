@@ -1,6 +1,6 @@
-//! Repair of a damaged log from the leader: finds the intact prefix at a restart, and tracks the repair.
+//! Repair of a corrupt log from the leader: finds the intact prefix at a restart, and tracks the repair.
 //!
-//! A *hole* is a range of entries that were once durable and can no longer be read. Each protocol fetches the
+//! A hole is a range of entries that were once durable and can no longer be read. Each protocol fetches the
 //! replacements with its own messages.
 //!
 //! ```text
@@ -8,11 +8,11 @@
 //!   │ ───────── │ ──── intact ──── │ ? ? │ ─ ? ─── │
 //!               used as the log    stays on disk until the first write truncates it
 //! ```
-//! Damage at or below the durably applied index needs no repair. The log then starts after that index, and is reset if
-//! the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in pieces.
-//! Its first write of any kind truncates the damaged suffix and records `upto`, the former end of the log.
+//! Corruption at or below the durably applied index needs no repair. The log then starts after that index, and is reset
+//! if the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in
+//! batches. Its first write of any kind truncates the corrupt suffix and records `upto`, the former end of the log.
 //!
-//! 1. Damaged entries are never reported as missing (G12). The replica does not acknowledge, vote or campaign until it
+//! 1. Corrupt entries are never reported as missing (G12). The replica does not acknowledge, vote or campaign until it
 //!    has all entries ≤ `upto` again, or the entire log of the leader of its epoch.
 //! 2. Committed entries therefore survive. An election quorum without this replica intersects the commit quorum in
 //!    another replica, so the new leader has them.
@@ -22,9 +22,6 @@
 //!
 //! Protocol-aware recovery (Alagappan and others, FAST 2018) distinguishes a hole from the end of the log in the same
 //! way. It repairs single entries from any peer; this implementation needs a leader.
-//!
-//! Entries are *released* when compaction discards them, and the *base* is the position before the first one left. A
-//! *boot* is the random number that identifies one start of a replica.
 
 use triune_storage::{EpochRange, Index, Position};
 use triune_transport::Nanos;
@@ -41,7 +38,7 @@ pub(crate) struct Intact {
     pub(crate) base: Position,
     /// The epochs of the usable entries, without gaps.
     pub(crate) runs: Vec<EpochRange>,
-    /// The first damaged index and the former end of the log, if entries must be fetched again.
+    /// The first corrupt index and the former end of the log, if entries must be fetched again.
     pub(crate) lost: Option<(Index, Index)>,
 }
 
@@ -79,7 +76,7 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
     };
     let runs = from.runs.iter().filter_map(clip).collect();
 
-    // If the log lacks the applied position, that reset discards the entries after the hole anyway.
+    // If the log is missing the applied position, that reset discards the entries after the hole anyway.
     let lost = first_corrupt.filter(|_| log_has_applied).map(|first| (first, former_last));
     Intact { base, runs, lost }
 }
@@ -87,11 +84,11 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
 /// A log that is being repaired.
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
-    /// The repair target: the end of the log before the damage.
+    /// The repair target: the end of the log before the corruption.
     upto: Index,
-    /// The first damaged index that is still on disk.
+    /// The first corrupt index that is still on disk.
     stale_from: Option<Index>,
-    /// The unanswered request to the leader, and when it was sent.
+    /// The pending request to the leader, and when it was sent.
     #[cfg_attr(
         not(any(feature = "raft", feature = "paxos")),
         allow(dead_code, reason = "Zab repairs by synchronizing")
@@ -100,7 +97,7 @@ pub(crate) struct Repair {
 }
 
 impl Repair {
-    /// Starts the repair of a log that ended at `upto` and is damaged from `stale_from` on.
+    /// Starts the repair of a log that ended at `upto` and is corrupt from `stale_from` on.
     const fn new(upto: Index, stale_from: Option<Index>) -> Self {
         Self { upto, stale_from, request: None }
     }
@@ -117,13 +114,13 @@ impl Repair {
         self.upto
     }
 
-    /// Truncates the damaged part in this step's write, which also stores the repair target.
+    /// Truncates the corrupt part in this step's write, which also stores the repair target.
     pub(crate) fn truncate_corrupt_suffix(&mut self, batch: &mut Batch) {
         let Some(stale) = self.stale_from.take() else {
             return;
         };
         batch.hard_state_changed = true;
-        // A reset leaves nothing to cut.
+        // A reset leaves nothing to truncate.
         if batch.reset.is_none() {
             batch.truncate_from = Some(batch.truncate_from.map_or(stale, |from| from.min(stale)));
         }

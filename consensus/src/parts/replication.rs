@@ -37,12 +37,13 @@ pub(crate) trait Replicates: Protocol {
     /// Handles a configuration entry that was just appended at `index`.
     fn on_config_appended(&mut self, index: Index, head: Bytes);
 
-    /// Whether the planted bug that applies entries before they are durable is enabled.
+    /// Whether the injected bug that applies entries before they are durable is enabled.
     fn has_early_apply_bug(&self) -> bool {
         false
     }
 
-    /// Appends the proposals that fit the limit on uncommitted bytes as entries of `epoch`, and answers each proposer.
+    /// Appends the proposals that fit the limit on uncommitted bytes as entries of `epoch`, and responds to each
+    /// proposer.
     fn append_proposals(
         &mut self,
         proposals: &mut Vec<Proposal>,

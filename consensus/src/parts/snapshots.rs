@@ -1,7 +1,7 @@
 //! Snapshot transfer (Raft thesis 5, figure 5.3): in chunks, resumable, with a window in flight.
 //!
-//! [`Snapshots`] is the sender and [`Receiver`] the receiver. Neither touches a snapshot's bytes: they ask the embedder
-//! with a [`SnapshotOp`], and the protocol passes its answers back.
+//! [`Snapshots`] is the sender and [`Receiver`] the receiver. Neither touches a snapshot's bytes: they send the
+//! application a [`SnapshotOp`], and the protocol passes its responses back.
 //!
 //! ```text
 //!   sender                                         receiver
@@ -23,12 +23,9 @@
 //!
 //! # A lost state
 //! A replica can restart with an intact log, but with a state from before the log's start. It still votes and
-//! acknowledges, because both depend only on the log. It applies nothing, does not campaign, and answers each heartbeat
-//! with a `SnapshotRequest`. The leader sends the snapshot beside the entries. If the log has the snapshot's position,
-//! the install replaces only the state, so no acknowledged entry is dropped.
-//!
-//! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
-//! discards them, and the *base* is the position before the first one left.
+//! acknowledges, because both depend only on the log. It applies nothing, does not campaign, and responds to each
+//! heartbeat with a `SnapshotRequest`. The leader sends the snapshot concurrently with the entries. If the log has the
+//! snapshot's position, the install replaces only the state, so no acknowledged entry is dropped.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
@@ -46,20 +43,20 @@ const CHUNKS_MAX: u64 = 4;
 pub(crate) trait SnapshotMsg: Sized {
     /// Offers a snapshot. The receiver replies with the offset that it needs.
     fn offer(epoch: Epoch, meta: SnapshotMeta) -> Self;
-    /// A piece of the offered snapshot.
+    /// A chunk of the offered snapshot.
     fn chunk(epoch: Epoch, position: Position, offset: u64, data: Bytes) -> Self;
     /// Reports that all bytes below `upto` are stored.
     fn chunk_reply(epoch: Epoch, position: Position, upto: u64) -> Self;
 }
 
-/// The sending side: the snapshots that the embedder keeps for this replica's peers.
+/// The sending side: the snapshots that the application keeps for this replica's peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshots {
     /// The newest snapshot, which new transfers use.
     meta: Option<SnapshotMeta>,
     /// Older snapshots, kept while a transfer uses them.
     old: Vec<Position>,
-    /// Whether a [`SnapshotOp::Take`] is unanswered.
+    /// Whether a [`SnapshotOp::Take`] is pending.
     taking: bool,
     /// The earliest retry after a failure to take a snapshot.
     retry_at: Nanos,
@@ -108,7 +105,7 @@ impl Snapshots {
             self.begin(send_context, node, peer, base, out);
             return;
         };
-        // A chunk may be lost, or only slow. A repeated offer queues behind it, so the reply tells which.
+        // A chunk may be lost, or only slow. A duplicate offer queues behind it, so the reply shows which.
         if now.since(sending.progressed_at) >= send_context.cfg.election_min {
             sending.is_probing = true;
             sending.reading = None;
@@ -154,7 +151,7 @@ impl Snapshots {
         }
     }
 
-    /// Offers the snapshot, which asks the peer from which byte on it needs it.
+    /// Offers the snapshot. The peer replies with the offset that it needs.
     pub(crate) fn offer<M: SnapshotMsg>(
         send_context: &SendContext<'_>,
         node: NodeId,
@@ -169,11 +166,11 @@ impl Snapshots {
         }
     }
 
-    /// Handles the answer to [`SnapshotOp::Take`]. `None` means that no snapshot could be made.
+    /// Handles the response to [`SnapshotOp::Take`]. `None` means that no snapshot could be made.
     pub(crate) fn on_taken(&mut self, send_context: &SendContext<'_>, meta: Option<SnapshotMeta>) {
         self.taking = false;
         self.retry_at = send_context.now.after(send_context.cfg.heartbeat);
-        // There may be a snapshot already, for example because an earlier leadership of this replica also asked for
+        // There may be a snapshot already, for example because an earlier leadership of this replica also requested
         // one. Transfers may still use it, so it moves to `old`.
         if let Some(meta) = meta {
             let position = meta.mark.position;
@@ -185,7 +182,7 @@ impl Snapshots {
         }
     }
 
-    /// Handles the answer to [`SnapshotOp::Read`], and sends the chunk to the peer that it was read for.
+    /// Handles the response to [`SnapshotOp::Read`], and sends the chunk to the peer that it was read for.
     pub(crate) fn on_chunk_read<'p, M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -253,7 +250,7 @@ impl Snapshots {
             sending.kept = None;
         }
         match sending.kept {
-            // The answer to an offer.
+            // The response to an offer.
             None => {
                 sending.kept = Some(upto);
                 sending.sent = upto;
@@ -284,7 +281,7 @@ impl Snapshots {
         if peers.clone().any(|peer| peer.sending.is_some()) {
             return;
         }
-        // A snapshot below the base is useless, because the entries after it are released.
+        // A snapshot below the base is useless, because the entries after it are compacted.
         let is_wanted = peers.any(Progress::wants_snapshot);
         if let Some(meta) = self.meta.take_if(|meta| !is_wanted || meta.mark.position.index < base) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position }));
@@ -310,7 +307,7 @@ impl Snapshots {
     }
 }
 
-/// Asks the embedder for the peer's next chunk, if the window has room.
+/// Asks the application for the peer's next chunk, if the window has capacity.
 fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: &mut Effects<M>) {
     let Some(sending) = peer.sending.as_mut().filter(|sending| sending.reading.is_none() && !sending.is_probing) else {
         return;
@@ -339,20 +336,20 @@ struct Incoming {
     meta: SnapshotMeta,
     /// The epoch of the latest offer of this snapshot.
     offered_in: Epoch,
-    /// The bytes below this offset were passed to the embedder.
+    /// The bytes below this offset were passed to the application.
     submitted: u64,
-    /// The embedder has stored the bytes below this offset.
+    /// The application has stored the bytes below this offset.
     kept: u64,
     stage: Stage,
 }
 
-/// How far an incoming snapshot has come.
+/// The stage of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// No write was requested yet, so even an empty snapshot is incomplete.
     Accepted,
     Writing,
-    /// The embedder replaces its state. The log is frozen meanwhile.
+    /// The application replaces its state. The log is frozen meanwhile.
     Installing,
 }
 
@@ -366,7 +363,7 @@ impl Receiver {
         self.0.as_ref().is_some_and(|incoming| incoming.stage == Stage::Installing)
     }
 
-    /// Answers a repeated offer of the current snapshot. Returns whether it was one.
+    /// Responds to a duplicate offer of the current snapshot. Returns whether it was one.
     pub(crate) fn respond_to_duplicate_offer<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -397,7 +394,7 @@ impl Receiver {
         self.drop_partial(out);
         let offered_in = send_context.epoch;
         self.0 = Some(Incoming { meta, offered_in, submitted: 0, kept: 0, stage: Stage::Accepted });
-        // An empty snapshot has no chunks, but the embedder still needs one write before the install.
+        // An empty snapshot has no chunks, but the application still needs one write before the install.
         if empty {
             self.write(Bytes::new(), out);
         }
@@ -445,9 +442,9 @@ impl Receiver {
         let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.mark.position == position) else {
             return;
         };
-        // `upto` may lie beyond the submitted bytes, if the embedder already has them. It may also be a late answer
-        // about an earlier transfer of the same snapshot. The next write then leaves a gap, and the embedder reports a
-        // failure.
+        // `upto` may lie beyond the submitted bytes, if the application already has them. It may also be a late
+        // response about an earlier transfer of the same snapshot. The next write then leaves a gap, and the
+        // application reports a failure.
         if incoming.stage != Stage::Accepted && upto <= incoming.meta.bytes {
             incoming.kept = incoming.kept.max(upto);
             incoming.submitted = incoming.submitted.max(upto);
@@ -731,7 +728,7 @@ mod tests {
         let (heartbeat, rate, chunk) = (Nanos::from_millis(100), 1_000_000, 10_000);
         let mut rate_limit = RateLimit::default();
         let mut sent = 0;
-        // A leader that wakes each heartbeat and at once after each chunk.
+        // A leader that wakes each heartbeat and immediately after each chunk.
         for wake in 0..=50_u64 {
             let now = Nanos::from_secs(9).after(Nanos(heartbeat.0 * wake));
             while rate_limit.may_send(now, heartbeat) {

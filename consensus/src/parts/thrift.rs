@@ -1,17 +1,17 @@
 //! Decides which peers a busy leader asks to confirm its reads.
 //!
-//! A round of reads needs the answers of a quorum only. While rounds end quickly, the leader sends the next one just to
-//! the peers that have answered the last. Such a round is *thrifty* (Moraru, Andersen and Kaminsky, EPaxos, 6.2).
+//! A round of reads needs the responses of a quorum only. While rounds end quickly, the leader sends the next one just
+//! to the peers that have responded to the last. Such a round is thrifty (Moraru, Andersen and Kaminsky, EPaxos, 6.2).
 //!
 //! ```text
-//!            `batch_after` rounds in a row have ended within `batch_delay`
+//!            `batch_after` consecutive rounds completed within `batch_delay`
 //! all peers ───────────────────────────────────────────────────────────────▶ a quorum
 //!     ▲───────────── a round has not, and is sent again to all ─────────────────┘
 //! ```
 //! 1. A peer that fails costs the reads one [`Config::batch_delay`].
 //! 2. A thrifty round does not replace a heartbeat, so every peer still hears from its leader.
 //!
-//! Safety does not depend on this file. Whoever is asked, only a quorum's answers confirm a read.
+//! Safety does not depend on this file. Only a quorum's responses confirm a read.
 
 use triune_transport::Nanos;
 
@@ -22,7 +22,7 @@ use crate::Config;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
     All,
-    /// Those that have answered this round or a later one.
+    /// Those that have responded to this round or a later one.
     Responded(u64),
 }
 
@@ -35,17 +35,17 @@ impl Audience {
     }
 }
 
-/// How a leader's last rounds of reads have ended.
+/// The latency of a leader's recent read rounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Thrift {
-    /// The number of rounds in a row that were confirmed within the delay.
+    /// The number of consecutive rounds that were confirmed within the delay.
     streak: u32,
     /// The last round that was confirmed.
     confirmed: u64,
 }
 
 impl Thrift {
-    /// Takes note that a quorum has answered `round`, which has taken `duration`.
+    /// Records that a quorum has responded to `round`, which took `duration`.
     pub(super) fn on_confirmed(&mut self, round: u64, duration: Nanos, cfg: &Config) {
         self.confirmed = round;
         self.streak = if duration < cfg.batch_delay { self.streak.saturating_add(1) } else { 0 };

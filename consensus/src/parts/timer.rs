@@ -7,7 +7,7 @@ use triune_transport::Nanos;
 
 use crate::Config;
 
-/// When to campaign, if nothing is heard before.
+/// When to campaign, unless a leader makes contact first.
 #[derive(Clone, Debug)]
 pub(crate) struct ElectionTimer {
     /// The state of the random generator.

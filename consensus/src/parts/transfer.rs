@@ -1,10 +1,10 @@
 //! A leadership transfer in progress (Raft thesis 3.10): its request, target and deadline.
 //!
-//! The leader refuses proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
-//! request with its own message, and repeats it while the target answers heartbeats. This state outlives the
+//! The leader rejects proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
+//! request with its own message, and resends it while the target responds to heartbeats. This state outlives the
 //! leadership, so that the outcome can be reported. At the deadline the transfer ends and proposals resume.
 //!
-//! The file also answers a request to step down, which names no successor and needs no state.
+//! The file also responds to a request to step down, which names no successor and needs no state.
 
 use triune_transport::{Nanos, NodeId};
 
@@ -35,7 +35,7 @@ pub(crate) enum CampaignKind {
     Transfer,
 }
 
-/// Answers [`AdminOp::StepDown`](crate::AdminOp::StepDown), and returns whether the replica must step down.
+/// Responds to [`AdminOp::StepDown`](crate::AdminOp::StepDown), and returns whether the replica must step down.
 pub(crate) fn respond_to_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
     let leads = role == Role::Leader;
     if leads {
@@ -61,7 +61,7 @@ impl Transfer {
         }
     }
 
-    /// Begins a transfer, or answers the request if there is nothing to do. Returns whether a transfer began.
+    /// Begins a transfer, or responds to the request if there is nothing to do. Returns whether a transfer began.
     pub(crate) fn begin<M>(
         &mut self,
         id: AdminId,
@@ -76,7 +76,7 @@ impl Transfer {
                 self.0 = Some(Request { id, target, deadline: now.after(cfg.election_max), notified: false });
                 true
             }
-            // The request is refused, or its target already leads.
+            // The request is rejected, or its target already leads.
             outcome => {
                 out.push(Effect::Admin { id, outcome: outcome.map(|_| ()) });
                 false
@@ -84,7 +84,7 @@ impl Transfer {
         }
     }
 
-    /// Whether a transfer is in progress. The leader refuses proposals meanwhile.
+    /// Whether a transfer is in progress. The leader rejects proposals meanwhile.
     pub(crate) const fn is_in_progress(&self) -> bool {
         self.0.is_some()
     }
@@ -114,11 +114,11 @@ impl Transfer {
         }
     }
 
-    /// Notes that `from` has answered a heartbeat, and so still follows this leader. Returns whether it is the target
-    /// and must be asked again. Otherwise one lost request would stop all proposals until the deadline.
+    /// Records that `from` has responded to a heartbeat, and so still follows this leader. Returns whether it is the
+    /// target and must be asked again. Otherwise one lost request would stop all proposals until the deadline.
     pub(crate) fn should_resend_to(&mut self, from: NodeId, cfg: &Config, now: Nanos) -> bool {
         let Some(request) = self.0.as_mut().filter(|request| request.target == from) else { return false };
-        // An early answer has probably crossed the request.
+        // An early response has probably crossed the request.
         let is_overdue = now.after(cfg.election_max) >= request.deadline.after(cfg.heartbeat);
         request.notified &= !is_overdue;
         is_overdue

@@ -1,5 +1,5 @@
 //! Admission of proposals: a leader turns them into entries while its uncommitted bytes are below a limit. The file
-//! also has the replies of a replica that cannot take requests.
+//! also has the replies of a replica that cannot accept requests.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ pub(crate) struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// Turns proposals into entries from `next` on, within the limit, and answers each proposer.
+    /// Turns proposals into entries from `next` on, within the limit, and responds to each proposer.
     pub(crate) fn admit<M>(
         &mut self,
         proposals: &mut Vec<Proposal>,
@@ -53,7 +53,7 @@ impl Uncommitted {
         }
     }
 
-    /// Notes the proposals of one step.
+    /// Records the proposals of one step.
     fn push(&mut self, last: Index, bytes: usize) {
         self.steps.push_back((last, bytes));
         self.bytes += bytes;

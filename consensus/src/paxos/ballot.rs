@@ -8,14 +8,12 @@
 //! sorted voters, which makes it unique. The configuration number increases at each stop-sign and is the most
 //! significant part: every ballot of one configuration is lower than every ballot of the next.
 //!
-//! The *ground* ballot of a configuration has n = 0 and no proposer. A replica promises and accepts it when it learns
+//! The ground ballot of a configuration has n = 0 and no proposer. A replica promises and accepts it when it learns
 //! that the preceding stop-sign is decided. A leader of the new configuration therefore adopts a log that includes the
 //! stop-sign.
 //!
-//! The highest rank has no proposer either. A replica promises such a *ceiling* ballot to reject every leader it has
+//! The highest rank has no proposer either. A replica promises such a ceiling ballot to reject every leader it has
 //! followed.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next.
 
 use triune_storage::Epoch;
 use triune_transport::NodeId;
@@ -80,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_removed_voter_cannot_outbid_the_next_configuration() {
-        // Node 3 goes on drawing in configuration 1; node 4 has its rank in configuration 2.
+        // Node 3 keeps picking ballots in configuration 1; node 4 has its rank in configuration 2.
         let mut stale = Epoch::ZERO;
         for _ in 0..1_000 {
             stale = pick_ballot(&[1, 2, 3], 1, 3, stale).unwrap();

@@ -2,8 +2,6 @@
 //! contents of an encoded hard state.
 //!
 //! `crate::invariants` calls these after every step. They are compiled only with the feature `check`.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next.
 
 use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::NodeId;

@@ -6,26 +6,25 @@
 //!
 //! | observation | action | paper |
 //! |--|--|--|
-//! | no quorum answers | it is not connected; a leader steps down | 5.2, `qc = false` |
-//! | this replica, or a member of every quorum, hears a leader | nothing | – (pre-vote) |
+//! | no quorum responds | it is not connected; a leader steps down | 5.2, `qc = false` |
+//! | this replica, or a member of every quorum, hears from a leader | nothing | – (pre-vote) |
 //! | a connected replica has a new highest ballot | wait for it, or campaign if it is this replica | `checkLeader` |
 //! | none of these | pick a higher ballot, after a delay if the priority is low | `checkLeader` |
 //!
 //! The second row is an addition. In the paper, one broken link to the leader causes an election. Here a replica picks
-//! a new ballot only if a quorum hears no leader, so the promise that makes leases safe also keeps leadership stable. A
-//! leader that loses its quorum steps down. If a replica has promised a higher ballot anyway, the leader outbids it.
+//! a new ballot only if a quorum hears from no leader, so the promise that makes leases safe also keeps leadership
+//! stable. A leader that loses its quorum steps down. If a replica has promised a higher ballot anyway, the leader
+//! outbids it.
 //!
 //! The paper puts priorities in the ballot. Here [`crate::Config::priority`] only decides which replica campaigns
 //! first, so an established low-priority leader is not replaced.
 //!
 //! 1. (P7) Only a quorum-connected replica campaigns. A leader that loses its quorum steps down.
-//! 2. For the minimum election timeout after hearing a leader, a replica does not pick or promise another ballot,
+//! 2. For the minimum election timeout after hearing from a leader, a replica does not pick or promise another ballot,
 //!    unless that leader requests it. A crash hint shortens this time to what the replica has promised for that
 //!    leader's lease (see `parts::failover`). An extra poll at each of its turns then serves as the pre-vote.
 //!
-//! A replica is *quorum-connected* while a quorum answers its polls. `led` in a reply says that the sender hears a
-//! leader. A *stop-sign* is the log entry that ends a configuration and names the next. `amnesia` means that the disk
-//! has lost acknowledged entries.
+//! A replica is quorum-connected while a quorum responds to its polls.
 //!
 //! # Transfer
 //! Leadership transfer, as in Raft (thesis 3.10): stop proposing, update the target and ask it to campaign, all within
@@ -56,14 +55,14 @@ pub(super) struct Connectivity {
     /// The highest ballot that this replica has picked. Invariant (P2): never decreases; zero (none yet) after a
     /// restart.
     ballot: Epoch,
-    /// Whether a quorum answered within the election timeout.
+    /// Whether a quorum responded within the election timeout.
     connected: bool,
     /// The highest known ballot of a candidate.
     candidate_ballot: Epoch,
     /// When `candidate_ballot` was first seen.
     candidate_seen_at: Nanos,
-    /// Since when a quorum has had no leader. Used only for the *priority delay*: the time for which a replica with a
-    /// low priority lets others campaign first.
+    /// Since when a quorum has had no leader. Used only for the priority delay: the time for which a replica with a low
+    /// priority lets others campaign first.
     vacant_since: Option<Nanos>,
     /// The number of the current election round.
     round: u64,
@@ -142,7 +141,7 @@ impl Connectivity {
         self.heard.get(&node).filter(|heard| now.since(heard.at) < timeout)
     }
 
-    /// Whether a voter answered within `timeout`.
+    /// Whether a voter responded within `timeout`.
     pub(super) fn is_reachable(&self, node: NodeId, now: Nanos, timeout: Nanos) -> bool {
         self.answered(node, now, timeout).is_some()
     }
@@ -214,7 +213,7 @@ impl Paxos {
         self.poll_voters(out);
     }
 
-    /// Asks the other voters for their ballots, and whether they hear a leader.
+    /// Asks the other voters for their ballots, and whether they hear from a leader.
     pub(super) fn poll_voters(&self, out: &mut Effects<PaxosMsg>) {
         let round = RoundId { boot: self.cfg.boot, count: self.connectivity.round };
         if self.config().voters.contains(&self.cfg.node) {
@@ -354,7 +353,7 @@ impl Paxos {
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign). It saves the rounds that compare the ballots.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Candidate {
-            // An acceptor that still heard the old leader has ignored the request, and may be free by now.
+            // An acceptor that still heard from the old leader has ignored the request, and may be free by now.
             self.request_promises(out);
         }
         if self.role != Role::Follower
@@ -376,8 +375,8 @@ impl Paxos {
         }
     }
 
-    /// Campaigns after a crash hint, once a quorum has answered in this replica's turn that it hears no leader. Without
-    /// that check, one false hint would force a working leader into a new ballot.
+    /// Campaigns after a crash hint, once a quorum has responded in this replica's turn that it hears from no leader.
+    /// Without that check, one false hint would force a working leader into a new ballot.
     pub(super) fn campaign_if_leaderless(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(turn_at) = self.failover.last_turn(self.promised) else { return };
         let has_no_leader = |reply: &LastReply| reply.at >= turn_at && !reply.led;
@@ -451,7 +450,8 @@ impl Paxos {
         }
     }
 
-    /// Campaigns at once because the leader of `ballot` has asked for it, unless a higher ballot was promised since.
+    /// Campaigns immediately because the leader of `ballot` has requested it, unless a higher ballot was promised
+    /// since.
     pub(super) fn on_lead(&mut self, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
         if self.role != Role::Follower || self.promised > ballot || !self.may_campaign() {
             return;

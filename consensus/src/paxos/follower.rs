@@ -13,12 +13,7 @@
 //! 2. Acknowledged entries are durable here. The ballot is durably accepted before an undecided entry at or after
 //!    `synced` is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
 //! 3. (P5) Only an undecided suffix is truncated.
-//! 4. Late, repeated and reordered messages are harmless. Links may lose messages, and sessions are only a hint.
-//!
-//! `synced` is the end of the log that the leader adopted in phase 1. A *stop-sign* is the log entry that ends a
-//! configuration and names the next. In a *handover*, any replica sends decided entries to one that lacks them. During
-//! a *repair*, the replica fetches replacements for damaged entries and acknowledges nothing. `has_bug!` marks a
-//! planted bug for the simulator, and is false in production.
+//! 4. Late, duplicated and reordered messages are harmless. Links may lose messages, and sessions are only a hint.
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -80,7 +75,7 @@ impl Paxos {
         if !is_following {
             return;
         }
-        // The logs are known to match only up to `matched`, and a damaged log may be shorter.
+        // The logs are known to match only up to `matched`, and a corrupt log may be shorter.
         if decided <= matched && !self.receiver.is_installing() {
             self.decide_to(decided.min(self.log.last().index), out);
         }
@@ -99,7 +94,7 @@ impl Paxos {
             return;
         }
         if prev.index < self.decided {
-            // A late or repeated message. The leader has every entry decided here.
+            // A late or duplicate message. The leader has every entry decided here.
             self.confirm_decided(from, ballot, out);
             return;
         }
@@ -172,12 +167,12 @@ impl Paxos {
         self.truncate_log(index);
     }
 
-    /// Acknowledges the decided prefix, which may have come from a handover instead of this leader.
+    /// Acknowledges the decided prefix, which may have come from a log migration instead of this leader.
     ///
     /// The first `Accept` that completes the sync truncates the log after its last entry and ends a repair. Only
-    /// `decided` protects handed-over entries from that, and a restart or a damaged log can lower `decided`. So the
-    /// ballot is accepted before any of its entries is acknowledged (invariant 2). That is a valid `AcceptSync`: a log
-    /// that ends in an entry of this ballot is a prefix of the leader's log and extends beyond `synced`.
+    /// `decided` protects migrated entries from that, and a restart or a corrupt log can lower `decided`. So the ballot
+    /// is accepted before any of its entries is acknowledged (invariant 2). That is a valid `AcceptSync`: a log that
+    /// ends in an entry of this ballot is a prefix of the leader's log and extends beyond `synced`.
     pub(super) fn confirm_decided(&mut self, leader: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
         // A snapshot covers the whole decided prefix, so no truncation can remove what is acknowledged here.
         let in_snapshot = self.decided == self.log.base().index;
@@ -236,7 +231,7 @@ impl Paxos {
         self.lead = Some(lead);
     }
 
-    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// Compacts the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
     /// followers are likely to need.
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
@@ -247,7 +242,7 @@ impl Paxos {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// Releases more of the log, because the disk is full.
+    /// Compacts more of the log, because the disk is full.
     pub(super) fn on_force_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
@@ -257,7 +252,7 @@ impl Paxos {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// Whether `node` answered a recent election round.
+    /// Whether `node` responded to a recent election round.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         self.connectivity.is_reachable(node, self.now, self.cfg.election_min)
     }

@@ -10,9 +10,6 @@
 //!    It belongs to the configuration after c, since the log may end with an undecided stop-sign of c (α = 0).
 //! 2. The same write decides the stop-sign, so the node has promised and accepted the next ground ballot (P4). At
 //!    startup it campaigns with the first ballot above that.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
-//! configuration, which no proposer uses.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -27,7 +24,7 @@ use crate::{RecoverError, Recovered};
 /// Use it only when the old quorum is permanently lost. The caller makes the returned write durable.
 ///
 /// # Errors
-/// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
+/// As [`crate::Protocol::recover`]. A corrupt or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let decode_state = |bytes| {
         let HardState { promised, decided, repair, configs, .. } = HardState::decode(bytes)?;

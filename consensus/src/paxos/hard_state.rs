@@ -1,8 +1,6 @@
 //! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
 //! Its fields in the layout of `parts::hard_state`: promised, accepted, decided, and vote delay (nanoseconds).
-//!
-//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};
@@ -11,7 +9,7 @@ use triune_transport::Nanos;
 use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
-/// Names Paxos in a data directory.
+/// Identifies Paxos in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 2;
 const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 1 };
 
@@ -24,7 +22,7 @@ pub(super) struct HardState {
     pub(super) decided: Index,
     /// How long to withhold votes after a restart, to protect a leader's lease.
     pub(super) vote_delay: Nanos,
-    /// The repair target: the last index before the damage, or 0 if the log is intact.
+    /// The repair target: the last index before the corruption, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }

@@ -10,10 +10,6 @@
 //! 2. (P5) Acknowledgements below `synced` decide nothing. Entries of older ballots are decided only when a quorum has
 //!    the whole adopted log and has thereby accepted this ballot.
 //! 3. (P6) Nothing is proposed after an undecided stop-sign. Proposals wait in a bounded queue.
-//!
-//! `synced` is the end of the log that the leader *adopted*: the best one in its phase-1 quorum. A *stop-sign* is the
-//! log entry that ends a configuration and names the next. In a *renewal*, a leader repeats phase 1 with a higher
-//! ballot. `has_bug!` marks a planted bug for the simulator, and is false in production.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -35,7 +31,7 @@ use crate::{AdminError, Effect, Effects, Proposal, ProposeError, Role};
 pub(super) struct Leader {
     /// All other replicas.
     pub(super) peers: BTreeMap<NodeId, Progress>,
-    /// The end of the adopted log.
+    /// The end of the adopted log: the best one in the phase-1 quorum.
     pub(super) synced: Index,
     /// When the next heartbeat is due.
     pub(super) heartbeat_at: Nanos,
@@ -304,7 +300,7 @@ impl Paxos {
         }
     }
 
-    /// Sends the paper's `Decide`, as an `Accept` without entries, if the peer has not been told the decided index.
+    /// Sends the paper's `Decide`, as an `Accept` without entries, if the peer has not been sent the decided index.
     pub(super) fn send_decide(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
         if peer.state == State::Replicate
             && peer.commit_sent < self.decided
@@ -378,7 +374,7 @@ impl Paxos {
         outcome: AcceptOutcome,
         out: &mut Effects<PaxosMsg>,
     ) {
-        // An answer to an earlier ballot of this replica says nothing about the current log.
+        // A response to an earlier ballot of this replica says nothing about the current log.
         if ballot != self.promised && !has_bug!(self.cfg, StaleAccepted) {
             return;
         }

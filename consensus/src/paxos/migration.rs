@@ -1,5 +1,5 @@
-//! Handover of decided entries (Omni-Paxos 6.1). They never change, so any replica can send them to any other,
-//! regardless of promises.
+//! Log migration: the transfer of decided entries (Omni-Paxos 6.1). They never change, so any replica can send them to
+//! any other, regardless of promises.
 //!
 //! ```text
 //!   replica that is behind                      replica that has decided a later stop-sign
@@ -7,27 +7,22 @@
 //!   ◄── NotAccepted(promised, stopped) ──
 //!   if its log contains `stopped`, it decides up to there
 //!   otherwise ── Missing(after) ──►
-//!   ◄── Decided(prev, entries, decided) ──      in pieces, until nothing is missing
+//!   ◄── Decided(prev, entries, decided) ──      in batches, until nothing is missing
 //! ```
 //! This lets a configuration start when none of its voters knows about it. A leader removed by its own stop-sign may be
 //! the only replica that knows the decision. The others cannot win in the old configuration, or do not know that they
-//! are voters. So a non-voter that hears no leader announces the stop-sign in every election round, until a quorum of
-//! voters knows it.
+//! are voters. So a non-voter that hears from no leader announces the stop-sign in every election round, until a quorum
+//! of voters knows it.
 //!
-//! If the entries were released, the sender transfers a snapshot instead, using ballot zero, which no leader has. A
+//! If the entries were compacted, the sender transfers a snapshot instead, using ballot zero, which no leader has. A
 //! candidate that is too far behind catches up in the same way and then campaigns again.
 //!
-//! 1. Only decided entries are handed over. What they replace here was never chosen.
-//! 2. A handover does not accept a ballot, except the ground after a stop-sign. Its entries do not help to choose
+//! 1. Only decided entries are migrated. What they replace here was never chosen.
+//! 2. A log migration does not accept a ballot, except the ground after a stop-sign. Its entries do not help to choose
 //!    anything.
-//! 3. A handover that shortens the log promises a ceiling ballot (see `ballot`) in the same write. The removed entries
-//!    may have been acknowledged to a deposed leader, whose late messages would otherwise look like proof of a lost
-//!    disk. A higher promise is always safe, and a leader that is still in office outbids it.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. The *ground* is the lowest ballot of a
-//! configuration, which no proposer uses. A *ceiling* is a ballot without a proposer, promised in order to reject every
-//! leader so far. Entries are *released* when compaction discards them, and the *base* is the position before the first
-//! one left. `amnesia` means that the disk has lost acknowledged entries.
+//! 3. A log migration that shortens the log promises a ceiling ballot (see `ballot`) in the same write. The removed
+//!    entries may have been acknowledged to a deposed leader, whose late messages would otherwise look like proof of a
+//!    lost disk. A higher promise is always safe, and a leader that is still active outbids it.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +52,7 @@ impl SnapshotMigration {
 }
 
 impl Paxos {
-    /// The position of the last decided stop-sign, or the log's base if it was released. Everything up to it is
+    /// The position of the last decided stop-sign, or the log's base if it was compacted. Everything up to it is
     /// decided.
     pub(super) fn last_stop_sign(&self) -> Position {
         let index = self.configs.at(self.decided).0;
@@ -83,8 +78,8 @@ impl Paxos {
         true
     }
 
-    /// Tells the voters about the configuration, if this replica is a non-voter without a leader. Runs in each election
-    /// round.
+    /// Announces the configuration to the voters, if this replica is a non-voter without a leader. Runs in each
+    /// election round.
     pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
         let knows = |node: NodeId| self.connectivity.knows_config(node);
@@ -92,7 +87,7 @@ impl Paxos {
             return;
         }
         for &node in config.voters.iter().filter(|node| !knows(**node)) {
-            // This sends `NotAccepted`, which carries the stop-sign. No ballot is being refused here.
+            // This sends `NotAccepted`, which carries the stop-sign. No ballot is being rejected here.
             self.reject_ballot(node, out);
         }
     }
@@ -144,7 +139,7 @@ impl Paxos {
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
-    /// Starts to send `node` a snapshot, because the entries after `after` are released.
+    /// Starts to send `node` a snapshot, because the entries after `after` are compacted.
     pub(super) fn start_snapshot_migration(&mut self, node: NodeId, after: Index) {
         if self.apply.has_lost_state() {
             return;
@@ -163,7 +158,7 @@ impl Paxos {
         }
     }
 
-    /// Advances the snapshot handovers.
+    /// Advances the snapshot migrations.
     pub(super) fn drive_snapshot_migration(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(mut snapshot_migration) = self.snapshot_migration.take() else {
             return;

@@ -5,13 +5,13 @@
 //! | file | role | decides | source |
 //! |--|--|--|--|
 //! | `ballot` | | ballot numbering | *Paxos Made Simple* 2.2 |
-//! | `election` | all | which quorum-connected replica leads; how a leader leaves | Omni-Paxos 5 |
-//! | `prepare` | proposer, acceptor | phase 1: which log the new leader takes over | Sequence Paxos, Prepare |
+//! | `election` | all | which quorum-connected replica leads; leadership transfer | Omni-Paxos 5 |
+//! | `prepare` | proposer, acceptor | phase 1: which log the new leader adopts | Sequence Paxos, Prepare |
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
 //! | `stop_sign` | all | membership changes | Omni-Paxos 6 |
 //! | `migration` | all | catching up after a missed configuration change | Omni-Paxos 6.1 |
-//! | `repair` | all | recovery from a damaged log | |
+//! | `repair` | all | recovery from a corrupt log | |
 //! | `reads`, `snapshot` | | linearizable reads; snapshot transfer | |
 //! | `force` | | a new cluster of one when the quorum is lost | – |
 //! | `hard_state`, `wire`, `status`, `check`, `fingerprint` | | durable state, messages, reports, state hashing | |
@@ -29,7 +29,7 @@
 //!
 //! | state | `promised` | `accepted` | log |
 //! |--|--|--|--|
-//! | Follower, not synced | the leader's ballot, or an unfinished one | below it | undecided suffix may be cut |
+//! | Follower, not synced | the leader's ballot, or an unfinished one | below it | undecided suffix may be truncated |
 //! | Follower, synced | the leader's ballot | the same | a prefix of the leader's |
 //! | Candidate | its own ballot | below it | changes only by pulled entries |
 //! | Leader | its own ballot | the same | only grows |
@@ -43,20 +43,18 @@
 //!    is sent.
 //! 2. (P2) A ballot has one proposer, and is used once.
 //! 3. (P3) A leader adopts the longest log of the highest accepted ballot in a phase-1 quorum.
-//! 4. (P4) The old voters decide a stop-sign. A replica that learns the decision accepts the *ground*: the lowest
-//!    ballot of the next configuration.
+//! 4. (P4) The old voters decide a stop-sign. A replica that learns the decision accepts the ground: the lowest ballot
+//!    of the next configuration.
 //! 5. (P5) Only an undecided suffix is truncated. Acknowledgements below the end of the adopted log decide nothing.
 //! 6. (P6) Nothing is proposed after an undecided stop-sign (α = 0).
 //! 7. (P7) Only a quorum-connected replica leads.
-//! 8. (G12) A replica with a damaged log does not promise or acknowledge until it is repaired.
+//! 8. (G12) A replica with a corrupt log does not promise or acknowledge until it is repaired.
 //! 9. At most one `Persist` per step. `base ≤ applied ≤ emitted ≤ decided ≤ last`.
 //!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. Each input is one `step`. Handlers
+//! A stop-sign is the log entry that ends a configuration and names the next. Each input is one `step`. Handlers
 //! collect their changes in `batch`, and `finish` then replicates, applies and writes it.
 //!
-//! Labels such as P1 and G12 name invariants that simulations check. A replica is *quorum-connected* while a quorum
-//! answers its polls. In a *handover*, any replica sends decided entries to one that lacks them. A *ceiling* is a
-//! ballot without a proposer, promised in order to reject every leader so far.
+//! Labels such as P1 and G12 name invariants that simulations check.
 
 mod ballot;
 #[cfg(feature = "check")]
@@ -146,7 +144,7 @@ pub struct Paxos {
     lead: Option<Box<Leader>>,
     /// Snapshots that this replica sends without leading.
     snapshot_migration: Option<Box<SnapshotMigration>>,
-    /// The sender and ballot of the incoming snapshot. Ballot zero marks a handover.
+    /// The sender and ballot of the incoming snapshot. Ballot zero marks a log migration.
     snapshot_source: Option<(NodeId, Epoch)>,
     /// When the last chunk came from a source that does not lead.
     migration_chunk_at: Option<Nanos>,
@@ -157,7 +155,7 @@ pub struct Paxos {
     reads: Reads,
     transfer: Transfer,
     receiver: Receiver,
-    /// Set while the log is damaged. The replica then neither votes nor acknowledges.
+    /// Set while the log is corrupt. The replica then neither votes nor acknowledges.
     repair: Option<Repair>,
     /// A write failed, so the replica sends nothing more.
     stopped: bool,
@@ -207,8 +205,8 @@ impl Protocol for Paxos {
         let repair = Repair::from_recovery(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
             // If every quorum needs this replica, it may be the only one that knew a decision or configuration in the
-            // damaged part. No peer could then repair it. The check starts at the configuration that decides the first
-            // damaged entry, or the last decided entry if that is later.
+            // corrupt part. No peer could then repair it. The check starts at the configuration that decides the first
+            // corrupt entry, or the last decided entry if that is later.
             let known = first.max(state.decided.max(applied)).prev();
             let needs = |config: &Configuration| {
                 config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node)
@@ -216,7 +214,7 @@ impl Protocol for Paxos {
             if configs.since(known).any(needs) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Configurations from the damage on are restored by the repair.
+            // Configurations from the corruption on are restored by the repair.
             configs.truncate_corrupt(first)?;
         }
         check_state(applied, &log, &configs.latest().1, cfg.node)?;
@@ -416,7 +414,7 @@ impl Paxos {
         }
     }
 
-    /// Stops the replica permanently after a failed write, and answers all waiting requests.
+    /// Stops the replica permanently after a failed write, and responds to all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<PaxosMsg>) {
         self.stopped = true;
         self.batch = Batch::default();

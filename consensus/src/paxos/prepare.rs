@@ -1,15 +1,15 @@
-//! Phase 1 (*Paxos Made Simple* 2.2; Sequence Paxos, Prepare): the proposer asks for promises and adopts the best log
+//! Phase 1 (*Paxos Made Simple* 2.2; Sequence Paxos, Prepare): the proposer requests promises and adopts the best log
 //! in its quorum.
 //!
 //! ```text
 //!   proposer                                  acceptor
 //!   promises b itself, durably
-//!   ── Prepare(b) ──►                         if b is above its promise and it hears no leader:
+//!   ── Prepare(b) ──►                         if b is above its promise and no leader is active:
 //!                                             promises b, durably
 //!   ◄── Promise(b, accepted, last) ──         ballots below b can no longer change its log
 //!   with a quorum, chooses the log with the highest `accepted`, then the longest (P3)
 //!   ── Pull(b, after) ──►                     only to the owner of that log, unless it is the proposer
-//!   ◄── Suffix(b, entries) ──                 in pieces, while b is still its promise
+//!   ◄── Suffix(b, entries) ──                 in batches, while b is still its promise
 //!   with the whole log, accepts b and leads
 //! ```
 //! Deviation: in the paper, each promise carries a log suffix. Here a promise only identifies its log, and the proposer
@@ -17,14 +17,9 @@
 //! because the best log of a phase-1 quorum contains all chosen entries. `accepted` does not change until the copy is
 //! complete.
 //!
-//! 1. (P1) A promise and its log are durable before the promise is sent. A handover may meanwhile replace entries that
-//!    were never chosen.
+//! 1. (P1) A promise and its log are durable before the promise is sent. A log migration may meanwhile replace entries
+//!    that were never chosen.
 //! 2. A proposer promises itself before it asks, or a restart could use its ballot twice (P2).
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. `stopped` is the position of a peer's
-//! last decided one. In a *handover*, any replica sends decided entries to one that lacks them. `amnesia` means that
-//! the disk has lost acknowledged entries. `has_bug!` marks a planted bug for the simulator, and is false in
-//! production.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +44,7 @@ pub(super) enum Campaign {
 }
 
 impl Campaign {
-    /// The ballot of the leader that asked for this campaign, if one did.
+    /// The ballot of the leader that requested this campaign, if one did.
     const fn transfer(self) -> Option<Epoch> {
         match self {
             Self::Transfer(ballot) => Some(ballot),
@@ -105,14 +100,14 @@ impl Preparing {
     }
 }
 
-/// A pending disk read for a candidate, or for a peer that lacks decided entries.
+/// A pending disk read for a candidate, or for a peer that is missing decided entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SuffixFetch {
     pub(super) node: NodeId,
     /// The position before the first entry.
     pub(super) after: Position,
     pub(super) req: FetchId,
-    /// Whether the entries are for a handover, and are sent as `Decided`.
+    /// Whether the entries are for a log migration, and are sent as `Decided`.
     pub(super) is_migration: bool,
 }
 
@@ -256,7 +251,7 @@ impl Paxos {
         }
     }
 
-    /// Requests the next piece of the log that is being adopted.
+    /// Requests the next batch of the log that is being adopted.
     fn pull(&mut self, kind: PullKind, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = &mut self.prepare
             && let Some((node, after)) = prepare.source
@@ -267,7 +262,7 @@ impl Paxos {
         }
     }
 
-    /// Appends a piece of the log that is being adopted, and becomes leader after the last.
+    /// Appends a batch of the log that is being adopted, and becomes leader after the last.
     pub(super) fn on_suffix(
         &mut self,
         from: NodeId,
@@ -300,7 +295,7 @@ impl Paxos {
             self.truncate_after(last.index);
             self.become_leader(out);
         } else if upto != prev || self.prepare.as_ref().is_some_and(|prepare| prepare.request == PullKind::Probe) {
-            // Of several probes that have found one loss, only the first repeats the request.
+            // Of several probes that have found one loss, only the first resends the request.
             self.pull(PullKind::Entries, out);
         }
     }
@@ -321,7 +316,7 @@ impl Paxos {
 
         self.record_peer_stop_sign(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
-        // The owner of the chosen log still has our ballot, but refuses to send its log because that is damaged.
+        // The owner of the chosen log still has our ballot, but refuses to send its log because that is corrupt.
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
             self.drop_source(from, out);
         }
@@ -393,7 +388,7 @@ impl Paxos {
 
         // A leader that renews its own ballot does not violate its lease.
         let renews = self.role == Role::Follower && self.failover.last_leader() == Some(from);
-        // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
+        // A leader can waive only its own lease. Its request may arrive after a later leader was elected.
         let lifted = transfer.is_some_and(|requester| self.promised <= requester);
         if ballot > self.promised && self.has_active_leader() && !lifted && !renews {
             log_rejection(explain::LEADER_ACTIVE);
@@ -402,7 +397,7 @@ impl Paxos {
 
         if ballot > self.promised {
             self.become_follower(ballot, None, out);
-            // Saves a separate write when the new leader is first heard.
+            // Saves a separate write when the new leader is first heard from.
             self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
         }
 
@@ -416,7 +411,7 @@ impl Paxos {
         self.send(from, Channel::Vote, PaxosMsg::Promise { ballot, accepted, last }, after, out);
     }
 
-    /// Sends `NotAccepted`, which tells a peer the promised ballot and the last decided stop-sign.
+    /// Sends `NotAccepted`, which reports the promised ballot and the last decided stop-sign.
     pub(super) fn reject_ballot(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
         let promised = self.promised;
         let led = self.leader.is_some();
@@ -425,8 +420,8 @@ impl Paxos {
         self.send(to, Channel::Vote, msg, self.after_hard_state(), out);
     }
 
-    /// Serves the promised log to a candidate, or a leader's log to a follower under repair. While the candidate
-    /// copies a promised log, only a handover can change it, and that keeps every chosen entry.
+    /// Serves the promised log to a candidate, or a leader's log to a follower under repair. While the candidate copies
+    /// a promised log, only a log migration can change it, and that keeps every chosen entry.
     pub(super) fn on_pull(
         &mut self,
         from: NodeId,
@@ -446,7 +441,7 @@ impl Paxos {
             return;
         }
         if self.repair.is_some() {
-            // The promised log is damaged, so the candidate must proceed without it.
+            // The promised log is corrupt, so the candidate must proceed without it.
             self.reject_ballot(from, out);
             return;
         }

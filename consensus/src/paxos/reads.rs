@@ -2,10 +2,7 @@
 //!
 //! A leader confirms reads only after its whole adopted log is decided. A heartbeat round checks that a quorum has not
 //! promised a higher ballot, so no other leader had decided anything when the round was sent. The lease is the time
-//! after a round during which acceptors refuse other candidates.
-//!
-//! The *adopted* log is the one that the leader took over in phase 1. `lease_void` is set once the leader has asked a
-//! successor to campaign, because acceptors then promise it without waiting.
+//! after a round during which acceptors reject other candidates.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};

@@ -1,23 +1,23 @@
-//! The Paxos side of log repair. `parts::repair` determines which part of a damaged log is intact.
+//! The Paxos side of log repair. `parts::repair` determines which part of a corrupt log is intact.
 //!
 //! ```text
-//!   replica with a damaged log                     leader of the promised ballot
+//!   replica with a corrupt log                     leader of the promised ballot
 //!   Pull (ballot, last intact position) ──►
-//!                                       ◄──        Accept, or a snapshot if the entries are released
-//!   appends without acknowledging, and asks again
+//!                                       ◄──        Accept, or a snapshot if the entries are compacted
+//!   appends without acknowledging, and retries
 //! ```
 //! The repair ends when the log has its former length, or a higher ballot is accepted.
 //!
-//! **Why it is safe.** Let the *shadow* be this replica with an undamaged disk, receiving the same messages and sending
+//! **Why it is safe.** Let the shadow be this replica with an intact disk, receiving the same messages and sending
 //! nothing. A replica may always stay silent, so it is enough that both are in the same state when the repair ends.
 //!
 //! 1. The intact log stays a prefix of the shadow's log. Entries after a common position have the same effect on both,
 //!    and if they truncate or extend the shadow's log, both logs become equal. (The replica may have forgotten
 //!    decisions and accept entries from an old leader that the shadow would drop. It then equals a shadow that never
-//!    learned them, since handed-over entries count towards no quorum. If they ended a configuration, the promised
-//!    ballot rejects that leader.)
+//!    learned them, since migrated entries count towards no quorum. If they ended a configuration, the promised ballot
+//!    rejects that leader.)
 //! 2. So the logs are equal once this one reaches `upto`, the end of the shadow's log. The entries may come from
-//!    accepts, a handover or a snapshot.
+//!    accepts, a log migration or a snapshot.
 //! 3. The repair also ends when a higher ballot is accepted. `AcceptSync` truncates later entries, and no entry follows
 //!    a stop-sign whose ground ballot was not accepted (P6). The shadow may hold decided entries beyond the sync, but
 //!    it has not acknowledged them: it would have accepted the ballot first (`follower`, invariant 2).
@@ -25,10 +25,7 @@
 //!    without it. Its earlier promises and acknowledgements remain valid.
 //!
 //! Late messages need no special handling, because the shadow would process them too. The promised and accepted ballots
-//! are in the hard state. A replica with a damaged hard state does not start.
-//!
-//! In a *handover*, any replica sends decided entries to one that lacks them. A *stop-sign* is the log entry that ends
-//! a configuration and names the next. The *ground* is the lowest ballot of a configuration, which no proposer uses.
+//! are in the hard state. A replica with a corrupt hard state does not start.
 
 use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -78,7 +75,7 @@ impl Paxos {
         }
     }
 
-    /// Requests the next piece if an accept brought new entries.
+    /// Requests the next batch if an accept brought new entries.
     pub(super) fn continue_repair(&mut self, out: &mut Effects<PaxosMsg>) {
         if let Some(repair) = &mut self.repair {
             repair.on_response(&self.batch);
@@ -102,7 +99,7 @@ impl Paxos {
         }
     }
 
-    /// Truncates the damaged part in this step's write.
+    /// Truncates the corrupt part in this step's write.
     pub(super) fn truncate_corrupt_suffix(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
             repair.truncate_corrupt_suffix(&mut self.batch);

@@ -1,15 +1,11 @@
 //! The Paxos side of snapshot transfer. `parts::snapshots` shows the message flow. A leader sends with its ballot. Any
-//! other replica sends with ballot zero, as part of a handover (see `migration`).
+//! other replica sends with ballot zero, as part of a log migration (see `migration`).
 //!
 //! 1. A snapshot is never installed at or below what is decided here, nor while entries are being applied.
 //!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not accept, promise or campaign.
 //! 3. A snapshot represents decided entries, so conflicting local entries were never chosen. Installing it does not
 //!    accept the leader's ballot.
-//!
-//! A snapshot's *mark* is its last position and the configuration there. In a *handover*, any replica sends decided
-//! entries to one that lacks them. A *ceiling* is a ballot without a proposer, promised in order to reject every leader
-//! so far. The *ground* is the lowest ballot of a configuration, which no proposer uses.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
@@ -33,7 +29,7 @@ impl SnapshotMsg for PaxosMsg {
     }
 }
 
-// The sender: a leader, or any replica during a handover.
+// The sender: a leader, or any replica during a log migration.
 impl Paxos {
     pub(super) fn on_snapshot_request(&mut self, from: NodeId, ballot: Epoch, at_least: Index) {
         let Some(lead) = self.lead.as_mut().filter(|_| ballot == self.promised) else {
@@ -115,7 +111,7 @@ impl Paxos {
             return;
         }
 
-        // Without a leader, several peers can offer a snapshot again and again. If each offer replaced the sender, no
+        // Without a leader, several peers can offer a snapshot repeatedly. If each offer replaced the sender, no
         // transfer would ever finish.
         let is_receiving = self.migration_chunk_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min);
         if is_receiving && ballot == Epoch::ZERO && self.snapshot_source != Some((from, ballot)) {
@@ -191,8 +187,8 @@ impl Paxos {
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
-            // A handover shortens the log. A leader that counted the removed entries must be rejected, or its messages
-            // would look like proof of a lost disk (`migration`, invariant 3).
+            // A log migration shortens the log. A leader that counted the removed entries must be rejected, or its
+            // messages would look like proof of a lost disk (`migration`, invariant 3).
             self.promise(ballot::ceiling(self.promised));
         }
         if mark.config_index > self.configuration().0 {

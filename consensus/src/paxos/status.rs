@@ -1,5 +1,5 @@
 //! The Multi-Paxos-specific status of a replica, which [`crate::Protocol::view`] returns as [`crate::View::detail`].
-//! Embedders use it for metrics and for decisions about members.
+//! Applications use it for metrics and for decisions about members.
 
 use triune_storage::{Epoch, Index};
 
@@ -13,12 +13,12 @@ pub struct PaxosDetail {
     pub accepted: Epoch,
     /// The log is durable up to here.
     pub durable: Index,
-    /// Whether a quorum answers the polls that every voter sends continuously, in any role. False on a replica that may
-    /// not campaign, such as a learner.
+    /// Whether a quorum responds to the polls that every voter sends continuously, in any role. False on a replica that
+    /// may not campaign, such as a learner.
     pub connected: bool,
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// During a log repair: the last index that the log had before the damage.
+    /// During a log repair: the last index that the log had before the corruption.
     pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,

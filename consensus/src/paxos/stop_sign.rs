@@ -21,8 +21,7 @@
 //! 4. There are no witnesses.
 //! 5. A voter is removed only if the remaining reachable voters form a quorum.
 //!
-//! The *ground* is the lowest ballot of a configuration, which no proposer uses. α is the number of entries that may
-//! follow a configuration change before it takes effect.
+//! α is the number of entries that may follow a configuration change before it takes effect.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, Position};
@@ -45,7 +44,7 @@ impl Paxos {
     pub(super) fn config_number(&self) -> u64 {
         let index = self.configs.at(self.decided).0;
         let base = self.log.base();
-        // The stop-sign is released. The base is a later entry, whose ballot belongs to this configuration.
+        // The stop-sign is compacted. The base is a later entry, whose ballot belongs to this configuration.
         if index < base.index {
             return ballot::config_of(base.epoch);
         }

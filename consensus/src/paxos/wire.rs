@@ -2,12 +2,12 @@
 //!
 //! | message | channel | named in | deviation |
 //! |--|--|--|--|
-//! | `BeatRequest`, `BeatReply` | heartbeat | Omni-Paxos 5.2 | the reply also says whether a leader is heard |
+//! | `BeatRequest`, `BeatReply` | heartbeat | Omni-Paxos 5.2 | the reply also says whether a leader is heard from |
 //! | `Prepare` | vote | 1a; Sequence Paxos | `transfer` ends the vote delay that the acceptors owe that leader |
 //! | `Promise` | vote | 1b; Sequence Paxos | identifies its log; only the best one is fetched |
-//! | `Pull`, `Suffix` | log | – | the fetch; the suffix travels once, in pieces, not with every promise |
-//! | `Pull` to a leader | log | – | a damaged log is repaired; the answer is an `Accept` |
-//! | `NotAccepted` | vote | Omni-Paxos 4 | also tells where a configuration ended |
+//! | `Pull`, `Suffix` | log | – | the fetch; the suffix travels once, in batches, not with every promise |
+//! | `Pull` to a leader | log | – | a corrupt log is repaired; the response is an `Accept` |
+//! | `NotAccepted` | vote | Omni-Paxos 4 | also reports where a configuration ended |
 //! | `Missing`, `Decided` | log | Omni-Paxos 6.1 | decided entries, from any replica |
 //! | `Accept` | log | 2a; `AcceptSync`, `Accept` and `Decide` in one | names the entry before it, so that a lost frame is seen |
 //! | `Accepted` | log | 2b | says where the logs may agree, when they do not |
@@ -18,10 +18,6 @@
 //! | `Offer`, `Chunk` | bulk | – | |
 //!
 //! All protocols share the field encodings in `parts::wire`.
-//!
-//! A *stop-sign* is the log entry that ends a configuration and names the next. The *vote delay* is the time after a
-//! leader's message during which a replica supports no other candidate. A *round* numbers one broadcast of polls or
-//! heartbeats, so that replies can be matched to it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -70,7 +66,7 @@ pub enum PaxosMsg {
         ballot: Epoch,
         /// The sender was quorum-connected in its last round.
         connected: bool,
-        /// The sender hears a leader and refuses other candidates.
+        /// The sender hears from a leader and rejects other candidates.
         led: bool,
     },
     /// Phase 1a: requests a promise.
@@ -87,7 +83,7 @@ pub enum PaxosMsg {
         /// The end of the sender's log.
         last: Position,
     },
-    /// Reports the sender's promise, usually to refuse a lower ballot.
+    /// Reports the sender's promise, usually to reject a lower ballot.
     NotAccepted {
         promised: Epoch,
         /// Whether the promised ballot has a known leader.
@@ -116,7 +112,7 @@ pub enum PaxosMsg {
         after: Position,
         kind: PullKind,
     },
-    /// One piece of the requested suffix.
+    /// One batch of the requested suffix.
     Suffix {
         ballot: Epoch,
         /// The position before the first entry.
@@ -143,7 +139,7 @@ pub enum PaxosMsg {
         /// The acceptor's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
-        /// The promise that the leader asks for, or zero if it needs no lease.
+        /// The promise that the leader requests, or zero if it needs no lease.
         lease: Nanos,
     },
     /// Confirms that the sender has not promised a higher ballot.
@@ -152,7 +148,7 @@ pub enum PaxosMsg {
         ballot: Epoch,
         /// Copied from the request.
         round: RoundId,
-        /// How long after this round the sender refuses other candidates.
+        /// How long after this round the sender rejects other candidates.
         vote_delay: Nanos,
     },
     /// A follower requests a read index.
@@ -177,7 +173,7 @@ pub enum PaxosMsg {
         ballot: Epoch,
         meta: Box<SnapshotMeta>,
     },
-    /// A piece of the offered snapshot.
+    /// A chunk of the offered snapshot.
     Chunk {
         /// The leader's ballot, or zero if the snapshot's sender does not lead.
         ballot: Epoch,

@@ -1,10 +1,8 @@
 //! The members of a group ([`Configuration`]), the changes that can be requested ([`ConfigChange`]), and the log entry
 //! that records one ([`ConfigEntry`]).
 //!
-//! The protocols ask a configuration whether a set of nodes is a quorum. A *joint* configuration (Raft thesis 4.3) has
-//! two *halves*, the old voters and the new ones, and needs a quorum in each. The parent module has the counting rules.
-//!
-//! A *witness* is a voter that stores the positions of entries but no payloads. All other members are *full*.
+//! The protocols ask a configuration whether a set of nodes is a quorum. A joint configuration (Raft thesis 4.3) has
+//! two halves, the old voters and the new ones, and needs a quorum in each. The parent module has the counting rules.
 
 use std::collections::BTreeSet;
 
@@ -144,8 +142,8 @@ impl Configuration {
         self.halves().map(|half| half.commit_index(&stored)).min().unwrap_or_default()
     }
 
-    /// Whether `node` is a witness: it receives and applies no commands and never leads. If it needs a snapshot, it
-    /// receives a full one.
+    /// Whether `node` is a witness: a voter that stores positions but no payloads. It receives and applies no commands
+    /// and never leads. If it needs a snapshot, it receives a full one.
     pub fn is_witness(&self, node: NodeId) -> bool {
         !self.quorums.are_majorities()
             && [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|s| s.witnesses.contains(&node))
@@ -188,7 +186,7 @@ impl Configuration {
         let before = self.quorums.incoming();
         let stays = |node: &NodeId| next.voters.contains(node) || next.learners.contains(node);
         // A full learner may still become a witness. A full voter may not, because commits may have counted on its
-        // payloads. A witness stays one, because its disk lacks them.
+        // payloads. A witness stays one, because its disk is missing them.
         let changes_kind = |node: &NodeId| {
             let was = before.witnesses.contains(node);
             let is = system.witnesses.contains(node);
@@ -234,7 +232,7 @@ const QUORUMS_FOLLOW: u16 = 1 << 15;
 pub enum ConfigChange {
     /// Adds a non-voting replica.
     AddLearner(NodeId),
-    /// Makes a learner a voter. Refused while it lags.
+    /// Makes a learner a voter. Rejected while it lags.
     Promote(NodeId),
     /// Removes a voter or learner.
     Remove(NodeId),
@@ -255,7 +253,7 @@ pub enum ConfigChange {
 pub struct ConfigEntry {
     /// The configuration from here on.
     pub config: Configuration,
-    /// Opaque bytes from the embedder, such as names and addresses.
+    /// Opaque bytes from the application, such as names and addresses.
     pub context: Bytes,
 }
 

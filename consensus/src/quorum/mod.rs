@@ -1,6 +1,6 @@
 //! Quorum systems: which sets of voters can elect and commit. The quorum system is part of the replicated
-//! [`Configuration`] and changes through the log, so all replicas count in the same way. A joint configuration has two
-//! *halves*, the old voters and the new ones. A *full* voter is one that is no witness.
+//! [`Configuration`] and changes through the log, so all replicas count in the same way. A full voter is one that is
+//! not a witness.
 //!
 //! | check | used by | requirement in each half of the configuration |
 //! |--|--|--|
@@ -23,8 +23,8 @@
 //!
 //! **Reads and leases.** To prove that no other leader exists, a leader must hear from a set that intersects every
 //! *election* quorum. The commit weight is enough, by invariant 1. A joint configuration needs it in both halves,
-//! because the old half alone can elect a candidate that lacks the joint entry. Zones and payloads do not matter here.
-//! The round confirms the leader's own commit index, so it need not intersect other commit quorums.
+//! because the old half alone can elect a candidate that is missing the joint entry. Zones and payloads do not matter
+//! here. The round confirms the leader's own commit index, so it need not intersect other commit quorums.
 //!
 //! 1. Any two election quorums share a voter, and so do any election and any commit quorum:
 //!    [`Configuration::validate`]. Two commit quorums need not.
@@ -34,7 +34,7 @@
 //!    ([`Configuration::transition_to`]).
 //! 4. A member never changes between witness and full replica. An entry's payload is withheld exactly if the preceding
 //!    configuration lists the replica as a witness. A witness's id is never reused for a full replica, because its disk
-//!    lacks payloads.
+//!    is missing payloads.
 
 mod configuration;
 
@@ -203,7 +203,7 @@ pub struct Quorums(
 const QUORUMS_VERSION: u8 = 1;
 
 impl Quorums {
-    /// One system for the voters in force, and one for the outgoing ones.
+    /// One system for the voters in effect, and one for the outgoing ones.
     pub fn new(incoming: QuorumSystem, outgoing: QuorumSystem) -> Self {
         let plain = incoming == MAJORITY && outgoing == MAJORITY;
         Self((!plain).then(|| Box::new([incoming, outgoing])))

@@ -51,7 +51,7 @@ fn subsets() -> impl Iterator<Item = BTreeSet<NodeId>> {
     (0..64_u32).map(|bits| nodes((1..7).filter(|id| bits >> (id - 1) & 1 == 1)))
 }
 
-/// The definition, set by set: weights added up, zones and payload looked for one by one.
+/// A naive reference that checks weights, zones and payloads one by one.
 fn commits_naively(config: &Configuration, those: &BTreeSet<NodeId>) -> bool {
     let half = |voters: &BTreeSet<NodeId>, system: &QuorumSystem| {
         let weigh = |node: &NodeId| u64::from(*system.weights.get(node).unwrap_or(&1));

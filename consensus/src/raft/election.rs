@@ -5,20 +5,15 @@
 //!      ▲  │                     │                                ▲  │                            │
 //!      │  └─────────────────────┼──── TimeoutNow ────────────────┘  │                            │
 //!      └────────────────────────┴───────────────────────────────────┴────────────────────────────┘
-//!               a newer term, a leader of this term, too many refusals, or no quorum answers
+//!               a newer term, a leader of this term, too many rejections, or no quorum responds
 //! ```
 //! 1. A replica casts one vote per term, which is durable before it is sent. Its own vote counts only once durable.
 //! 2. Terms never decrease. Pre-vote changes neither term nor vote.
-//! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
-//!    leader requests it. This *vote delay* makes the leader's lease safe. A crash hint shortens it to what the
+//! 3. For the minimum election timeout after hearing from a leader, a replica does not vote, even for itself, unless
+//!    that leader requests it. This vote delay makes the leader's lease safe. A crash hint shortens it to what the
 //!    replica has promised for that lease (see `parts::failover`).
-//! 4. For a quarter of that time after voting for another replica, it grants pre-votes only to that one. This *grace
-//!    period* lets the candidate win before a rival begins the next term. Safety does not depend on it.
-//!
-//! A replica is *sticky* while it refuses votes for that reason, leads, or sleeps in an idle group. The *barrier* is a
-//! new leader's no-op entry. `amnesia` means that the disk has lost acknowledged entries. The `after` of a message is
-//! the write that must be durable before it leaves; `IoSeq::NONE` waits for nothing. `has_bug!` marks a planted bug for
-//! the simulator, and is false in production.
+//! 4. For a quarter of that time after voting for another replica, it grants pre-votes only to that one. This grace
+//!    period lets the candidate win before a rival begins the next term. Safety does not depend on it.
 
 use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -66,8 +61,8 @@ impl Raft {
         } else if self.role != Role::Follower {
             self.become_follower(self.term, None, out);
         } else {
-            // This replica cannot campaign, so it forgets its silent leader. That leader may only be asleep. A learner,
-            // or a replica that repairs its log, sends a message that would wake it.
+            // This replica cannot campaign, so it forgets its silent leader. That leader may only be quiescent. A
+            // learner, or a replica that repairs its log, sends a message that would wake it.
             self.leader = None;
             self.probe_all_voters(out);
             self.request_repair_from_all(out);
@@ -79,9 +74,9 @@ impl Raft {
         if !self.may_campaign() || self.is_sticky() {
             return;
         }
-        // Votes wait for disks, so a candidate goes on. Only a supporter's refusal suggests that the vote is split.
-        // Another voter may refuse in every term, as one with a damaged log does, and always be the first to answer.
-        // A transfer has no pre-vote, so there every voter counts as a supporter.
+        // Votes wait for disks, so a candidate continues. Only a supporter's rejection suggests that the vote is split.
+        // Another voter may reject it in every term, as one with a corrupt log does, and always be the first to
+        // respond. A transfer has no pre-vote, so there every voter counts as a supporter.
         let is_supporter = |node: &NodeId| self.supporters.is_empty() || self.supporters.contains(node);
         let has_lost_support = self.votes.iter().any(|(node, granted)| !granted && is_supporter(node));
         let may_win = self.role == Role::Candidate && !has_lost_support;
@@ -118,12 +113,12 @@ impl Raft {
         }
     }
 
-    /// The voters that refused this campaign.
+    /// The voters that rejected this campaign.
     fn rejecters(&self) -> Vec<NodeId> {
         explain::voters(self.config(), |node| self.votes.get(&node) == Some(&false))
     }
 
-    /// Why a candidate whose log ends at `last` was refused. For the log only.
+    /// Why a candidate whose log ends at `last` was rejected. For the log only.
     fn rejection_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
         // An install in progress does not prevent a vote, so it is never the reason.
         match explain::log_problem(self.amnesia, self.repair.is_some()) {
@@ -208,7 +203,7 @@ impl Raft {
             || has_bug!(self.cfg, CommitSizeElects) && self.config().is_read_quorum(granted)
     }
 
-    /// Whether so many voters have refused that the others cannot form an election quorum.
+    /// Whether so many voters have rejected that the others cannot form an election quorum.
     fn lost(&self) -> bool {
         !self.config().is_election_quorum(|node| self.votes.get(&node) != Some(&false))
     }
@@ -260,7 +255,7 @@ impl Raft {
             self.term = term;
             self.vote = None;
             self.batch.hard_state_changed = true;
-            // Saves a separate write when the new leader is first heard.
+            // Saves a separate write when the new leader is first heard from.
             self.failover.persist_vote_delay(&self.cfg, &mut self.batch);
             self.leader = None;
         }
@@ -296,7 +291,7 @@ impl Raft {
         match msg {
             // These carry a term that has not begun.
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => true,
-            // Adopting the term would depose a leader that is still heard (thesis 4.2.3).
+            // Adopting the term would depose a leader that is still heard from (thesis 4.2.3).
             RaftMsg::Vote { transfer: false, .. } if self.is_sticky() => {
                 tracing::debug!(candidate = %from, ?term, reason = explain::LEADER_ACTIVE, "vote refused");
                 false
@@ -318,12 +313,12 @@ impl Raft {
         self.vote.filter(|node| is_undecided && *node != self.cfg.node)
     }
 
-    /// Answers a pre-vote by the rules of a real vote, but changes no state (thesis 9.6).
+    /// Responds to a pre-vote by the rules of a real vote, but changes no state (thesis 9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
         let is_intact = self.is_log_intact() || has_bug!(self.cfg, HoleVotes);
         let is_up_to_date = last >= self.log.last();
         // A rival's new term would depose the favored candidate as it wins, and the next election would have to wait
-        // for the promises to it. Candidates grant each other pre-votes, so two that split the vote can try again.
+        // for the promises to it. Candidates grant each other pre-votes, so two that split the vote can retry.
         let is_rival = self.favored_candidate().is_some_and(|node| node != from);
         let granted = term > self.term && !self.is_sticky() && is_up_to_date && is_intact && !is_rival;
         if granted {
@@ -346,7 +341,7 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Epoch, granted: bool, out: &mut Effects<RaftMsg>) {
-        // A grant echoes the term that was asked for. A refusal carries the voter's own term.
+        // A grant echoes the term that was requested. A rejection carries the voter's own term.
         let expected = if granted { self.term.next() } else { self.term };
         if self.role == Role::PreCandidate && term == expected {
             self.votes.insert(from, granted);
@@ -354,7 +349,7 @@ impl Raft {
         }
     }
 
-    /// Answers `RequestVote` (thesis 3.4). The reply waits until the vote is durable.
+    /// Responds to `RequestVote` (thesis 3.4). The reply waits until the vote is durable.
     pub(super) fn on_vote(
         &mut self,
         from: NodeId,
@@ -365,7 +360,7 @@ impl Raft {
     ) {
         let has_free_vote = self.vote.is_none_or(|node| node == from) && self.leader.is_none();
         let promised = self.is_sticky() && !transfer;
-        // A damaged log looks shorter than it was, so its vote could elect a leader without a committed entry.
+        // A corrupt log looks shorter than it was, so its vote could elect a leader without a committed entry.
         let is_intact = self.is_log_intact() || has_bug!(self.cfg, HoleVotes);
         // The election restriction (thesis 3.6.1). Positions compare by term first, then by index.
         let is_up_to_date = last >= self.log.last();

@@ -17,7 +17,7 @@ use crate::{RecoverError, Recovered};
 /// Use it only when the old quorum is permanently lost. The caller makes the returned write durable.
 ///
 /// # Errors
-/// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
+/// As [`crate::Protocol::recover`]. A corrupt or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let decode_state = |bytes| {
         let HardState { term, commit, repair, configs, .. } = HardState::decode(bytes)?;

@@ -2,8 +2,6 @@
 //!
 //! The configurations above the log's base are stored with it, so that a restart need not scan the log for them. The
 //! fields, in the encoding of `parts::hard_state`, are term, vote (0 for none), commit, and vote delay in nanoseconds.
-//!
-//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};
@@ -12,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
-/// Names Raft in a data directory.
+/// Identifies Raft in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 1;
 const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 2 };
 
@@ -22,9 +20,9 @@ pub(super) struct HardState {
     pub(super) vote: Option<NodeId>,
     /// A lower bound on the commit index.
     pub(super) commit: Index,
-    /// How long to refuse votes after a restart, to protect a leader's lease.
+    /// How long to withhold votes after a restart, to protect a leader's lease.
     pub(super) vote_delay: Nanos,
-    /// The repair target: the last index before the damage, or 0 if the log is intact.
+    /// The repair target: the last index before the corruption, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }

@@ -7,8 +7,6 @@
 //! 4. A removal or quorum change is appended only if the reachable voters could commit it. It takes effect at append,
 //!    so it would otherwise stop the group.
 //! 5. A removed replica receives the log up to and including the commit of its removal.
-//!
-//! A *witness* is a voter that stores no payloads. "Thesis" is Ongaro's (2014).
 
 use std::collections::BTreeSet;
 
@@ -115,7 +113,7 @@ impl Raft {
         }
     }
 
-    /// After a configuration commits: leaves a joint one, answers the request, and steps down if removed.
+    /// After a configuration commits: leaves a joint one, responds to the request, and steps down if removed.
     pub(super) fn on_config_committed(&mut self, out: &mut Effects<RaftMsg>) {
         self.notify_removed(out);
         self.track_members();
@@ -130,7 +128,7 @@ impl Raft {
         if is_joint {
             let config = config.left();
             let index = self.append_config(config, Bytes::new());
-            // The request is answered when the final configuration commits.
+            // The request completes when the final configuration commits.
             if let Some((_, at)) = self.lead.as_mut().and_then(|lead| lead.change.as_mut()) {
                 *at = index;
             }

@@ -8,12 +8,12 @@
 //! | `membership` | configuration changes | 4 |
 //! | `snapshot` | how a replica far behind catches up | 5 |
 //! | `pull` | how a candidate with an older log pulls the newer one | - |
-//! | `repair` | how a damaged log is repaired | - |
+//! | `repair` | how a corrupt log is repaired | - |
 //! | `transfer` | leadership transfer | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
-//! | `quiescence` | when an idle group is silent | |
+//! | `quiescence` | when an idle group stops its timers | |
 //! | `hard_state`, `wire` | durable state and messages | figure 2 |
-//! | `status`, `check` | reports to the embedder; to the checkers | |
+//! | `status`, `check` | reports to the application; to the checkers | |
 //! | `fingerprint` | state hashing for exhaustive search | |
 //!
 //! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then replicates,
@@ -26,9 +26,6 @@
 //!
 //! Deviations from the thesis: read-index requests and heartbeats are separate from appends; a leader sends before its
 //! own disk is done; a follower whose log is shorter than what its leader knows stops responding (its disk lost data).
-//!
-//! The *base* is the position before the first entry that compaction has left. An entry is *emitted* once it has been
-//! passed to the state machine. The *hard state* is what a replica stores beside its log, such as its term and vote.
 
 #[cfg(feature = "check")]
 mod check;
@@ -97,7 +94,7 @@ pub struct Raft {
     failover: Failover,
     /// Whether the group is idle and this replica's timer is stopped (see `quiescence`).
     quiescent: bool,
-    /// The answers to this replica's pre-vote or vote: whether each voter granted it.
+    /// The responses to this replica's pre-vote or vote: whether each voter granted it.
     votes: BTreeMap<NodeId, bool>,
     /// The voters whose pre-votes made this replica a candidate.
     supporters: Vec<NodeId>,
@@ -118,7 +115,7 @@ pub struct Raft {
     receiver: Receiver,
     /// A pending disk read for a peer that requested entries.
     suffix_fetch: Option<SuffixFetch>,
-    /// Set while the log is damaged. The replica then neither votes nor acknowledges.
+    /// Set while the log is corrupt. The replica then neither votes nor acknowledges.
     repair: Option<Repair>,
     /// A write failed, so the replica sends nothing more.
     stopped: bool,
@@ -197,7 +194,7 @@ impl Protocol for Raft {
             if config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Configurations from the damage on are restored by the repair.
+            // Configurations from the corruption on are restored by the repair.
             configs.truncate_corrupt(first)?;
         }
         check_state(applied, &log, &configs.latest().1, cfg.node)?;
@@ -208,7 +205,7 @@ impl Protocol for Raft {
             return Err(RecoverError::Inconsistent("a log entry has a higher term than the hard state"));
         }
 
-        // The stored commit index may lie in the damaged part, or lag behind the state machine.
+        // The stored commit index may lie in the corrupt part, or lag behind the state machine.
         let commit = hint.clamp(log.base().index, log.last().index).max(applied);
         let apply = Applying::recover(applied, log.base().index);
         let mut raft = Self {
@@ -279,7 +276,7 @@ impl Protocol for Raft {
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
             Input::CrashHint(peer) => self.on_crash_hint(peer),
             Input::Lease(need) => self.on_lease_need(need, out),
-            // A sleeping replica was woken above.
+            // A quiescent replica was woken above.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
@@ -394,7 +391,7 @@ impl Raft {
         self.expire_reads(out);
     }
 
-    /// Sends the next heartbeat, or steps down unless a commit quorum answered within the minimum election timeout
+    /// Sends the next heartbeat, or steps down unless a commit quorum responded within the minimum election timeout
     /// (check-quorum, thesis 6.2). A partitioned leader would otherwise keep clients waiting.
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         let heard = |node: NodeId| {
@@ -449,7 +446,7 @@ impl Raft {
         if !up {
             return;
         }
-        // The peer may be a sleeping leader, which sends nothing. This replica cannot wake it by campaigning, so it
+        // The peer may be a quiescent leader, which sends nothing. This replica cannot wake it by campaigning, so it
         // sends a message that does.
         if self.leader.is_none() && !self.may_campaign() {
             self.probe_leader(peer, out);
@@ -461,7 +458,7 @@ impl Raft {
         }
     }
 
-    /// Stops the replica permanently after a failed write, and answers all waiting requests.
+    /// Stops the replica permanently after a failed write, and responds to all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<RaftMsg>) {
         self.stopped = true;
         self.batch = Batch::default();

@@ -1,31 +1,27 @@
 //! Log transfer outside normal replication, for pulls and repairs. This is not in the thesis.
 //!
-//! **Pull.** A voter that refuses a candidate because of its older log sends it the missing entries, with their
+//! **Pull.** A voter that rejects a candidate because of its older log sends it the missing entries, with their
 //! original terms. Without this, a group is stuck if the only replica that reaches a quorum has an older log than its
 //! peers (the constrained election of Omni-Paxos, EuroSys 2023, section 2).
 //!
 //! ```text
 //!   candidate                                      voter with the newer log
-//!   PreVote or Vote (its last) ───────────────►    refuses, because the candidate's log is older
+//!   PreVote or Vote (its last) ───────────────►    rejects, because the candidate's log is older
 //!                              ◄───────────────    Suffix: the entries after the last possible match
 //!   stops campaigning, appends them
 //!   SuffixRequest (its last)       ───────────────►    one message at a time, while the voter's log is newer
 //!                              ◄───────────────    Suffix
 //!   has all entries: campaigns in a new term
 //! ```
-//! **Repair.** A replica with a damaged log asks its leader for entries with the same two messages (see `repair`).
+//! **Repair.** A replica with a corrupt log asks its leader for entries with the same two messages (see `repair`).
 //!
-//! 1. Only a replica without a known leader pulls. A follower that hears its leader does not serve pulls.
+//! 1. Only a replica without a known leader pulls. A follower that hears from its leader does not serve pulls.
 //! 2. Only a more up-to-date log (3.6.1) is pulled. It is a prefix of the log of its last term's leader, which by
-//!    leader completeness has every committed entry of the older log. So even a late piece never truncates a committed
+//!    leader completeness has every committed entry of the older log. So even a late batch never truncates a committed
 //!    entry.
 //! 3. Pulled entries are not acknowledged. A later leader counts them once it has replicated past them.
 //! 4. Entries to be truncated may have been acknowledged in the current term. The replica therefore moves to a new term
 //!    first, which invalidates that leader's match index (R9).
-//!
-//! A *boot* is the random number that identifies one start of a replica. A *sticky* replica still hears a leader and
-//! refuses votes. A *witness* stores no payloads, so it cannot serve a pull. Entries are *released* when compaction
-//! discards them, and the *base* is the position before the first one left.
 
 use triune_storage::{Entry, Epoch, Position};
 use triune_transport::{Channel, NodeId};
@@ -71,7 +67,7 @@ const PULL_CTX: u64 = 0;
 
 // The sender.
 impl Raft {
-    /// Sends missing entries to a refused candidate whose log, ending at `last`, is older than ours.
+    /// Sends missing entries to a rejected candidate whose log, ending at `last`, is older than ours.
     pub(super) fn send_suffix_to_candidate(&mut self, to: NodeId, last: Position, out: &mut Effects<RaftMsg>) {
         if self.is_newer_than(last) && self.may_serve_pull(to) {
             self.serve_suffix(to, last, PULL_CTX, out);
@@ -93,7 +89,7 @@ impl Raft {
             && config.is_voter(me)
     }
 
-    /// Answers a request for the entries after `at`: as a leader for a repair, otherwise for a pull.
+    /// Responds to a request for the entries after `at`: as a leader for a repair, otherwise for a pull.
     pub(super) fn on_suffix_request(
         &mut self,
         from: NodeId,
@@ -125,7 +121,7 @@ impl Raft {
     }
 
     /// Sends the entries after the last position where a log ending at `at` may agree with ours, unless they are
-    /// released.
+    /// compacted.
     fn serve_suffix(&mut self, to: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
         if at.index < self.log.base().index {
             return;
@@ -152,7 +148,7 @@ impl Raft {
     }
 
     /// Sends fetched entries to the peer that requested a suffix. Returns false, and leaves `entries` alone, if they
-    /// were fetched for another purpose. Stale entries are dropped, and the peer asks again.
+    /// were fetched for another purpose. Stale entries are dropped, and the peer retries.
     pub(super) fn on_suffix_fetched(
         &mut self,
         req: FetchId,
@@ -196,10 +192,10 @@ impl Raft {
         is_useful && self.may_campaign() && self.config().is_voter(from)
     }
 
-    /// Appends one piece of a peer's newer log, then asks for the next piece or campaigns.
+    /// Appends one batch of a peer's newer log, then requests the next batch or campaigns.
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         if !self.log.matches(prev) {
-            // The piece does not continue this log. Ask again from the last position where both logs may agree.
+            // The batch does not continue this log. Ask again from the last position where both logs may agree.
             self.request_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, PullKind::Entries, out);
             return;
         }
@@ -218,7 +214,7 @@ impl Raft {
             self.restart_election_timer();
             self.request_suffix(from, self.log.last(), PULL_CTX, PullKind::Entries, out);
         } else if !self.awaits_other_candidate() {
-            // The copy is complete, so campaign at once.
+            // The copy is complete, so campaign immediately.
             self.election.set(self.now);
         }
     }

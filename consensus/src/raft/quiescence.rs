@@ -1,24 +1,24 @@
-//! An idle group sleeps: it sends nothing and has no timer. This follows CockroachDB's quiescence, which tracks the
+//! An idle group quiesces: it sends nothing and has no timer. This follows CockroachDB's quiescence, which tracks the
 //! liveness of nodes separately from that of groups ([`crate::heartbeat`]).
 //!
-//! | replica | falls asleep | wakes |
+//! | replica | quiesces | wakes |
 //! |--|--|--|
-//! | leader | after `quiesce_after` idle heartbeats; it sends `Quiesce` to the peers that have the whole log | on a request; when a peer campaigns, asks for entries or probes; when a peer's node goes silent or returns |
+//! | leader | after `quiesce_after` idle heartbeats; it sends `Quiesce` to the peers that have the whole log | on a request; when a peer campaigns, requests entries or probes; when a peer's node goes silent or returns |
 //! | follower | on `Quiesce`, if its log equals the leader's | on a read; on a message from its leader; when the leader's node goes silent or returns |
 //!
-//! 1. Safety does not depend on sleep. It only stops the timer; state and promises are unchanged.
-//! 2. A sleeping leader has no lease and confirms nothing: a read or proposal wakes it first. Once awake it has the
-//!    shortest election timeout to hear a quorum, as a new leader has.
-//! 3. A sleeping follower assumes that its leader is alive and does not vote. The embedder must report when the
+//! 1. Safety does not depend on quiescence. It only stops the timer; state and promises are unchanged.
+//! 2. A quiescent leader has no lease and confirms nothing: a read or proposal wakes it first. Once awake it has the
+//!    shortest election timeout to hear from a quorum, as a new leader has.
+//! 3. A quiescent follower assumes that its leader is alive and does not vote. The application must report when the
 //!    leader's node goes silent. The follower then counts that time towards its election timeout, so failover is as
 //!    fast as in a group that is awake.
-//! 4. A replica that sleeps alone is woken: a leader by a follower's campaign, a follower by the next heartbeat. That
+//! 4. A replica that quiesces alone is woken: a leader by a follower's campaign, a follower by the next heartbeat. That
 //!    is the only cost of a lost `Quiesce`.
 //! 5. A peer that has been silent for the maximum election timeout does not keep the group awake. It catches up when
-//!    its node is heard again, its link reconnects, or it campaigns or probes the leader.
+//!    its node is heard from again, its link reconnects, or it campaigns or probes the leader.
 //!
-//! A replica *monitors* the nodes that it depends on: a follower its leader, and a leader all peers. A *probe* is a
-//! heartbeat reply with round zero, sent unasked to wake a sleeping leader.
+//! A replica monitors the nodes that it depends on: a follower its leader, and a leader all peers. A probe is a
+//! heartbeat reply with round zero, sent unsolicited to wake a quiescent leader.
 
 use triune_storage::{Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -30,7 +30,7 @@ use crate::parts::{Progress, RoundId};
 use crate::{Effects, Input, Wake};
 
 impl Raft {
-    /// Puts an idle group to sleep instead of sending a heartbeat. Returns whether it did.
+    /// Quiesces an idle group instead of sending a heartbeat. Returns whether it did.
     pub(super) fn try_quiesce(&mut self, out: &mut Effects<RaftMsg>) -> bool {
         if self.cfg.quiesce_after == 0 {
             return false;
@@ -39,7 +39,7 @@ impl Raft {
         let idle = self.is_idle();
         let last = self.log.last();
         let Some(lead) = self.lead.as_mut() else { return false };
-        // Heartbeats come faster under a brief lease. Counting them would shorten the time until the group sleeps.
+        // Heartbeats come faster under a brief lease. Counting them would shorten the time until the group quiesces.
         let active = std::mem::replace(&mut lead.active, false) || lead.lease_demand.needs_brief(self.now);
         lead.idle_heartbeats = if idle && !active { lead.idle_heartbeats + 1 } else { 0 };
         if lead.idle_heartbeats < self.cfg.quiesce_after {
@@ -66,8 +66,8 @@ impl Raft {
             peer.matched == last || self.now.since(peer.heard_at.max(lead.awake_at)) >= self.cfg.election_max
         };
 
-        // The quorum must have really answered. If the time of waking counted as an answer, as it does above, the
-        // leader could fall asleep again without one.
+        // The quorum must have really responded. If the time of waking counted as a response, as it does above, the
+        // leader could quiesce again without one.
         let recent = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         is_log_settled
@@ -82,7 +82,7 @@ impl Raft {
             && !lead.peers.values().any(Progress::has_lost_state)
     }
 
-    /// Follows the leader into sleep if this log is up to date.
+    /// Quiesces with the leader if this log is up to date.
     pub(super) fn on_quiesce(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
         let is_following = self.accept_leader(from, term, last.index, out);
         if !is_following || self.repair.is_some() || self.receiver.is_installing() || self.log.last() != last {
@@ -94,7 +94,7 @@ impl Raft {
         self.quiescent = self.cfg.quiesce_after > 0 && self.commit == last.index && !busy;
     }
 
-    /// Wakes a sleeping replica if the input involves its peers.
+    /// Wakes a quiescent replica if the input involves its peers.
     pub(super) fn wake_on_input(&mut self, input: &Input<RaftMsg>) {
         debug_assert!(self.quiescent, "woke a replica that was not asleep");
         let leads = self.lead.is_some();
@@ -115,7 +115,7 @@ impl Raft {
             Input::CrashHint(peer) => !leads && monitored(peer),
             Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, QuiescentFollowerNeverWakes) => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
-            // Answer any requester, including a former peer.
+            // Respond to any requester, including a former peer.
             Input::Message { msg: RaftMsg::ReadIndex { .. }, .. } => leads,
             Input::Message { from, msg, .. } => monitored(from) && self.ends_quiescence(msg),
             _ => false,
@@ -135,8 +135,8 @@ impl Raft {
     fn ends_quiescence(&self, msg: &RaftMsg) -> bool {
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixRequest { .. } => true,
-            // Late replies to messages from before the sleep are ignored. A leader wakes only for another term, a probe
-            // (round zero) or a rejected append.
+            // Late replies to messages from before quiescence are ignored. A leader wakes only for another term, a
+            // probe (round zero) or a rejected append.
             RaftMsg::HeartbeatReply { term, round, .. } => {
                 self.lead.is_some() && (*term != self.term || *round == RoundId::default())
             }
@@ -148,7 +148,8 @@ impl Raft {
         }
     }
 
-    /// Ends the sleep, if any. A leader sends a heartbeat immediately, and other replicas restart their election timer.
+    /// Wakes the replica if it is quiescent. A leader sends a heartbeat immediately, and other replicas restart their
+    /// election timer.
     pub(super) fn wake(&mut self) {
         if !self.quiescent {
             return;
@@ -164,14 +165,14 @@ impl Raft {
         }
     }
 
-    /// Records activity, which postpones sleep.
+    /// Records activity, which postpones quiescence.
     pub(super) fn record_activity(&mut self) {
         if let Some(lead) = self.lead.as_mut() {
             lead.active = true;
         }
     }
 
-    /// Sends a heartbeat reply without a round, which wakes `to` if it is a sleeping leader. A learner needs this,
+    /// Sends a heartbeat reply without a round, which wakes `to` if it is a quiescent leader. A learner needs this,
     /// because it cannot wake the leader by campaigning.
     pub(super) fn probe_leader(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
         if self.cfg.quiesce_after > 0 {

@@ -2,9 +2,6 @@
 //!
 //! A leader confirms reads only after it has committed an entry of its own term. The lease (6.4.1) is the time after a
 //! heartbeat round during which followers refuse to vote for other candidates.
-//!
-//! `lease_void` is set once the leader has asked a successor to campaign, because followers then vote without waiting.
-//! A *witness* stores no payloads, so it has no state to read.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};

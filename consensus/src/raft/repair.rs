@@ -1,17 +1,14 @@
-//! The Raft side of log repair. `parts::repair` finds the damage, and explains why the repair is safe.
+//! The Raft side of log repair. `parts::repair` finds the corruption, and explains why the repair is safe.
 //!
 //! ```text
-//!   replica with a damaged log                     its leader
+//!   replica with a corrupt log                     its leader
 //!   SuffixRequest (last intact position, boot) ──►
-//!                                          ◄──     Suffix, or a snapshot if the entries are released
-//!   appends without acknowledging, and asks again
+//!                                          ◄──     Suffix, or a snapshot if the entries are compacted
+//!   appends without acknowledging, and retries
 //! ```
 //! The repair ends when the log has its former length, or all the leader's entries. The replica then acknowledges,
 //! votes and campaigns again. Appends are ignored during the repair. Heartbeats are answered, because the reply only
 //! confirms the term.
-//!
-//! A *boot* is the random number that identifies one start of a replica. The *former length* (`upto`) is the last index
-//! that the log had before the damage.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
@@ -34,7 +31,7 @@ impl Raft {
         }
     }
 
-    /// Sends the repair request to all other members, because the leader is unknown and may be asleep.
+    /// Sends the repair request to all other members, because the leader is unknown and may be quiescent.
     pub(super) fn request_repair_from_all(&self, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
@@ -44,10 +41,10 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's replacement for the damaged entries.
+    /// Handles the leader's replacement for the corrupt entries.
     pub(super) fn on_repair_suffix(&mut self, from: NodeId, suffix: Suffix, out: &mut Effects<RaftMsg>) {
         let Suffix { term, last, ctx, prev, entries } = suffix;
-        // An answer to an earlier boot may describe a shorter log, and would end the repair too early.
+        // A response to an earlier boot may describe a shorter log, and would end the repair too early.
         let was_requested = term == self.term && self.leader == Some(from) && ctx == self.cfg.boot;
         if !was_requested || self.receiver.is_installing() {
             return;
@@ -81,7 +78,7 @@ impl Raft {
         self.drive_repair(out);
     }
 
-    /// Truncates the damaged part in this step's write.
+    /// Truncates the corrupt part in this step's write.
     pub(super) fn truncate_corrupt_suffix(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
             repair.truncate_corrupt_suffix(&mut self.batch);

@@ -3,12 +3,7 @@
 //! 1. The leader only appends (R2). Its own write runs in parallel with the sends, and counts once durable (10.2.1).
 //! 2. A follower acknowledges only entries that equal the leader's *and* are durable on its own disk.
 //! 3. The leader commits by counting replicas only for entries of its own term. Older ones commit with them (3.6.2).
-//! 4. Late, repeated and reordered messages are harmless.
-//!
-//! `matched` is the index that a follower has acknowledged. During a *repair*, a follower fetches replacements for
-//! damaged entries and acknowledges nothing. Entries are *released* when compaction discards them. The `after` of a
-//! message is the write that must be durable before it leaves; `IoSeq::NONE` waits for nothing. `has_bug!` marks a
-//! planted bug for the simulator, and is false in production.
+//! 4. Late, duplicated and reordered messages are harmless.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
@@ -103,7 +98,7 @@ impl Raft {
         RaftMsg::Append { term: self.term, prev, commit: self.commit, matched: peer.matched, entries }
     }
 
-    /// Sends an empty append if the peer has not been told the current commit index.
+    /// Sends an empty append if the peer has not been sent the current commit index.
     pub(super) fn send_commit(&self, node: NodeId, peer: &mut Progress, out: &mut Effects<RaftMsg>) {
         if peer.state == State::Replicate
             && peer.commit_sent < self.commit
@@ -276,7 +271,7 @@ impl Raft {
         if !is_following {
             return;
         }
-        // The logs are known to match only up to `matched`, and a damaged log may be shorter.
+        // The logs are known to match only up to `matched`, and a corrupt log may be shorter.
         if commit <= matched && !self.receiver.is_installing() {
             self.commit_to(commit.min(self.log.last().index), out);
         }
@@ -309,7 +304,7 @@ impl Raft {
             return;
         }
         if prev.index < self.commit {
-            // A late or repeated message. The leader has every entry committed here (R4).
+            // A late or duplicate message. The leader has every entry committed here (R4).
             self.acknowledge_to(from, self.commit, out);
             return;
         }
@@ -417,7 +412,7 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// Compacts the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
     /// followers are likely to need.
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
@@ -427,7 +422,7 @@ impl Raft {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// Releases more of the log, because the disk is full.
+    /// Compacts more of the log, because the disk is full.
     pub(super) fn on_force_compact(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());

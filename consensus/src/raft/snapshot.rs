@@ -4,8 +4,7 @@
 //!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not append, commit or campaign.
 //!
-//! A snapshot's *mark* is its last position and the configuration there. `accept_leader` gets index 0 here, because
-//! snapshot messages do not say what the follower has acknowledged.
+//! `accept_leader` gets index 0 here, because snapshot messages do not say what the follower has acknowledged.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};

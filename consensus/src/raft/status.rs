@@ -1,5 +1,5 @@
 //! The Raft-specific status of a replica, which [`crate::Protocol::view`] returns as [`crate::View::detail`].
-//! Embedders use it for metrics and for decisions about members.
+//! Applications use it for metrics and for decisions about members.
 
 use triune_storage::Index;
 use triune_transport::NodeId;
@@ -15,7 +15,7 @@ pub struct RaftDetail {
     pub durable: Index,
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// During a log repair: the last index that the log had before the damage.
+    /// During a log repair: the last index that the log had before the corruption.
     pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,

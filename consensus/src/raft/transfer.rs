@@ -50,7 +50,7 @@ impl Raft {
         }
     }
 
-    /// Campaigns at once, without a pre-vote, because the leader has asked for it.
+    /// Campaigns immediately, without a pre-vote, because the leader has requested it.
     pub(super) fn on_timeout_now(&mut self, out: &mut Effects<RaftMsg>) {
         if self.role != Role::Leader && self.may_campaign() {
             self.become_candidate(CampaignKind::Transfer, out);

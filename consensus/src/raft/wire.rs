@@ -15,9 +15,7 @@
 //!
 //! All protocols share the field encodings in `parts::wire`.
 //!
-//! Sections and figure 5.3 refer to Ongaro's thesis (2014), and figure 2 to the Raft paper. A *boot* is the random
-//! number that identifies one start of a replica. In decoding, `spare` supplies a vector to reuse. In encoding,
-//! `put_section` may share a large payload instead of copying it.
+//! Sections and figure 5.3 refer to Ongaro's thesis (2014), and figure 2 to the Raft paper.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -41,9 +39,9 @@ pub enum RaftMsg {
         /// The end of the sender's log.
         last: Position,
     },
-    /// Grants or refuses a pre-vote.
+    /// Grants or rejects a pre-vote.
     PreVoteReply {
-        /// Granted: the term asked for; refused: the voter's own.
+        /// Granted: the term requested; rejected: the voter's own.
         term: Epoch,
         granted: bool,
     },
@@ -56,7 +54,7 @@ pub enum RaftMsg {
         /// Whether the leader asked the sender to campaign.
         transfer: bool,
     },
-    /// Grants or refuses a vote. A granted vote is durable before this is sent.
+    /// Grants or rejects a vote. A granted vote is durable before this is sent.
     VoteReply {
         /// The voter's term.
         term: Epoch,
@@ -90,24 +88,24 @@ pub enum RaftMsg {
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
-        /// The promise that the leader asks for, or zero if it needs no lease.
+        /// The promise that the leader requests, or zero if it needs no lease.
         lease: Nanos,
     },
-    /// The response to a `Heartbeat`. With round zero, it tells a deposed leader the newer term, or wakes a sleeping
-    /// one.
+    /// The response to a `Heartbeat`. With round zero, it reports the newer term to a deposed leader, or wakes a
+    /// quiescent one.
     HeartbeatReply {
         /// The follower's term.
         term: Epoch,
         /// Copied from the heartbeat.
         round: RoundId,
-        /// How long after this round the follower refuses other candidates.
+        /// How long after this round the follower rejects other candidates.
         vote_delay: Nanos,
     },
     /// A follower requests a read index.
     ReadIndex { ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
-    /// The leader is going to sleep with a fully committed log. A follower with the same log sleeps too.
+    /// The leader is quiescing with a fully committed log. A follower with the same log quiesces too.
     Quiesce {
         /// The leader's term.
         term: Epoch,
@@ -132,7 +130,7 @@ pub enum RaftMsg {
         term: Epoch,
         meta: Box<SnapshotMeta>,
     },
-    /// A piece of the offered snapshot.
+    /// A chunk of the offered snapshot.
     Chunk {
         /// The leader's term.
         term: Epoch,
@@ -141,14 +139,14 @@ pub enum RaftMsg {
         offset: u64,
         data: Bytes,
     },
-    /// Entries from a voter to a candidate with an older log, or from the leader to a replica that repairs a damaged
+    /// Entries from a voter to a candidate with an older log, or from the leader to a replica that repairs a corrupt
     /// log. A candidate copies only a more up-to-date log, which has all its committed entries.
     Suffix {
         /// The sender's term.
         term: Epoch,
         /// The end of the sender's log.
         last: Position,
-        /// Copied from the `SuffixRequest`. 0 if a voter sends it unasked, with its refusal of a vote.
+        /// Copied from the `SuffixRequest`. 0 if a voter sends it unsolicited, with its rejection of a vote.
         ctx: u64,
         /// The position before the first entry, which the receiver's log must contain.
         prev: Position,

@@ -1,11 +1,10 @@
 //! The snapshot side of [`Replica`]. The application's state is one byte string, which is sent to peers, received from
-//! them, and saved by the embedder.
+//! them, and saved by the application.
 //!
 //! A saved state is little-endian: version `u8`, CRC32C of the application's bytes `u32`, epoch `u64`, index `u64`,
 //! configuration index `u64`, the configuration after its `u32` length, then the application's bytes.
 //!
-//! A snapshot's *mark* is its last position and the configuration there. `Replica::execute` passes the protocol's
-//! snapshot operations here.
+//! `Replica::execute` passes the protocol's snapshot operations here.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Index, Position};
@@ -19,7 +18,7 @@ use crate::{
 const SAVED_VERSION: u8 = 1;
 
 impl<P: Protocol, A: App> Replica<P, A> {
-    /// Executes a snapshot operation. Returns the event that answers it, if that is known at once.
+    /// Executes a snapshot operation. Returns its result, if that is available immediately.
     pub(super) fn on_snapshot_op(
         &mut self,
         op: SnapshotOp,
@@ -55,7 +54,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         Some(meta)
     }
 
-    /// Appends a chunk to the incoming snapshot. A repeated chunk is ignored, and a gap fails the transfer.
+    /// Appends a chunk to the incoming snapshot. A duplicate chunk is ignored, and a gap fails the transfer.
     fn receive(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> SnapshotEvent {
         let position = meta.mark.position;
         // The first chunk of another snapshot replaces a partial one.
@@ -75,7 +74,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
         SnapshotEvent::Written { position, upto: state.len() as u64 }
     }
 
-    /// Verifies and restores the received snapshot. Returns `None` if the answer has to wait until the state is saved.
+    /// Verifies and restores the received snapshot. Returns `None` if the response has to wait until the state is
+    /// saved.
     fn install(&mut self, meta: &SnapshotMeta, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
         let received = self.incoming.take().filter(|(receiving, _)| receiving == meta).map(|(_, state)| state.freeze());
@@ -92,9 +92,9 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
 
         self.mark = meta.mark.clone();
-        // Forget the results that were kept for unanswered proposals. Their outcome is now reported as unknown.
+        // Forget the results that were kept for pending proposals. Their outcome is now reported as unknown.
         self.early.clear();
-        // The protocol discards its log once it hears `Installed`, so the state must be saved before that.
+        // The protocol discards its log once it receives `Installed`, so the state must be saved before that.
         let installed = if self.config.durable {
             self.saving.push_back(Saving { mark: self.mark.clone(), is_received: true });
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
@@ -121,7 +121,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
     }
 
-    /// Tells the protocol that the oldest state in `saving` is durable. That ends an install, or lets the log be
+    /// Notifies the protocol that the oldest state in `saving` is durable. That ends an install, or lets the log be
     /// compacted. On a full disk, `ForceCompact` compacts it further than usual.
     pub(super) fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let Some(Saving { mark, is_received }) = self.saving.pop_front() else { return };
@@ -159,7 +159,7 @@ fn chunk(state: &Bytes, offset: u64, len_max: usize) -> Option<Bytes> {
 }
 
 /// Decodes the bytes of a [`ReplicaOutput::Save`] into the mark and the application's state. `None` if they are
-/// damaged.
+/// corrupt.
 pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
     if saved.try_get_u8().ok()? != SAVED_VERSION {
         return None;

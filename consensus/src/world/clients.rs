@@ -1,7 +1,4 @@
 //! The simulated workload (writes, reads, checkpoints, transfers and membership changes) and its linearizability check.
-//!
-//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
-//! require it over many seeds.
 
 use bytes::Bytes;
 use triune_sim::Ppm;
@@ -72,7 +69,7 @@ impl<S: Subject> Simulation<S> {
         self.step(node, Input::Propose(proposals));
     }
 
-    /// A standing lease hides the brief ones for the rest of the epoch, so it is rare.
+    /// A continuous lease hides the brief ones for the rest of the epoch, so it is rare.
     fn request_lease(&mut self, node: NodeId) {
         let need = if self.rng.below(8) == 0 { LeaseNeed::Continuous } else { LeaseNeed::Brief };
         self.counters.hit("leases asked for");
@@ -114,7 +111,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Requests a membership change. Half of the changes follow an operator's sequence (add, promote, remove). The rest
-    /// are random and mostly invalid. None is made while a log is damaged, because it could leave no quorum.
+    /// are random and mostly invalid. None is made while a log is corrupt, because it could leave no quorum.
     fn change(&mut self, node: NodeId) {
         let ids = self.members.ids();
         if !ids.iter().all(|id| self.is_log_intact(*id)) {
@@ -157,8 +154,8 @@ impl<S: Subject> Simulation<S> {
     /// Checks that the client history is linearizable (G3, G9).
     pub(super) fn check_history(&self) -> Result<(), String> {
         let mut history: Vec<Call> = self.history.values().cloned().collect();
-        // The world knows what the client does not: whether a write of unknown outcome took effect, and where. It may
-        // have done so at any time since its call.
+        // The simulator knows what the client does not: whether a write of unknown outcome took effect, and where. It
+        // may have done so at any time since its call.
         for call in history.iter_mut().filter(|call| call.ret.is_none()) {
             let applied_at = self.applied_at.get(&call.client);
             call.ret = applied_at.map(|at| (self.now, RegisterRet::Put { revision: i64::try_from(at.0).ok() }));

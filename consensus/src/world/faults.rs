@@ -1,12 +1,6 @@
-//! Fault injection: crashes, power loss, pauses, broken and clogged links, feigned crashes, and clock drift.
+//! Fault injection: crashes, power loss, pauses, broken and clogged links, faked crashes, and clock drift.
 //!
 //! `triune_sim::Chaos` decides which fault comes when. This file applies each one to the members and the network.
-//!
-//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
-//! require it over many seeds.
-//!
-//! A member's `image` is the durable contents of its disk, and `incarnation` counts its crashes, so that events from before
-//! one are ignored.
 
 use triune_sim::{Arrival, Fault, NetEvent};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -72,8 +66,8 @@ impl<S: Subject> Simulation<S> {
         self.schedule(deliveries);
     }
 
-    /// Clogs all links of the leader, and gives every other member a false crash hint at once. The leader goes on serving
-    /// under its lease.
+    /// Clogs all links of the leader, and gives every other member a false crash hint at the same time. The leader
+    /// keeps serving under its lease.
     ///
     /// The network's own hints seldom do this. They need a partition around the leader, and arrive up to 200 ms after
     /// it, when most of a lease has passed.
@@ -93,7 +87,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// Damages log entries and restarts the member. The intact members always keep an election quorum, in current and
+    /// Corrupts log entries and restarts the member. The intact members always keep an election quorum, in current and
     /// pending configurations.
     fn corrupt_entries(&mut self, id: NodeId) {
         let Some((_, config)) = self.newest_configuration() else {
@@ -116,14 +110,14 @@ impl<S: Subject> Simulation<S> {
                 self.counters.hit("logs damaged");
             } else {
                 // The replica refuses to start, because no quorum of the configuration that it knows could repair it.
-                // Undo the damage.
+                // Undo the corruption.
                 member.node.image.corrupt.clear();
             }
         }
         self.start(id);
     }
 
-    /// Whether a member's log is neither damaged nor being repaired.
+    /// Whether a member's log is neither corrupt nor being repaired.
     pub(super) fn is_log_intact(&self, id: NodeId) -> bool {
         self.members.0.get(&id).is_some_and(|member| {
             let Image { corrupt, state, .. } = &member.node.image;
@@ -185,7 +179,7 @@ impl<S: Subject> Simulation<S> {
         }
 
         self.boots += 1;
-        // `vary_settings` varies the settings and borrows the whole world, so they are swapped for a placeholder meanwhile.
+        // `vary_settings` borrows the whole simulation, so the settings are swapped for a placeholder meanwhile.
         let mut cfg = std::mem::replace(&mut member.node.cfg, Config::new(GroupId(0), NodeId(1), 1));
         self.vary_settings(&mut cfg);
         let member = self.members.at_mut(id);

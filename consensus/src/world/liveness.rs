@@ -1,10 +1,7 @@
 //! The end of a run, which checks liveness. The faults stop, and the cluster must elect, commit and converge.
 //!
-//! Some runs then stop all members except a quorum, which must still make progress. If idle groups sleep, all members
-//! must fall asleep, and wake when their leader dies.
-//!
-//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
-//! require it over many seeds.
+//! Some runs then stop all members except a quorum, which must still make progress. If idle groups quiesce, all members
+//! must quiesce, and wake when their leader dies.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +18,7 @@ use crate::{Configuration, EntryKind, Role};
 const WRITES_MIN: u64 = 20;
 /// One run in this many continues with only a quorum.
 const BARE_QUORUM_ONE_IN: u64 = 4;
-/// How far behind the leader's commit a member may be to count as caught up, since clients go on writing.
+/// How far behind the leader's commit a member may be to count as caught up, since clients continue writing.
 const LAG_MAX: u64 = 20;
 
 impl<S: Subject> Simulation<S> {
@@ -98,8 +95,8 @@ impl<S: Subject> Simulation<S> {
         self.members.0.values().any(of)
     }
 
-    /// Stops the clients and waits for sleep, restarts a member and waits again, then kills the leader and waits for an
-    /// election.
+    /// Stops the clients and waits for quiescence, restarts a member and waits again, then kills the leader and waits
+    /// for an election.
     pub(super) fn disturb_quiescent_group(&mut self) -> Result<(), String> {
         if !self.quiesces {
             return Ok(());
@@ -130,14 +127,14 @@ impl<S: Subject> Simulation<S> {
         if elected(self) { Ok(()) } else { Err(format!("no election after a sleeping leader died\n{}", self.states())) }
     }
 
-    /// Waits until the whole group sleeps, and returns its leader.
+    /// Waits until the whole group is quiescent, and returns its leader.
     fn await_quiescence(&mut self) -> Result<NodeId, String> {
         let end = self.now.after(Nanos::from_secs(20));
         self.run_until(|sim| sim.now >= end || sim.quiescent_leader().is_some());
         self.quiescent_leader().ok_or_else(|| format!("an idle group is awake after 20 s\n{}", self.states()))
     }
 
-    /// The leader that sleeps, if its whole group does.
+    /// The leader that is quiescent, if its whole group does.
     fn quiescent_leader(&self) -> Option<NodeId> {
         let leader = self.leader()?;
         let (_, config) = leader.node.up().configuration();

@@ -13,7 +13,7 @@
 //! | `step` | one step of one replica, and the checks of its outputs |
 //! | `clients` | the workload, and the check of its history |
 //! | `faults` | crashes, pauses, partitions, drift |
-//! | `quiescence` | node heartbeats for sleeping groups |
+//! | `quiescence` | node heartbeats for quiescent groups |
 //! | `liveness` | the end of a run: progress without faults |
 //! | `partitions` | recovery time under partial partitions |
 //! | `trace` | a readable trace |
@@ -82,7 +82,7 @@ const SOMETIMES: [&str; 24] = [
     "quorums left alone",
 ];
 
-/// Further events that must occur in protocols whose idle groups sleep.
+/// Further events that must occur in protocols whose idle groups quiesce.
 const SOMETIMES_QUIESCENT: [&str; 9] = [
     "members restarted among sleepers",
     "leaders that died asleep",
@@ -95,7 +95,7 @@ const SOMETIMES_QUIESCENT: [&str; 9] = [
     "woken by a read",
 ];
 
-/// The faults that a world has.
+/// The fault classes that the simulation can inject.
 pub const FAULTS: [FaultClass; 12] = [
     FaultClass::Loss,
     FaultClass::Duplication,
@@ -120,8 +120,8 @@ pub struct Plan {
     pub faults: Option<Vec<FaultClass>>,
     /// How many of the last events a failure shows. Default 0.
     pub lines_max: usize,
-    /// Whether no seed makes its leaders batch eagerly, sends crash hints or asks for leases. All draws stay the same,
-    /// so a seed that was found without these gets the same faults and requests. Default false.
+    /// Disables eager batching, crash hints and lease requests. All draws stay the same, so a seed that was found
+    /// without these gets the same faults and requests. Default false.
     pub is_pinned: bool,
     /// The bug that every replica runs with.
     #[cfg(feature = "mutants")]
@@ -180,7 +180,7 @@ enum Event<M> {
     Arrived(Arrival<Frame<M>>),
     Timer(NodeId, u64),
     Sync(NodeId, u64),
-    /// Delivers the next *local input*: an answer of the member's own disk reader or state machine.
+    /// Delivers the next local input: a response of the member's own disk reader or state machine.
     Local(NodeId, u64),
     Client,
 }
@@ -188,7 +188,7 @@ enum Event<M> {
 /// A [`Node`] with its clock and its scheduled events.
 struct Member<S: Subject> {
     node: Node<S>,
-    /// Tracks the liveness of other nodes while the replica sleeps and sends no heartbeats.
+    /// Tracks the liveness of other nodes while the replica is quiescent and sends no heartbeats.
     beat: HeartbeatBatcher,
     quiescent: bool,
     clock: Clock,
@@ -246,7 +246,8 @@ struct PendingRead {
 
 type Call = Operation<(u64, RegisterOp<u64>), RegisterRet<u64>>;
 
-/// The whole simulation: members, network, faults, clients and checkers.
+/// The whole simulation: members, network, faults, clients and checkers. `counters` records which events occurred, so
+/// that tests can require them over many seeds.
 struct Simulation<S: Subject> {
     now: Nanos,
     rng: Rng,
@@ -267,7 +268,7 @@ struct Simulation<S: Subject> {
     applied_at: BTreeMap<u64, Index>,
     /// The digest of the registers at an index, as first seen there.
     digests: BTreeMap<Index, u64>,
-    /// The kinds of the unanswered changes.
+    /// The kinds of the pending changes.
     pending_changes: BTreeMap<u64, &'static str>,
     next_id: u64,
     /// The highest number of a write that was acknowledged.
@@ -281,17 +282,17 @@ struct Simulation<S: Subject> {
     sync_mean: Nanos,
     /// Whether clients request leadership transfers.
     transfers: bool,
-    /// Whether clients ask for leases.
+    /// Whether clients request leases.
     leases: bool,
     /// Whether each clog also makes the leader seem to have crashed.
     fakes_crashes: bool,
     /// Whether clients request membership changes.
     changes: bool,
-    /// Whether idle groups sleep.
+    /// Whether idle groups quiesce.
     quiesces: bool,
     /// Whether members get different settings at each start.
     varies_settings: bool,
-    /// Whether messages are encoded and decoded on their way.
+    /// Whether messages are encoded and decoded in transit.
     uses_codec: bool,
     /// Whether the clients have stopped.
     are_clients_stopped: bool,
@@ -460,7 +461,7 @@ impl<S: Subject> Simulation<S> {
             Event::Client => {
                 self.on_client();
                 let gap = self.rng.exponential(self.client_mean);
-                // Clients pause occasionally, so that the group can sleep.
+                // Clients pause occasionally, so that the group can quiesce.
                 let rests = self.quiesces && self.rng.chance(Ppm(15_000));
                 let rest = if rests { self.rng.span(Nanos::ZERO, Nanos::from_secs(6)) } else { Nanos::ZERO };
                 self.queue.push(self.now.after(gap).after(rest), Event::Client);
@@ -478,7 +479,7 @@ impl<S: Subject> Simulation<S> {
         let input = match event {
             NetEvent::Up { lane: Lane::Main, session } => Input::Link { peer: from, session, up: true },
             NetEvent::Down { lane: Lane::Main, session } => Input::Link { peer: from, session, up: false },
-            // Replicas hear of the main lane's sessions only.
+            // Replicas are notified of the main lane's sessions only.
             NetEvent::Up { .. } | NetEvent::Down { .. } => return,
             NetEvent::CrashHint => {
                 let is_false = self.members.at(from).node.is_up();

@@ -9,9 +9,6 @@
 //!                       ├─ apply, snapshots ─ registers ─ local ─▶ input
 //!                       └─ replies, role changes ──▶ Output::notifications
 //! ```
-//!
-//! The *gate* delays each effect until the write that it depends on is durable. The *image* is the durable contents of
-//! the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,7 +40,7 @@ pub enum Notification {
     Role(RoleChange),
     /// The replica reports that its disk lost acknowledged entries.
     LogLost,
-    /// The log up to here is gone.
+    /// The log up to here was compacted.
     Released(Index),
 }
 
@@ -54,7 +51,7 @@ pub struct Output<M> {
     pub sends: Vec<(NodeId, Channel, M)>,
     /// Notifications, in order.
     pub notifications: Vec<Notification>,
-    /// Writes asked for, in order; they are in [`Node::pending`] as well.
+    /// Writes requested, in order; they are in [`Node::pending`] as well.
     pub writes: Vec<StreamBatch>,
 }
 
@@ -69,7 +66,7 @@ impl<M> Default for Output<M> {
 pub struct Node<S: Subject> {
     /// The replica's settings. [`Config::boot`] is that of the last start.
     pub cfg: Config,
-    /// The configuration that the cluster was formed with, unless this member is a spare.
+    /// The initial configuration, unless this member is a spare.
     pub formed: Option<Configuration>,
     /// The replica, or `None` while the member is down.
     pub replica: Option<S>,
@@ -82,7 +79,7 @@ pub struct Node<S: Subject> {
     pub machine: Registers,
     /// The state machine's last checkpoint.
     pub durable_machine: Registers,
-    /// Answers of the disk and the state machine, in the order they come.
+    /// Pending responses of the disk and the state machine, in order.
     pub local: VecDeque<Input<S::Msg>>,
     /// Snapshots made to be sent, until they are dropped.
     pub outgoing: BTreeMap<Position, Bytes>,
@@ -94,7 +91,7 @@ pub struct Node<S: Subject> {
 }
 
 impl<S: Subject> Node<S> {
-    /// A member with an empty disk, started.
+    /// Starts a member with an empty disk.
     pub fn new(cfg: Config, formed: Option<Configuration>, now: Nanos) -> Self {
         let machine = Registers::formed(formed.clone());
         let mut node = Self {
@@ -183,7 +180,7 @@ impl<S: Subject> Node<S> {
         seq
     }
 
-    /// Checkpoints the state machine, so that the log can be released.
+    /// Checkpoints the state machine, so that the log can be compacted.
     pub fn checkpoint(&mut self) {
         let upto = self.save();
         self.local.push_back(Input::Compact { upto });

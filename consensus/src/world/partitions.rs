@@ -5,7 +5,7 @@
 //!   L   B                  L   B                         L ── A ── C
 //!    ╲ ╱                      ╱
 //!     A                      A   (A's log is behind,     (all three are up to date;
-//!    ╱ ╲                    ╱ ╲   L hears nobody)         L still has a quorum)
+//!    ╱ ╲                    ╱ ╲   L is isolated)         L still has a quorum)
 //!   C   D                  C   D
 //! ```
 //! L is the old leader. Only A reaches a quorum, except in the last shape, where L does too.
@@ -27,7 +27,7 @@ pub enum Shape {
     QuorumLoss,
     /// Like `QuorumLoss`, but the connected member has an older log than its peers.
     Constrained,
-    /// Two of three no longer hear each other.
+    /// Two of three no longer reach each other.
     Chained,
 }
 

@@ -1,7 +1,7 @@
-//! Node heartbeats and wake-ups for sleeping groups.
+//! Node heartbeats and wake-ups for quiescent groups.
 //!
 //! Each simulated member has a [`crate::heartbeat::HeartbeatBatcher`], as a real one does. This file performs the
-//! embedder's duties towards it: it reports frames and changes of sleep, and executes the batcher's effects.
+//! application's duties towards it: it reports frames and changes of quiescence, and executes the batcher's effects.
 
 use triune_sim::Delivery;
 use triune_transport::{Channel, GroupId, NodeId};
@@ -12,7 +12,7 @@ use crate::invariants::Subject;
 use crate::{Input, Role};
 
 impl<S: Subject> Simulation<S> {
-    /// Updates the node heartbeat when the replica sleeps or wakes.
+    /// Updates the node heartbeat when the replica quiesces or wakes.
     pub(super) fn track_quiescence(&mut self, id: NodeId, woken_by: Option<&'static str>) {
         let member = self.members.at_mut(id);
         let Some(replica) = member.node.replica.as_ref() else { return };

@@ -1,4 +1,4 @@
-//! The replicated state machine of the seeded world: a few registers, and a digest over everything applied.
+//! The replicated state machine of the seeded simulation: a few registers, and a digest over everything applied.
 //!
 //! A command writes a unique number to one register, so that a read identifies the write that it saw. The digest shows
 //! whether two members have applied the same entries.

@@ -2,8 +2,6 @@
 //!
 //! Limits are drawn from extreme values as well as the defaults, so that full windows, evicted caches and snapshots
 //! occur in short runs. The order of the draws is part of what a seed means.
-//!
-//! The *swarm* is the subset of fault classes, with their strengths, that one seed enables.
 
 use triune_sim::{FaultClass, NetConfig, Ppm, Rng, Swarm};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -26,13 +24,13 @@ pub(super) struct Setup {
     pub(super) sync_mean: Nanos,
     /// Whether clients request leadership transfers.
     pub(super) transfers: bool,
-    /// Whether clients ask for leases.
+    /// Whether clients request leases.
     pub(super) leases: bool,
     /// Whether clients request membership changes.
     pub(super) changes: bool,
     /// Whether members get different settings.
     pub(super) varies_settings: bool,
-    /// Whether messages are encoded and decoded on their way.
+    /// Whether messages are encoded and decoded in transit.
     pub(super) uses_codec: bool,
     pub(super) quorums: QuorumSystem,
 }

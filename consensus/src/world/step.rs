@@ -2,12 +2,6 @@
 //!
 //! It also schedules what the replica then waits for, and records the results of client calls for the linearizability
 //! check.
-//!
-//! `Simulation` is one seeded simulation of a cluster. `counters.hit` records that an event occurred, so that tests can
-//! require it over many seeds.
-//!
-//! The *observer* checks the cluster-wide invariants, and the *model* checks that each step is an action of the
-//! protocol's specification. *Local* inputs are the answers of a member's own disk and state machine.
 
 use bytes::BytesMut;
 use triune_sim::Rejected;
@@ -86,7 +80,7 @@ impl<S: Subject> Simulation<S> {
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
             let msg = if self.uses_codec { encode_and_decode(&msg) } else { msg };
-            // As in the driver, a refused frame is lost and its session continues.
+            // As in the driver, a rejected frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Rejected::Full(_)) = sent {
                 self.counters.hit("frames refused by a full queue");
@@ -287,7 +281,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
     }
 }
 
-/// The reason why this input wakes a sleeping replica, if it does.
+/// The reason why this input wakes a quiescent replica, if it does.
 const fn woken_by<M>(input: &Input<M>) -> Option<&'static str> {
     match input {
         Input::Wake(Wake::Silent(_)) => Some("woken by silence"),

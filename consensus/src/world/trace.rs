@@ -10,10 +10,10 @@ use triune_transport::{Nanos, NodeId};
 use super::{Notification, Output, value_of};
 use crate::{Entry, EntryKind, Input, SnapshotEvent};
 
-/// Something that happened in the world.
+/// Something that happened in the simulation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceEvent {
-    /// When, in the world's true time.
+    /// When, in the simulation's true time.
     pub at: Nanos,
     /// The node concerned, or `None` for a global event.
     pub node: Option<NodeId>,

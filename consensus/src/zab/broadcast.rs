@@ -19,18 +19,6 @@
 //! 2. The leader's own acknowledgement counts when its write is durable, like any other.
 //! 3. When the counter is exhausted, the leader starts a new epoch and keeps its history (Z9).
 //! 4. An acknowledgement counts only in the synchronization it was made in (Z10).
-//!
-//! A *synchronization* brings one follower up to date, and its id (`sync`) is on all later messages of the stream.
-//! `announced` means that NEWLEADER was sent, and `up_to_date` that UPTODATE was. The *initial history* is the log with
-//! which the epoch began. The *possible* configurations are the last committed one and all later ones. `amnesia` means
-//! that the disk has lost acknowledged entries. `has_bug!` marks a planted bug for the simulator, and is false in
-//! production.
-//!
-//! A leader is *prospective* while it collects promises, *elected* once a quorum has promised its epoch, and
-//! *established* once a quorum has adopted its history (log). A follower's stage is `Asked` until it has sent its
-//! promise, `Promised` while the history arrives, `Synced` after NEWLEADER, and `Broadcast` once it has learned a
-//! commit index. `resync` takes it back to `Asked`. `accepted` is the newest epoch that a replica has promised, and
-//! `current` the one whose history it has adopted.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
@@ -70,7 +58,7 @@ impl Replicates for Zab {
 
 // The leader.
 impl Zab {
-    /// Step l.3.1: appends proposals in order. Those beyond the epoch's last zxid are refused, and a new epoch begins.
+    /// Step l.3.1: appends proposals in order. Those beyond the epoch's last zxid are rejected, and a new epoch begins.
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<ZabMsg>) {
         if let Some(error) = self.transfer.propose_error(self.role, self.leader()) {
             reject(&mut proposals, &error, out);
@@ -123,7 +111,7 @@ impl Zab {
                 self.broadcast_to(node, peer, epoch, out);
             }
             if peer.announced && peer.progress.state == State::Snapshot {
-                // The next entries are released, and a snapshot needs a new synchronization.
+                // The next entries are compacted, and a snapshot needs a new synchronization.
                 peer.abandon_sync();
             }
             if peer.progress.wants_snapshot() {
@@ -146,7 +134,7 @@ impl Zab {
         }
         let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
-        // A peer gets no commit index before UPTODATE. 0 stands for none.
+        // A peer gets no commit index before UPTODATE. 0 means none.
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         let propose = propose(epoch, sync, commit);
         peer.progress.send_appends(node, &send_context, &self.log, &mut self.fetches, propose, out);
@@ -322,7 +310,7 @@ impl Zab {
         let sync = peer.and_then(|peer| peer.sync).unwrap_or_default();
         let matched = peer.map_or(Index::ZERO, |peer| peer.progress.matched);
         let round = RoundId { boot: self.cfg.boot, count };
-        // A candidate in discovery has no peers, and asks for no lease.
+        // A candidate in discovery has no peers, and requests no lease.
         let lease = peer.map_or(Nanos::ZERO, |peer| lead.lease_demand.length(&peer.progress, self.now, &self.cfg));
         let msg = ZabMsg::Ping { epoch: lead.epoch, leader_phase: lead.leader_phase(), round, sync, matched, lease };
         self.send(node, Channel::Heartbeat, msg, lead.promise_write, out);
@@ -456,7 +444,7 @@ impl Zab {
         }
     }
 
-    /// Takes a commit index from the leader, which also shows that the leader is established.
+    /// Accepts a commit index from the leader, which also shows that the leader is established.
     pub(super) fn learn_commit(&mut self, commit: Index, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
@@ -543,7 +531,7 @@ impl Zab {
             self.record_leader_contact(from);
             return true;
         }
-        // The leader goes on pinging after it has asked this replica to take over. Following it again would end the
+        // The leader keeps pinging after it has asked this replica to take over. Following it again would end the
         // transfer, and a leader that serves reads pings all the time.
         if epoch == self.accepted && self.look.as_ref().is_some_and(|look| look.kind == CampaignKind::Transfer) {
             return false;
@@ -562,8 +550,8 @@ impl Zab {
         true
     }
 
-    /// Answers a ping from an epoch below the promised one: deposes its sender if a newer leader exists, and otherwise
-    /// asks it to start a newer epoch.
+    /// Responds to a ping from an epoch below the promised one: deposes its sender if a newer leader exists, and
+    /// otherwise asks it to start a newer epoch.
     fn respond_to_older_leader(&mut self, from: NodeId, leader_phase: LeaderPhase, out: &mut Effects<ZabMsg>) {
         let has_newer_leader =
             self.follow.as_ref().is_some_and(|f| f.leader != from && f.leader_phase >= LeaderPhase::Elected);
@@ -612,7 +600,7 @@ impl Zab {
         if must_restart {
             self.resync(out);
         } else if follow.stage == Stage::Synced && waited >= timeout {
-            // UPTODATE is lost, or waits behind proposals. The leader sends it again for each ACK-LD.
+            // UPTODATE is lost, or waits behind proposals. The leader resends it for each ACK-LD.
             self.ack_leader(out);
         }
     }

@@ -2,8 +2,6 @@
 //! contents of an encoded hard state.
 //!
 //! `crate::invariants` calls these after every step. They are compiled only with the feature `check`.
-//!
-//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted.
 
 use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::NodeId;

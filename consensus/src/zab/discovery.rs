@@ -1,25 +1,24 @@
 //! Phase 1, discovery (paper, section 4: steps f.1.1 to l.1.2): the prospective leader makes a quorum promise a new
-//! epoch, learns their histories, and takes the best.
+//! epoch, learns their histories, and adopts the best.
 //!
 //! ```text
 //!   prospective leader                         follower
 //!                 ◀── CEPOCH(f.p) ──           agrees to follow
 //!   makes f.p := e' durable
-//!                 ── NEWEPOCH(e') ──▶          if e' > f.p and it hears no other leader: makes f.p := e' durable
+//!                 ── NEWEPOCH(e') ──▶          if e' > f.p and no other leader is active: makes f.p := e' durable
 //!                 ◀── ACK-E(f.a, summary) ──
 //!   waits for a quorum of every possibly active configuration
 //!   if another history is better than its own:
 //!                 ── Pull(after) ──▶
-//!                 ◀── History(entries) ──      in pieces
+//!                 ◀── History(entries) ──      in batches
 //!   begins synchronization
 //! ```
-//! f.p is the newest promised epoch, and f.a the epoch whose history was adopted.
 //!
 //! | function | state |
 //! |--|--|
-//! | `become_prospective` | Candidate, asks for promises |
+//! | `become_prospective` | Candidate, requests promises |
 //! | `on_new_epoch` | Follower, promised |
-//! | `break_tie` | Candidate, asks again in the next epoch |
+//! | `break_tie` | Candidate, retries in the next epoch |
 //! | `choose_history` | Candidate: asks more voters, pulls, or begins synchronization |
 //! | `on_pull`, `on_history` | Follower sends its history, Candidate appends it |
 //!
@@ -29,24 +28,16 @@
 //!    with a later zxid may be the remains of an older leader.
 //! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
 //!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
-//! 4. A damaged history is never chosen, but its replica's promise counts: it blocks older leaders and rivals
-//!    for this epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown
-//!    histories could not have committed anything alone. A replica whose history never reached a configuration lost
-//!    nothing under it. Without damage, the first condition implies the second.
+//! 4. A corrupt history is never chosen, but its replica's promise counts: it blocks older leaders and rivals for this
+//!    epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown histories
+//!    could not have committed anything alone. A replica whose history never reached a configuration lost nothing under
+//!    it. Without corruption, the first condition implies the second.
 //! 5. A leader knows every configuration that may be active. It needs promises from a quorum of the newest one known to
 //!    be committed, and of each later one in the best history. A change that committed without its knowledge was
 //!    acknowledged by a quorum of the previous configuration, so it is in the best history (reconfiguration paper,
 //!    section 4).
 //!
 //! Deviations: ACK-E carries a [`HistorySummary`]; the follower remembers whom it promised.
-//!
-//! The *possible* configurations are the last committed one and all later ones. The *repair target* is the last index
-//! that a damaged log had before the damage. It is 0 for an intact one. The *vote delay* is the time after a leader's
-//! message during which a replica supports no other candidate. `amnesia` means that the disk has lost acknowledged
-//! entries. `has_bug!` marks a planted bug for the simulator, and is false in production.
-//!
-//! A leader is *elected* once a quorum has promised its epoch. A follower is in stage `Asked` after CEPOCH, and in
-//! stage `Promised` after ACK-E. The fields `accepted` and `current` are f.p and f.a.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,7 +49,7 @@ use super::{Cepoch, EpochAck, Following, Leader, Phase, Pulling, Stage, Zab, zxi
 use crate::parts::{CampaignKind, Repair, explain, has_bug};
 use crate::{Configuration, Effect, Effects, FetchId, PullKind, Role};
 
-/// A piece of this follower's history that is being read for the prospective leader.
+/// A batch of this follower's history that is being read for the prospective leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Serving {
     pub(super) req: FetchId,
@@ -85,7 +76,7 @@ impl Zab {
         self.choose_history(out);
     }
 
-    /// Sends NEWEPOCH to all voters that did not answer yet.
+    /// Sends NEWEPOCH to all voters that did not respond yet.
     pub(super) fn request_promises(&mut self, out: &mut Effects<ZabMsg>) {
         let mut voters = self.possible_voters();
         let Some(lead) = self.lead.as_ref() else {
@@ -110,7 +101,7 @@ impl Zab {
     /// Handles f.1.1 at the leader (l.3.3): a replica asks to follow.
     pub(super) fn on_cepoch(&mut self, from: NodeId, cepoch: Cepoch, out: &mut Effects<ZabMsg>) {
         if self.look.is_some() {
-            // CEPOCH is also the answer to this replica's pre-vote (`Look`).
+            // CEPOCH is also the response to this replica's pre-vote (`Look`).
             self.on_look_response(from, cepoch, out);
             return;
         }
@@ -157,7 +148,7 @@ impl Zab {
         lead.epoch_acks.insert(from, ack);
         match lead.phase {
             Phase::Discovery => self.choose_history(out),
-            // The best history is damaged. The next candidate proceeds without it.
+            // The best history is corrupt. The next candidate proceeds without it.
             Phase::Pulling(Pulling { source, .. }) if source == from && repairing => {
                 tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
                 self.become_leaderless(out);
@@ -188,8 +179,8 @@ impl Zab {
         let needed = configs_needed(promised.values().copied().chain([&own]), history);
         if !needed.iter().any(|(_, config)| config.is_voter(me)) {
             tracing::debug!("campaign abandoned: this replica is not a voter in a newer configuration");
-            // A newly learned configuration removed its vote. It gives up, so that it can follow the new voters'
-            // leader.
+            // A newly learned configuration removed its vote. It abandons the campaign, so that it can follow the new
+            // voters' leader.
             self.become_leaderless(out);
             return;
         }
@@ -197,7 +188,7 @@ impl Zab {
         let has_promised = |node: NodeId| node == me || promised.contains_key(&node);
         let suffices = |(index, config): &(Index, Configuration)| {
             // Histories that this replica has not seen must be unable to have committed anything alone (invariant 4). A
-            // damaged one is unknown if it reached this configuration's entry. The initial configuration has index 0,
+            // corrupt one is unknown if it reached this configuration's entry. The initial configuration has index 0,
             // which as a repair target means intact, so the bound is at least 1.
             let is_unknown = |node| !has_promised(node) || self.repair_target_of_peer(node) >= (*index).max(Index(1));
             config.is_election_quorum(has_promised) && !config.is_commit_quorum(is_unknown)
@@ -261,7 +252,7 @@ impl Zab {
         if self.log.matches(summary.committed) { own.max(summary.committed) } else { own }
     }
 
-    /// Requests the next piece, or proceeds once the history is complete.
+    /// Requests the next batch, or proceeds once the history is complete.
     pub(super) fn pull_next(&mut self, kind: PullKind, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let last = self.log.last();
@@ -282,7 +273,7 @@ impl Zab {
         self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last, kind }, self.after_hard_state(), out);
     }
 
-    /// Appends a piece of the best history, and requests the next.
+    /// Appends a batch of the best history, and requests the next.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,
@@ -300,7 +291,7 @@ impl Zab {
         };
         let batch_end = entries.last().map_or(prev, |entry| entry.position);
         let is_next_batch = pulling.source == from && prev == last && batch_end <= pulling.last;
-        // Of several probes that have found one loss, only the first repeats the request.
+        // Of several probes that have found one loss, only the first resends the request.
         let is_late_probe = entries.is_empty() && pulling.request != PullKind::Probe;
         if !is_next_batch || is_late_probe || self.receiver.is_installing() {
             return;
@@ -331,7 +322,7 @@ fn configs_needed<'a>(
 
 // The follower.
 impl Zab {
-    /// Step f.1.2: promises the epoch, if it is above all promised ones and no other leader is heard.
+    /// Step f.1.2: promises the epoch, if it is above all promised ones and no other leader is heard from.
     pub(super) fn on_new_epoch(&mut self, from: NodeId, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         let accepted = self.accepted;
         let log_rejection =
@@ -358,8 +349,8 @@ impl Zab {
 
         // This epoch was already promised, to the sender or to a rival.
         match self.follow.as_ref().filter(|follow| follow.is(from, epoch)) {
-            // The answer was lost or is late. A repeat that waited for a write could name entries that TRUNC removes
-            // meanwhile.
+            // The response was lost or is late. A retransmission that waited for a write could name entries that TRUNC
+            // removes meanwhile.
             Some(follow) if follow.stage == Stage::Promised && self.io.durable() == self.after_all_writes() => {
                 self.ack_epoch(out);
             }
@@ -380,7 +371,7 @@ impl Zab {
         }
     }
 
-    /// Ends a split vote with `rival`, which asks for promises in this candidate's epoch. The one with the lower ID
+    /// Ends a split vote with `rival`, which requests promises in this candidate's epoch. The one with the lower ID
     /// begins the next epoch, which the other then promises. Histories do not matter, because the winner pulls the
     /// best.
     ///

@@ -5,11 +5,11 @@
 //! an older one. Here that replica can lead, and discovery gives it the best history (the pull rule).
 //!
 //! ```text
-//!              timeout: Look                a quorum answers: CEPOCH (f.1.1)
+//!              timeout: Look                a quorum responds: CEPOCH (f.1.1)
 //!   Follower ─────────────────▶ PreCandidate ───────────────────────────────▶ Candidate (discovery)
 //!      ▲  ▲                          │                                             │
 //!      │  └── NEWEPOCH of another, a leader's ping ◀─────────────────────────────────┘
-//!      └───────── Lead (a leader hands over): straight to PreCandidate, despite the vote delays
+//!      └───────── Lead (leadership transfer): straight to PreCandidate, despite the vote delays
 //! ```
 //! | function | from → to |
 //! |--|--|
@@ -17,18 +17,14 @@
 //! | `on_cepoch` | PreCandidate → Candidate |
 //! | `on_ping`, `on_new_epoch` | any → Follower |
 //!
-//! 1. *Looking* (ZooKeeper's word) is a pre-vote. It changes no epoch or promise, so a replica without a quorum
-//!    cannot disrupt the leader.
-//! 2. For the minimum election timeout after hearing a leader, a replica supports no other, except in a transfer. A
-//!    crash hint shortens this time to what the replica has promised for that leader's lease (see `parts::failover`).
+//! 1. Looking (ZooKeeper's word) is a pre-vote. It changes no epoch or promise, so a replica without a quorum cannot
+//!    disrupt the leader.
+//! 2. For the minimum election timeout after hearing from a leader, a replica supports no other, except in a transfer.
+//!    A crash hint shortens this time to what the replica has promised for that leader's lease (see `parts::failover`).
 //! 3. A looking replica learns newer configurations first. Promises are binding, so it requests them only if they can
 //!    form a quorum in those configurations.
 //! 4. Each timeout is random, and longer for a lower [`crate::Config::priority`]. A low priority or an older history
-//!    never causes a refusal.
-//!
-//! CEPOCH agrees to follow, and reports the newest promised epoch. The *vote delay* is the time after a leader's
-//! message during which a replica supports no other candidate. The *possible* configurations are the last committed one
-//! and all later ones. `amnesia` means that the disk has lost acknowledged entries.
+//!    never causes a rejection.
 //!
 //! # Transfer
 //! Leadership transfer: stop proposing, bring the target up to date, tell it to take over; with a deadline. Not in the
@@ -36,7 +32,7 @@
 //!
 //! ```text
 //!   leader                                    target                      the others
-//!   refuses proposals until the deadline
+//!   rejects proposals until the deadline
 //!   the target has all entries  ── Lead ──▶   Look(transfer) ──────────▶  CEPOCH, despite the vote delay
 //!                                             NEWEPOCH(lifted) ────────▶  ACK-E, despite the vote delay
 //! ```
@@ -61,7 +57,7 @@ pub(super) struct Look {
     pub(super) kind: CampaignKind,
     /// The replicas that would follow, including this one, with their promised epochs.
     pub(super) responses: BTreeMap<NodeId, Epoch>,
-    /// The newest committed configuration that any answer has reported, with its log index.
+    /// The newest committed configuration that any response has reported, with its log index.
     pub(super) newest: (Index, Configuration),
 }
 
@@ -85,13 +81,13 @@ impl Zab {
     }
 
     /// Handles [`AdminOp::Campaign`](crate::AdminOp::Campaign), or this replica's turn after a crash hint. A replica
-    /// that is in discovery goes on with that.
+    /// that is in discovery continues it.
     pub(super) fn campaign_early(&mut self, out: &mut Effects<ZabMsg>) {
         if self.lead.is_some() || !self.may_lead() || self.now < self.failover.no_vote_until(&self.cfg) {
             return;
         }
         match &self.look {
-            // A voter that was in its vote delay may be free by now. A new round would void the answers on their way.
+            // A voter that was in its vote delay may be free by now. A new round would void the responses in flight.
             Some(look) if look.kind == CampaignKind::Election => {
                 for node in self.possible_voters().into_iter().filter(|node| !look.responses.contains_key(node)) {
                     let msg = ZabMsg::Look { round: look.round, transfer: false };
@@ -164,7 +160,7 @@ impl Zab {
         }
     }
 
-    /// Answers a pre-vote with CEPOCH, unless this replica supports a leader or campaigns itself.
+    /// Responds to a pre-vote with CEPOCH, unless this replica supports a leader or campaigns itself.
     pub(super) fn on_look(&mut self, from: NodeId, round: RoundId, transfer: bool, out: &mut Effects<ZabMsg>) {
         if self.is_elected() && !transfer {
             tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote refused");
@@ -216,7 +212,7 @@ impl Zab {
 
         look.responses.insert(from, accepted);
         let transfer = look.kind == CampaignKind::Transfer;
-        // The answer names a newer configuration, whose voters must be asked too (invariant 3).
+        // The response names a newer configuration, whose voters must be asked too (invariant 3).
         if config_index > look.newest.0 {
             let new = config.voters.iter().filter(|node| **node != me && !known.contains(node));
             let new: Vec<NodeId> = new.filter(|node| !look.responses.contains_key(node)).copied().collect();
@@ -290,7 +286,7 @@ impl Zab {
         }
     }
 
-    /// Campaigns at once, because the followed leader has asked for it.
+    /// Campaigns immediately, because the followed leader has requested it.
     pub(super) fn on_lead(&mut self, from: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let is_followed = self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch));
         if is_followed && epoch == self.accepted && self.may_lead() {

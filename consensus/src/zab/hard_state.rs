@@ -3,10 +3,8 @@
 //! Its fields in the layout of `parts::hard_state`: accepted epoch, promised to (0 for none), current epoch, committed,
 //! and vote delay (nanoseconds).
 //!
-//! Deviation: the replica also remembers *whom* it promised the accepted epoch, so that an answer that was lost can be
-//! given again to the same leader and to no other.
-//!
-//! The *vote delay* is the time after a leader's message during which a replica supports no other candidate.
+//! Deviation: the replica also remembers to which leader it promised the accepted epoch, so that a lost response can be
+//! resent to the same leader and to no other.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};
@@ -15,7 +13,7 @@ use triune_transport::{Nanos, NodeId};
 use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
-/// Names Zab in a data directory.
+/// Identifies Zab in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 3;
 const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 1 };
 
@@ -25,13 +23,13 @@ pub(super) struct HardState {
     pub(super) accepted: Epoch,
     /// The leader that received this promise.
     pub(super) promised: Option<NodeId>,
-    /// f.a: the epoch of the newest leader whose history was taken (`currentEpoch`).
+    /// f.a: the epoch of the newest leader whose history was adopted (`currentEpoch`).
     pub(super) current: Epoch,
     /// A lower bound on the commit index.
     pub(super) committed: Index,
     /// How long to withhold votes after a restart, to protect a leader's lease.
     pub(super) vote_delay: Nanos,
-    /// The repair target: the last index before the damage, or 0 if the log is intact.
+    /// The repair target: the last index before the corruption, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }

@@ -3,9 +3,9 @@
 //!
 //! | file | decides | paper |
 //! |--|--|--|
-//! | `election` | the prospective leader; how a leader leaves | the oracle of section 4 |
+//! | `election` | the prospective leader; leadership transfer | the oracle of section 4 |
 //! | `discovery` | the epoch, and the best history | phase 1 |
-//! | `synchronization` | that a quorum has the leader's history; recovery from a damaged one | phase 2 |
+//! | `synchronization` | that a quorum has the leader's history; recovery from a corrupt one | phase 2 |
 //! | `broadcast` | what is proposed and committed | phase 3 |
 //! | `observer` | replication to learners | ZooKeeper |
 //! | `reconfig` | configuration changes | ATC 2012 |
@@ -14,10 +14,10 @@
 //! | `roles`, `peer` | the state of a follower and a leader; what a leader knows of a peer | |
 //! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
 //! | `force` | a new cluster of one when the quorum is lost | – |
-//! | `status`, `check` | reports to the embedder; to the checkers | |
+//! | `status`, `check` | reports to the application; to the checkers | |
 //! | `fingerprint` | state hashing for exhaustive search | |
 //!
-//! The paper calls the log a *history*. f.p is the newest epoch that a replica has promised (the field `accepted`), and
+//! The paper calls the log a history. f.p is the newest epoch that a replica has promised (the field `accepted`), and
 //! f.a the epoch whose history it has adopted (`current`). e' is the new leader's epoch. Labels such as l.1.2 and f.2.1
 //! are the paper's steps of the leader and the follower.
 //!
@@ -44,9 +44,8 @@
 //! causes another synchronization. A leader that sees a later epoch starts a new one itself. A follower whose disk lost
 //! acknowledged entries stops responding.
 //!
-//! A leader is *prospective* while it collects promises, and *established* once a quorum has adopted its history. A
-//! follower that *synchronizes* copies that history. The *base* is the position before the first entry that compaction
-//! has left, and an entry is *emitted* once it has been passed to the state machine.
+//! A leader is prospective while it collects promises, elected once a quorum has promised, and established once a
+//! quorum has adopted its history. A follower that synchronizes copies that history.
 
 mod broadcast;
 #[cfg(feature = "check")]
@@ -111,7 +110,7 @@ pub struct Zab {
     accepted: Epoch,
     /// The leader to which `accepted` was promised.
     promised: Option<NodeId>,
-    /// f.a, the epoch of the newest leader whose history was taken. Invariant: never decreases, ≤ `accepted`.
+    /// f.a, the epoch of the newest leader whose history was adopted. Invariant: never decreases, ≤ `accepted`.
     current: Epoch,
     role: Role,
     /// The pre-vote round in progress. Invariant: set only on a PreCandidate.
@@ -136,9 +135,9 @@ pub struct Zab {
     receiver: Receiver,
     /// The pending disk read for a prospective leader that pulls this history.
     serving: Option<Serving>,
-    /// A snapshot on its way to the prospective leader. Invariant: set only on a Follower.
+    /// A snapshot in transit to the prospective leader. Invariant: set only on a Follower.
     upload: Option<Box<SnapshotUpload>>,
-    /// Set while the history is damaged and counts for no quorum. Only on a follower that is not synchronized.
+    /// Set while the history is corrupt and counts for no quorum. Only on a follower that is not synchronized.
     repair: Option<Repair>,
     /// A write failed, so the replica sends nothing more.
     stopped: bool,
@@ -178,12 +177,12 @@ impl Protocol for Zab {
             if configs.iter().any(|(at, config)| in_force.contains(at) && alone(config)) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Configurations from the damage on are restored by the repair.
+            // Configurations from the corruption on are restored by the repair.
             configs.truncate_corrupt(first)?;
         }
 
         let repair = Repair::from_recovery(lost, state.repair, log.last().index);
-        // Clear a repair target that has been reached. After a truncation it would wrongly indicate damage.
+        // Clear a repair target that has been reached. After a truncation it would wrongly indicate corruption.
         if repair.is_none() && state.repair > Index::ZERO {
             batch.hard_state_changed = true;
         }
@@ -261,7 +260,7 @@ impl Protocol for Zab {
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
             Input::CrashHint(peer) => self.on_crash_hint(peer),
             Input::Lease(need) => self.on_lease_need(need, out),
-            // Zab replicas never sleep.
+            // Zab replicas never quiesce.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
@@ -373,8 +372,8 @@ impl Zab {
         self.expire_reads(out);
     }
 
-    /// Sends the next ping and repeats unanswered requests. Steps down if no quorum answered within the minimum
-    /// election timeout, or the best history does not arrive.
+    /// Sends the next ping and resends pending requests. Steps down if no quorum responded within the minimum election
+    /// timeout, or the best history does not arrive.
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;
@@ -453,7 +452,7 @@ impl Zab {
         self.abandon_peer_sync(peer);
     }
 
-    /// Stops the replica permanently after a failed write, and answers all waiting requests.
+    /// Stops the replica permanently after a failed write, and responds to all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<ZabMsg>) {
         self.stopped = true;
         self.batch = Batch::default();
@@ -466,7 +465,7 @@ impl Zab {
         self.report_role(out);
     }
 
-    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// Compacts the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
     /// followers are likely to need.
     fn on_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
@@ -477,7 +476,7 @@ impl Zab {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// Releases more of the log, because the disk is full.
+    /// Compacts more of the log, because the disk is full.
     fn on_force_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| &peer.progress);
@@ -524,7 +523,7 @@ impl Zab {
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
-    /// Becomes a follower without a leader, until one is heard or the timer expires.
+    /// Becomes a follower without a leader, until one is heard from or the timer expires.
     fn become_leaderless(&mut self, out: &mut Effects<ZabMsg>) {
         self.clear_leader_state(out);
         self.role = Role::Follower;

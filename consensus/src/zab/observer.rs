@@ -5,15 +5,11 @@
 //!   leader                                             observer
 //!   established ── Trunc, Diff up to the commit, NEWLEADER, UPTODATE ──▶
 //!                ── INFORM(committed entries) ──▶      appends and delivers
-//!                ◀── ACK ──                            for the window, and to tell how far it lags
+//!                ◀── ACK ──                            for the window, and to report how far it lags
 //! ```
 //! 1. An observer receives only committed entries and synchronises only with an established leader.
 //! 2. A voter in an uncommitted configuration is not an observer. It receives proposals, because the change needs its
 //!    acknowledgement (`reconfig`).
-//!
-//! A leader is *established* once a quorum has adopted its log. `sync` identifies the *synchronization* that brought
-//! this observer up to date, and messages with another id are stale. An observer is in stage `Synced` or later once it
-//! has received NEWLEADER.
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::NodeId;

@@ -11,10 +11,7 @@
 //!
 //! 1. A peer counts towards a quorum only after ACK-LD. Before that its current epoch (f.a) is older, so a later
 //!    discovery could miss its entries.
-//! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history.
-//!
-//! ACK-E is a follower's promise of the epoch, with a summary of its history (log). NEWLEADER follows the entries that
-//! it lacked, and ACK-LD confirms that it has stored them. A leader is *established* once a quorum has sent ACK-LD.
+//! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a corrupt history.
 
 use triune_storage::Index;
 use triune_transport::Nanos;
@@ -36,7 +33,7 @@ pub(super) struct Peer {
     pub(super) goal: Index,
     /// NEWLEADER was sent.
     pub(super) announced: bool,
-    /// ACK-LD was heard, in this epoch.
+    /// ACK-LD was received, in this epoch.
     pub(super) has_history: bool,
     /// The commit index in the peer's last ping reply. If it covers a configuration change, the peer has stored it
     /// durably. A removed leader waits for that before it steps down.
@@ -61,7 +58,7 @@ impl Peer {
     }
 
     /// Whether `sync` names a synchronization that has not begun yet. A late request for an older one must not replace
-    /// the newest, which a repeated request would then begin for a second time.
+    /// the newest, which a duplicate request would then begin for a second time.
     pub(super) const fn may_begin(&self, sync: SyncId) -> bool {
         sync.0.boot != self.begun.0.boot || sync.0.count > self.begun.0.count
     }
@@ -87,7 +84,7 @@ impl Peer {
         }
     }
 
-    /// Forgets the peer's acknowledgements, after it has reported a damaged history.
+    /// Forgets the peer's acknowledgements, after it has reported a corrupt history.
     pub(super) const fn forget(&mut self) {
         self.progress.matched = Index::ZERO;
         self.commit = Index::ZERO;

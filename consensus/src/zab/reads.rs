@@ -3,14 +3,11 @@
 //! ZooKeeper's `sync` only flushes the channel from the leader, without confirming leadership. Here `Sync` returns an
 //! index that a ping round has confirmed.
 //!
-//! 1. Only an established leader answers: it knows what is committed.
-//! 2. A follower answers a ping only if it has promised no later epoch. If a quorum answers a round sent after a read
-//!    arrived, no later leader committed anything before that read.
+//! 1. Only an established leader responds: it knows what is committed.
+//! 2. A follower responds to a ping only if it has promised no later epoch. If a quorum responds to a round sent after
+//!    a read arrived, no later leader committed anything before that read.
 //! 3. The lease: after a round, a follower does not campaign or promise another leader for the time in its reply. That
 //!    commitment is durable before the reply is sent.
-//!
-//! A leader is *established* once a quorum has adopted its history. The *possible* configurations are the last
-//! committed one and all later ones. `lease_void` is set once the leader has asked a successor to campaign.
 
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};

@@ -15,16 +15,13 @@
 //! 1. The newest committed configuration is active. A proposing leader has at most one uncommitted configuration.
 //! 2. A change needs no joint configuration: its own transaction is the joint step.
 //! 3. Proposals after a change commit only after it, by quorums of the new configuration.
-//! 4. A prospective leader asks a quorum of every configuration that may be in force, so it misses no commit.
+//! 4. A prospective leader asks a quorum of every configuration that may be in effect, so it misses no commit.
 //! 5. A change is proposed only if the reachable voters of the new configuration could commit it.
 //! 6. The commit of a change is stored in the hard state, so it survives a restart.
 //! 7. A removed leader keeps leading until a quorum of the new configuration has activated it. It does not apply its
-//!    removal before then, because its embedder may stop it. Otherwise the new voters could wait indefinitely for a
+//!    removal before then, because its application may stop it. Otherwise the new voters could wait indefinitely for a
 //!    quorum of the old configuration.
 //! 8. Witnesses are not supported: a prospective leader may need the payloads of any voter.
-//!
-//! The *history* is the log. A *zxid* numbers a transaction within its epoch, and an epoch has a limited number of
-//! them. `has_history` says that a peer has adopted this leader's history.
 
 use std::collections::BTreeSet;
 
@@ -131,8 +128,8 @@ impl Zab {
         }
     }
 
-    /// After a configuration commits or a leader starts: notifies removed peers, answers the request, and hands over if
-    /// removed itself.
+    /// After a configuration commits or a leader starts: notifies removed peers, responds to the request, and transfers
+    /// leadership if removed itself.
     pub(super) fn on_configs_committed(&mut self, out: &mut Effects<ZabMsg>) {
         tracing::debug!(config = ?self.config(), "configuration in force");
         if self.lead.is_some() {

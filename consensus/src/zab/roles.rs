@@ -2,9 +2,6 @@
 //!
 //! Both move through the paper's three phases: discovery, synchronization and broadcast. The files with those names
 //! have the transitions. Neither state is durable, and both are dropped when the role ends.
-//!
-//! ACK-E is a follower's promise of the epoch, with a summary of its history (log). NEWLEADER follows the entries that
-//! it lacked, and ACK-LD confirms that it has stored them. A leader is *established* once a quorum has sent ACK-LD.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,8 +79,8 @@ pub(super) enum Phase {
 pub(super) struct Leader {
     pub(super) epoch: Epoch,
     pub(super) phase: Phase,
-    /// Whether the previous leader asked for this campaign. Followers then promise at once, although they have just
-    /// heard that leader.
+    /// Whether the previous leader requested this campaign. Followers then promise immediately, although they have just
+    /// heard from that leader.
     pub(super) lifted: bool,
     /// The write that makes the leader's own promise durable.
     pub(super) promise_write: IoSeq,
@@ -161,18 +158,18 @@ pub(super) struct EpochAck {
     pub(super) sync: SyncId,
     /// Whether the follower promised the epoch to this leader, and not to a rival.
     pub(super) promised: bool,
-    /// The last index of the follower's history before it was damaged, or zero if it is intact.
+    /// The last index of the follower's history before it was corrupted, or zero if it is intact.
     pub(super) repairing: Index,
     pub(super) summary: HistorySummary,
 }
 
-/// A better history on its way to the prospective leader.
+/// A better history in transit to the prospective leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pulling {
     pub(super) source: NodeId,
     /// The end of the history that is being copied.
     pub(super) last: Position,
-    /// When the last piece came, or was asked for.
+    /// When the last batch came, or was requested.
     pub(super) progressed_at: Nanos,
     /// The latest request to `source`.
     pub(super) request: PullKind,

@@ -1,4 +1,4 @@
-//! SNAP: a follower that needs released entries receives a snapshot instead (`parts::snapshots`).
+//! SNAP: a follower that needs compacted entries receives a snapshot instead (`parts::snapshots`).
 //!
 //! ```text
 //!   leader: peer in SNAP ── Offer, Chunk … ──▶   follower, stage Promised: Write …, Install
@@ -6,16 +6,12 @@
 //!                        ◀── ACK(mark) ──
 //!   DIFF from the mark on, NEWLEADER: f.a is written only there (Z4, Z8)
 //! ```
-//! Discovery uses it in reverse: a prospective leader that needs released entries receives a snapshot from the follower
-//! with the best history, then pulls the rest.
+//! Discovery uses it in reverse: a prospective leader that needs compacted entries receives a snapshot from the
+//! follower with the best history, then pulls the rest.
 //!
 //! 1. Nothing is installed at or below the commit, nor while entries are being applied.
 //!    The exception is a snapshot that repairs a lost state. It leaves the log unchanged.
 //! 2. During an install, the replica does not promise, accept or commit.
-//!
-//! A snapshot's *mark* is its last position and the configuration there. Entries are *released* when compaction
-//! discards them. In stage `Promised`, a follower has promised the epoch and waits for the history. f.a is the epoch
-//! whose history it has adopted. An *upload* is a snapshot from a follower to its prospective leader.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
@@ -41,7 +37,7 @@ impl SnapshotMsg for ZabMsg {
     }
 }
 
-/// A snapshot on its way from a follower to its prospective leader.
+/// A snapshot in transit from a follower to its prospective leader.
 #[derive(Clone, Debug)]
 pub(super) struct SnapshotUpload {
     to: NodeId,
@@ -65,7 +61,7 @@ impl SnapshotUpload {
 
 // The sender: a leader, or a follower that updates its prospective leader.
 impl Zab {
-    /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has released.
+    /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has compacted.
     pub(super) fn start_upload(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
         if !self.apply.has_lost_state() && self.upload.as_ref().is_none_or(|upload| upload.to != to) {
             self.drop_upload(out);
@@ -286,8 +282,8 @@ impl Zab {
         }
     }
 
-    /// Ends the campaign of a prospective leader that cannot get a snapshot, or cannot store it. Its pings
-    /// would keep the others from electing anyone for as long as it tried again.
+    /// Ends the campaign of a prospective leader that cannot get a snapshot, or cannot store it. Its pings would keep
+    /// the others from electing anyone for as long as it retried.
     fn abandon_pull(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(source) = self.pulls_from() else {
             return;

@@ -1,5 +1,5 @@
 //! The Zab-specific status of a replica, which [`crate::Protocol::view`] returns as [`crate::View::detail`].
-//! Embedders use it for metrics and for decisions about members.
+//! Applications use it for metrics and for decisions about members.
 
 use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
@@ -23,7 +23,7 @@ pub struct ZabDetail {
     pub durable: Index,
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// During a log repair: the last index that the history had before the damage.
+    /// During a log repair: the last index that the history had before the corruption.
     pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,

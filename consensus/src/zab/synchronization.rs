@@ -5,9 +5,9 @@
 //!   leader                                              follower: stage Promised
 //!   a.  if the follower's history continues beyond the common prefix
 //!                 ── Trunc(to) ──▶                      truncates
-//!   b.  if it lacks entries that the leader still has
+//!   b.  if it is missing entries that the leader still has
 //!                 ── Diff(entries) … ──▶                appends
-//!   c.  if it lacks entries that the leader has released
+//!   c.  if it is missing entries that the leader has compacted
 //!                 ── Offer, Chunk … ──▶                 installs the snapshot (SNAP), then b.
 //!                 ── NEWLEADER(e', last) ──▶            adopts the epoch (f.a := e'); stage Synced
 //!                 ◀── ACK-LD ──                         once the history and f.a are durable
@@ -25,37 +25,34 @@
 //!
 //! 1. The history becomes durable no later than f.a, and ACK-LD waits for both (Z4; ZOOKEEPER-4643, 4646, 4785). The
 //!    first write that contains the new f.a is that of NEWLEADER's step.
-//! 2. TRUNC never cuts what is committed (Z8), and the DIFF begins where the follower's history ends.
+//! 2. TRUNC never truncates what is committed (Z8), and the DIFF begins where the follower's history ends.
 //! 3. NEWLEADER, and every proposal made since the synchronization began, follow the DIFF on its channel (Z7).
 //! 4. The leader commits its initial history when a quorum of every configuration concerned sent ACK-LD, itself
 //!    included.
 //! 5. A follower accepts only entries that continue its history, and restarts at a gap. Messages of an older
 //!    synchronization are recognised by their id.
 //!
-//! f.p is the newest epoch that a replica has promised, and f.a the epoch whose history (log) it has adopted. e' is the
-//! new leader's epoch. The *repair target* is
-//! the last index that a damaged log had before the damage. `has_bug!` marks a planted bug for the simulator, and is
-//! false in production.
+//! # Repair
 //!
 //! # Repair
-//! The Zab side of log repair. `parts::repair` determines which part of a damaged history is intact.
+//! The Zab side of log repair. `parts::repair` determines which part of a corrupt history is intact.
 //!
 //! The replica synchronizes like any late follower (l.3.3). Until then it acts as an observer, except that it still
 //! promises epochs.
 //!
 //! ```text
-//!   replica with a damaged history                 leader
+//!   replica with a corrupt history                 leader
 //!   does not campaign
 //!                 ── ACK-E(repair target) ──▶      if prospective, counts the promise but not the history
 //!                                                  if elected, forgets this replica's acknowledgements
 //!                 ◀── TRUNC, DIFF or SNAP ──
-//!   its first write truncates the damage and stores the repair target
+//!   its first write truncates the corruption and stores the repair target
 //!                 ◀── NEWLEADER(e') ──
 //!   one write sets f.a := e' and clears the target
 //!                 ── ACK-LD ──▶                    counts the replica from now on
 //! ```
 //! 1. The repair ends when it has the history of an epoch that it promised (Z4). That history contains all earlier
-//!    commits, because the leader was elected without the damaged history by a set that intersects every commit quorum
+//!    commits, because the leader was elected without the corrupt history by a set that intersects every commit quorum
 //!    (`discovery`, 4). The same leader resends entries that were acknowledged in its own epoch.
 //! 2. The repair also ends when the history reaches its former length. Any follower can be in that state between TRUNC
 //!    and NEWLEADER. Committed entries that it acknowledged are a prefix of every later leader's history, and so of
@@ -112,7 +109,7 @@ impl Zab {
             return;
         };
 
-        // An observer's ACK-E stays until the leader is established. A repeated ACK-E begins nothing (`may_begin`).
+        // An observer's ACK-E stays until the leader is established. A duplicate ACK-E begins nothing (`may_begin`).
         if let Some(peer) = lead.peers.get_mut(&node)
             && (is_voter || is_established)
             && let Some(EpochAck { sync, repairing, summary, .. }) = lead.epoch_acks.remove(&node)
@@ -125,7 +122,7 @@ impl Zab {
             peer.begin(sync, goal);
             // The follower needs entries that were compacted away, so it gets a snapshot.
             if common.index < self.log.base().index || !self.log.matches(common) {
-                // An earlier synchronization may have sent a part. The offer asks the follower where to go on.
+                // An earlier synchronization may have sent a part. The offer asks the follower where to continue.
                 peer.progress.need_snapshot(common.index);
                 Snapshots::offer(&self.send_context(lead.epoch), node, &mut peer.progress, out);
             } else {
@@ -384,7 +381,7 @@ impl Zab {
         self.request_to_follow(leader, out);
     }
 
-    /// Sends CEPOCH (step f.1.1) to an active leader. It answers no pre-vote, so its round is zero.
+    /// Sends CEPOCH (step f.1.1) to an active leader. It does not respond to a pre-vote, so its round is zero.
     pub(super) fn request_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }
@@ -402,7 +399,7 @@ impl Zab {
         self.repair.as_ref().map_or(self.log.last().index, Repair::upto)
     }
 
-    /// Before the step's write, ends a completed repair and truncates the damaged part.
+    /// Before the step's write, ends a completed repair and truncates the corrupt part.
     pub(super) fn drive_repair(&mut self) {
         let is_synced = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
         let last = self.log.last().index;

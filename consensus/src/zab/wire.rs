@@ -3,28 +3,27 @@
 //! | message | channel | source | deviation |
 //! |--|--|--|--|
 //! | `Look` | vote | the leader oracle, left open in the paper | a pre-vote; changes nothing |
-//! | `Cepoch` | vote | f.1.1, l.3.3 | answers a `Look`, or a leader's `Ping` |
+//! | `Cepoch` | vote | f.1.1, l.3.3 | responds to a `Look`, or a leader's `Ping` |
 //! | `NewEpoch` | vote | l.1.1 | `lifted`: promises to the previous leader do not apply |
-//! | `AckEpoch` | vote | f.1.2 | carries a summary of the history; the leader pulls what it lacks |
+//! | `AckEpoch` | vote | f.1.2 | carries a summary of the history; the leader pulls what it is missing |
 //! | `Outdated` | vote | – | deposes the leader of an older epoch |
-//! | `Pull`, `History` | vote, log | l.1.2 | the best history, in pieces, if the leader's own is not the best |
+//! | `Pull`, `History` | vote, log | l.1.2 | the best history, in batches, if the leader's own is not the best |
 //! | `Trunc`, `Diff` | log | ZooKeeper | the difference between the histories, instead of the whole history |
 //! | `Offer`, `Chunk` | bulk | ZooKeeper's SNAP | in chunks, resumable |
 //! | `NewLeader` | log | l.2.1 | follows the DIFF on the same channel |
 //! | `AckLeader` | log | f.2.1 | |
 //! | `UpToDate` | log | l.2.2, COMMIT-LD | carries the newest commit (Z7) |
-//! | `Propose`, `Ack`, `Commit` | log | l.3.1, f.3.2, l.3.2 | many transactions at once; `Ack` and `Commit` are cumulative |
+//! | `Propose`, `Ack`, `Commit` | log | l.3.1, f.3.2, l.3.2 | many transactions immediately; `Ack` and `Commit` are cumulative |
 //! | `Inform` | log | ZooKeeper | a committed transaction for an observer |
 //! | `Ping`, `Pong` | heartbeat | section 5 | carry a round, for reads and leases |
 //! | `Sync`, `SyncReply` | heartbeat | ZooKeeper's sync | |
 //! | `SnapshotRequest` | heartbeat | – | from a follower that has lost its state |
-//! | `Lead` | vote | – | the leader hands over |
+//! | `Lead` | vote | – | leadership transfer |
 //!
 //! `sync` identifies one synchronization of one follower. The follower chooses it in `AckEpoch`, so stale messages can
 //! always be recognised.
 //!
-//! Labels such as l.1.1 and f.2.1 are the steps of the leader and the follower in the Zab paper (DSN 2011). A *history*
-//! is a log, and a *run* a range of its entries with one epoch.
+//! Labels such as l.1.1 and f.2.1 are the steps of the leader and the follower in the Zab paper (DSN 2011).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, EpochRange, Index, Position};
@@ -40,7 +39,7 @@ use crate::{Configuration, PullKind, RoundId, SnapshotMeta, Wire, WireError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SyncId(pub RoundId);
 
-/// The limit on runs in a [`HistorySummary`].
+/// The limit on epoch ranges in a [`HistorySummary`].
 pub(super) const SUMMARY_RANGES_MAX: usize = 64;
 
 /// A follower's summary of its history (f.1.2: f.a and h_f).
@@ -62,7 +61,7 @@ pub struct HistorySummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum LeaderPhase {
-    /// The leader asks for promises of its epoch.
+    /// The leader requests promises of its epoch.
     #[default]
     Prospective = 0,
     /// A quorum has promised, so no other replica can lead this epoch.
@@ -88,7 +87,7 @@ pub enum ZabMsg {
         round: RoundId,
         /// The newest epoch the follower promised.
         accepted: Epoch,
-        /// The configuration in force as far as the follower knows, and its index.
+        /// The configuration in effect as far as the follower knows, and its index.
         in_force: Box<(Index, Configuration)>,
     },
     /// Requests a promise for this epoch.
@@ -106,12 +105,12 @@ pub enum ZabMsg {
         sync: SyncId,
         /// False if the epoch was promised to another leader. The reply then counts for no quorum of promises.
         promised: bool,
-        /// During a repair, the last index before the damage; otherwise zero.
+        /// During a repair, the last index before the corruption; otherwise zero.
         repairing: Index,
         /// Describes the follower's history.
         summary: Box<HistorySummary>,
     },
-    /// Tells a leader that the sender has promised a later epoch.
+    /// Notifies a leader that the sender has promised a later epoch.
     Outdated {
         /// The later epoch.
         accepted: Epoch,
@@ -123,7 +122,7 @@ pub enum ZabMsg {
         after: Position,
         kind: PullKind,
     },
-    /// A piece of the best history.
+    /// A batch of the best history.
     History {
         epoch: Epoch,
         /// The position before the first entry.
@@ -218,7 +217,7 @@ pub enum ZabMsg {
         sync: SyncId,
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
-        /// The promise that the leader asks for, or zero if it needs no lease.
+        /// The promise that the leader requests, or zero if it needs no lease.
         lease: Nanos,
     },
     /// The reply to a ping.
@@ -227,7 +226,7 @@ pub enum ZabMsg {
         epoch: Epoch,
         /// Copied from the ping.
         round: RoundId,
-        /// How long after this round the follower refuses other candidates.
+        /// How long after this round the follower rejects other candidates.
         vote_delay: Nanos,
         /// The follower's commit index.
         commit: Index,
@@ -254,7 +253,7 @@ pub enum ZabMsg {
         epoch: Epoch,
         meta: Box<SnapshotMeta>,
     },
-    /// A piece of the offered snapshot.
+    /// A chunk of the offered snapshot.
     Chunk {
         /// The sender's epoch.
         epoch: Epoch,
@@ -335,7 +334,7 @@ const FLAG_PROMISED: u8 = 1;
 /// A flag of `AckEpoch`: a repair target follows.
 const FLAG_REPAIRING: u8 = 2;
 
-/// The encoded size of a run: epoch, first and last index.
+/// The encoded size of an epoch range: epoch, first and last index.
 const RUN_BYTES: usize = 3 * 8;
 
 impl Wire for ZabMsg {

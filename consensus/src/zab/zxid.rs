@@ -23,7 +23,7 @@ use crate::parts::Log;
 pub struct Zxid {
     /// The epoch of the leader that proposed the transaction.
     pub epoch: Epoch,
-    /// The transaction's number within the epoch, from 1. 0 stands for the start of the epoch.
+    /// The transaction's number within the epoch, from 1. 0 represents the start of the epoch.
     pub counter: u64,
 }
 
@@ -46,14 +46,14 @@ impl fmt::Debug for Zxid {
     }
 }
 
-/// The last position that `log` shares with another history, given that history's runs above a known common position. A
-/// *run* is a range of consecutive entries of one epoch.
+/// The last position that `log` shares with another history, given that history's epoch ranges above a known common
+/// position.
 ///
 /// Two histories that share a transaction share everything before it (a leader's history is accepted before anything it
 /// proposes), so the greatest common position bounds all common ones.
 pub(super) fn last_common(log: &Log, known: Position, runs: &[EpochRange]) -> Position {
     let common = |run: &EpochRange| {
-        // The last entry of `log` whose index and epoch are both at most those of the run's end.
+        // The last entry of `log` whose index and epoch are both at most those of the range's end.
         let Position { index, epoch } = log.last_at_most(run.last, run.epoch);
         (epoch == run.epoch && (run.first..=run.last).contains(&index)).then_some(Position { epoch, index })
     };

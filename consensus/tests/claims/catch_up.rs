@@ -58,7 +58,7 @@ fn one_snapshot_is_enough_in_zab() {
     [false, true].into_iter().for_each(one_snapshot_is_enough::<triune_consensus::zab::Zab>);
 }
 
-/// The new leader has never heard from the old one, and has released the start of its log.
+/// The new leader has never heard from the old one, and has compacted the start of its log.
 fn a_former_leader_needs_no_snapshot<S: Subject>() {
     let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_entries = 8);
     let former = pump.elect();

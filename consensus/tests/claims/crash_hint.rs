@@ -1,5 +1,5 @@
 //! A crash hint ends the wait for a dead leader. A false one shortens no lease, and deposes no leader that a quorum
-//! hears.
+//! hears from.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(feature = "check")]
 
@@ -155,7 +155,7 @@ fn a_lease_is_renewed_only_while_it_is_needed<S: Subject>() {
     }
 }
 
-/// A lease of a fixed length would end before the answer to its round arrives.
+/// A lease of a fixed length would end before the response to its round arrives.
 fn a_slow_link_gets_a_longer_lease<S: Subject>() {
     let mut pump = Pump::<S>::new(3);
     let (leader, _) = led(&mut pump);

@@ -1,4 +1,4 @@
-//! What an entry and a read cost in frames on each protocol, and how long a busy leader may hold one back.
+//! What an entry and a read cost in frames on each protocol, and how long a busy leader may delay one.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "paxos", feature = "zab"), feature = "check"))]
 
@@ -50,7 +50,7 @@ impl<S: Subject> Cluster<S> {
         }
     }
 
-    /// Lets `span` pass, with only the timeouts that the leader asks for.
+    /// Lets `span` pass, with only the timeouts that the leader requests.
     fn pass(&mut self, span: Nanos) {
         let end = self.pump.now.after(span);
         while let Some(at) = self.pump.nodes[&self.leader].up().next_deadline().filter(|at| *at <= end) {
@@ -174,7 +174,7 @@ fn a_learner_gets_its_entries_in_batches<S: Subject>() {
     cluster.pump.pass(Nanos::from_secs(1));
     cluster.write_many(18, GAP);
 
-    // The followers answer only after the next write, so the log always ends beyond the commit index. Zab's observers
+    // The followers respond only after the next write, so the log always ends beyond the commit index. Zab's observers
     // get only committed entries, and must not count as behind because of that.
     let mut frames = 0;
     for value in 0..80 {

@@ -1,4 +1,4 @@
-//! A leadership transfer lifts only the promises made to the leader that asked for it, however late its message is.
+//! A leadership transfer lifts only the promises made to the leader that requested it, however late its message is.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(feature = "check")]
 

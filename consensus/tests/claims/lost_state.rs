@@ -8,7 +8,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use crate::pump::Pump;
 
-/// Stops a cluster whose third replica has missed `missed` writes, and takes the state of its leader. Returns that
+/// Stops a cluster whose third replica has missed `missed` writes, and deletes the state of its leader. Returns that
 /// replica, the intact one and the lagging one.
 fn lose_state<S: Subject>(missed: u64) -> (Pump<S>, [NodeId; 3]) {
     let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_entries = 8);

@@ -1,4 +1,4 @@
-//! Handover of decided entries and snapshots between replicas that do not lead.
+//! Log migration of decided entries and snapshots between replicas that do not lead.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
@@ -86,7 +86,7 @@ fn a_removed_replica_stops_fetching_snapshots() {
     pump.change(A, ConfigChange::Remove(C));
     pump.settle();
     assert!(!pump.view(C).config.is_voter(C));
-    // The voters release their logs between any two announcements of C.
+    // The voters compact their logs between any two announcements of C.
     let mut write_for_five_seconds = || {
         for value in 0..50 {
             pump.put(A, 0, value);

@@ -35,7 +35,7 @@ fn start_campaign(pump: &mut Pump, id: NodeId) {
     inject(pump, other, id, PaxosMsg::Lead { ballot });
 }
 
-/// Has `id` lead.
+/// Makes `id` the leader.
 fn lead(pump: &mut Pump, id: NodeId) {
     start_campaign(pump, id);
     pump.settle();
@@ -132,7 +132,7 @@ fn a_ballot_is_durable_before_it_is_sent() {
     lead(&mut pump, A);
 }
 
-/// P2c: the log of the highest ballot accepted in the quorum is taken over, not the longest.
+/// P2c: the log of the highest ballot accepted in the quorum is adopted, not the longest.
 #[test]
 fn p2c_the_log_of_the_highest_ballot_is_taken_over_not_the_longest() {
     let mut pump = led_by(3, A);
@@ -171,7 +171,7 @@ fn a_leader_with_an_older_log_takes_over_the_newer_one() {
     assert_eq!(values(&pump, C), [1, 2, 3]);
 }
 
-/// Deviation: the suffix is fetched, in pieces of bounded size, from the disk as well.
+/// Deviation: the suffix is fetched, in batches of bounded size, from the disk as well.
 #[test]
 fn a_long_suffix_is_adopted_in_batches_from_disk() {
     let mut pump = connected_cluster(Pump::with(3, |cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (300, 1)));
@@ -209,7 +209,7 @@ fn log_adoption_continues_with_another_source_when_the_first_dies() {
     pump.crash(A, 0);
     pump.cut.clear();
     start_campaign(&mut pump, D);
-    // D hears of B's log, and no more of B.
+    // D receives B's promise, and then loses contact with B.
     for _ in 0..1_000 {
         let Some(flying) = pump.net.pop_front() else {
             let ids: Vec<_> = pump.nodes.keys().copied().filter(|id| pump.nodes[id].is_up()).collect();
@@ -274,7 +274,8 @@ fn phase_2_may_reach_an_acceptor_that_missed_phase_1() {
     assert_eq!((pump.view(C).epoch, values(&pump, C)), (pump.view(A).epoch, vec![7]));
 }
 
-/// Omni-Paxos 4, PrepareReq: a lost frame leaves no hole. Deviation: the entry before is named, so links may lose.
+/// Omni-Paxos 4, PrepareReq: a lost frame leaves no hole. Deviation: an accept names the previous entry, so links may
+/// be lossy.
 #[test]
 fn a_lost_accept_leaves_no_hole() {
     let mut pump = led_by(3, A);
@@ -287,7 +288,7 @@ fn a_lost_accept_leaves_no_hole() {
     assert_eq!(values(&pump, C), [1, 2]);
 }
 
-/// P5: AcceptSync cuts an undecided suffix, and only that.
+/// P5: AcceptSync truncates an undecided suffix, and only that.
 #[test]
 fn an_undecided_suffix_of_a_deposed_leader_is_cut() {
     let mut pump = led_by(3, A);
@@ -304,7 +305,7 @@ fn an_undecided_suffix_of_a_deposed_leader_is_cut() {
     assert_eq!(values(&pump, A), [1, 3]);
 }
 
-/// A disk that lost what it had accepted is not believed any more.
+/// A replica whose disk lost accepted entries detects that and stops responding.
 #[test]
 fn a_lost_disk_is_noticed_and_silent() {
     let mut pump = led_by(3, A);
@@ -349,7 +350,7 @@ fn an_isolated_replica_picks_no_ballot() {
     assert_eq!((pump.leader(), pump.view(C).leader, pump.view(A).epoch), (Some(A), Some(A), ballot));
 }
 
-/// P7: a leader that no quorum answers steps down.
+/// P7: a leader that no quorum responds steps down.
 #[test]
 fn a_leader_without_a_quorum_steps_down() {
     let mut pump = led_by(3, A);
@@ -408,7 +409,7 @@ fn with_learner() -> Pump {
     pump
 }
 
-/// Omni-Paxos 6: new servers get the log before they count; then the next configuration decides at once.
+/// Omni-Paxos 6: new servers get the log before they count; then the next configuration decides immediately.
 #[test]
 fn a_learner_has_the_log_before_it_votes() {
     let mut pump = with_learner();
@@ -469,7 +470,7 @@ fn a_minority_that_missed_the_stop_sign_does_not_undo_it() {
     let mut pump = with_learner();
     let leader = pump.leader().unwrap();
     assert_eq!(leader, A);
-    // The stop-sign is decided by A and B; C hears nothing of it.
+    // The stop-sign is decided by A and B; C does not receive it.
     pump.isolate(C);
     pump.change(A, ConfigChange::Replace { old: B, new: D });
     pump.settle();
@@ -502,7 +503,7 @@ fn a_ballot_of_an_unknown_configuration_is_not_promised() {
 
 // The services.
 
-/// No read is let through before all that was taken over is decided.
+/// No read is confirmed before the whole adopted log is decided.
 #[test]
 fn a_leader_reads_only_what_it_knows_decided() {
     let mut pump = led_by(3, A);
@@ -527,7 +528,7 @@ fn a_leader_reads_only_what_it_knows_decided() {
     assert_eq!(answered(&pump), Some(Ok(Index(1))));
 }
 
-/// Phase 1 goes through, then the acceptors' disks hang.
+/// Phase 1 succeeds, then the acceptors' disks hang.
 fn lead_slowly(pump: &mut Pump, id: NodeId) {
     start_campaign(pump, id);
     for _ in 0..1_000 {
@@ -543,7 +544,7 @@ fn lead_slowly(pump: &mut Pump, id: NodeId) {
     pump.slow.extend([B, C]);
 }
 
-/// A lease ends with the `Lead` that lifts the acceptors' promise of silence.
+/// A lease ends with the `Lead` that lifts the acceptors' promise not to vote.
 #[test]
 fn a_transferring_leader_has_no_lease() {
     let mut pump = connected_cluster(Pump::with(3, |cfg| cfg.read = ReadMode::Lease));
@@ -560,7 +561,7 @@ fn a_transferring_leader_has_no_lease() {
     assert_eq!((pump.leader(), admin(&pump, transfer)), (Some(B), Some(Ok(()))));
 }
 
-/// A transfer to a dead target ends at its deadline, and proposals are taken again (openraft#1747).
+/// A transfer to a dead target ends at its deadline, and proposals are accepted again (openraft#1747).
 #[test]
 fn a_transfer_to_a_dead_target_times_out() {
     let mut pump = led_by(3, A);
@@ -617,7 +618,7 @@ fn a_lagging_replica_gets_a_snapshot() {
     assert_eq!(pump.view(C).commit, pump.view(A).commit);
 }
 
-/// Answers of an older ballot count for nothing.
+/// Responses for an older ballot are ignored.
 #[test]
 fn a_stale_accepted_is_not_counted() {
     let mut pump = led_by(3, A);
@@ -632,7 +633,7 @@ fn a_stale_accepted_is_not_counted() {
     assert_eq!(pump.view(A).commit, Index(1), "that it counts otherwise is what makes this a test");
 }
 
-// Outside of the papers: a cluster of one out of a survivor.
+// Beyond the papers: forcing a single-member cluster from a survivor.
 
 #[test]
 fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_log_and_takes_learners_in() {

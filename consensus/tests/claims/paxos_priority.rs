@@ -1,4 +1,4 @@
-//! The replica with the highest priority leads if it is reachable. A low priority never causes a refused vote.
+//! The replica with the highest priority leads if it is reachable. A low priority never causes a rejected vote.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
@@ -36,7 +36,7 @@ fn the_preferred_replica_leads_while_it_is_reachable() {
     }
 }
 
-/// Even if it holds an older log than those around it: it takes the best one over.
+/// It adopts the best log of its quorum.
 #[test]
 fn the_preferred_replica_leads_even_with_an_older_log() {
     for (preferred, mut pump) in each() {
@@ -55,7 +55,7 @@ fn the_preferred_replica_leads_even_with_an_older_log() {
     }
 }
 
-/// Never at the cost of a leader: without it the others elect, by at most the span of a timeout later.
+/// Priority delays the election by at most the width of the timeout range.
 #[test]
 fn another_replica_leads_when_no_preferred_one_is_left() {
     for (preferred, mut pump) in each() {

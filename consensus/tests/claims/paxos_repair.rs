@@ -1,4 +1,4 @@
-//! Repair of a damaged log. Until it completes, the replica neither promises nor acknowledges.
+//! Repair of a corrupt log. Until it completes, the replica neither promises nor acknowledges.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
@@ -23,7 +23,7 @@ pub(crate) fn inject(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
     pump.step(to, Input::Message { from, link: LinkSession(1), msg });
 }
 
-/// Has `id` lead, as if a leader had handed over to it.
+/// Makes `id` the leader, as in a leadership transfer.
 pub(crate) fn lead(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
@@ -46,7 +46,7 @@ fn written(tune: impl Fn(&mut triune_consensus::Config)) -> Pump {
     pump
 }
 
-/// Crashes the member and damages these entries.
+/// Crashes the member and corrupts these entries.
 fn corrupt_entries(pump: &mut Pump, id: NodeId, first: u64, last: u64) {
     pump.crash(id, 0);
     pump.nodes.get_mut(&id).unwrap().image.corrupt_entries(Index(first), Index(last));
@@ -56,7 +56,7 @@ fn repairing(pump: &Pump, id: NodeId) -> Option<Index> {
     pump.view(id).detail.repairing
 }
 
-/// The member is as the leader is, and its disk holds all of it.
+/// Asserts that the member's state and durable log equal the leader's.
 pub(crate) fn assert_repaired(pump: &mut Pump, id: NodeId) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
@@ -89,7 +89,7 @@ fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     pump.restart(B);
     pump.slow.insert(B);
     pump.pass(Nanos::from_millis(200));
-    // One piece becomes durable, and the next ones do not.
+    // One batch becomes durable, and the next ones do not.
     let seq = pump.nodes.get_mut(&B).unwrap().sync(usize::MAX).unwrap();
     pump.step(B, Input::Persisted(seq));
     pump.settle();
@@ -158,7 +158,7 @@ fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
     assert_eq!(pump.nodes[&B].machine.values[0], 14);
 }
 
-/// Damage below the applied index needs no repair.
+/// Corruption below the applied index needs no repair.
 #[test]
 fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(|_| {});
@@ -246,7 +246,7 @@ fn a_migration_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() 
     assert!(pump.nodes[&B].outgoing.is_empty());
 }
 
-/// A repair does not wait for uncommitted entries that a later leader lacks.
+/// A repair does not wait for uncommitted entries that a later leader is missing.
 #[test]
 fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
     let mut pump = written(|_| {});
@@ -264,7 +264,8 @@ fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
     assert_eq!(pump.view(A).last.index, Index(10));
 }
 
-/// Phase 1 with a promise from before the damage: the log it named is gone, and the candidate takes another quorum's best.
+/// Phase 1 with a promise from before the corruption: the log it named is gone, and the candidate takes another
+/// quorum's best.
 #[test]
 fn a_candidate_does_without_a_log_that_was_corrupted_since_it_was_promised() {
     let mut pump = written(|_| {});
@@ -316,7 +317,7 @@ fn a_candidate_that_lost_its_configuration_does_not_block_elections() {
     assert_eq!(pump.view(A).commit, Index(11));
 }
 
-/// A follower that hands over a snapshot shows a candidate that its configuration has ended.
+/// A follower that sends a snapshot shows a candidate that its configuration has ended.
 #[test]
 fn a_candidate_of_an_ended_configuration_campaigns_in_the_next() {
     let mut pump = written(|_| {});
@@ -383,8 +384,8 @@ fn a_late_accept_repairs_nothing() {
     assert_eq!(repairing(&pump, B), Some(Index(10)));
 }
 
-/// B leads a new ballot and decides entry 11. C gets that entry from A by handover. Returns B's `AcceptSync` for C, which
-/// ends at entry 10 and has not been delivered.
+/// B leads a new ballot and decides entry 11. C gets that entry from A by log migration. Returns B's `AcceptSync` for
+/// C, which ends at entry 10 and has not been delivered.
 fn migrated() -> (Pump, PaxosMsg) {
     let mut pump = written(|_| {});
     let delayed = |flying: &pump::InFlight<PaxosMsg>| flying.to == C && matches!(flying.msg, PaxosMsg::Accept(_));
@@ -402,7 +403,7 @@ fn migrated() -> (Pump, PaxosMsg) {
     (pump, sync)
 }
 
-/// C answers `msg` by acknowledging entry 11, and receives nothing more.
+/// C responds to `msg` by acknowledging entry 11, and receives nothing more.
 fn acknowledge(pump: &mut Pump, msg: PaxosMsg) {
     inject(pump, B, C, msg);
     pump.settle_until(|flying| flying.to == C);
@@ -459,7 +460,7 @@ fn a_replica_without_a_repair_source_does_not_start() {
     assert_eq!(node.restart(now, 9_999), Err(RecoverError::Faulty { first: Index(2), last: Index(3) }));
 }
 
-/// Two of five damaged in different places: a minority, whatever it lost.
+/// Two of five logs are corrupt at different indexes.
 #[test]
 fn any_minority_is_repaired() {
     for seed in 0..40_u64 {

@@ -1,5 +1,5 @@
 //! In Raft and Zab, the replica with the highest priority leads if it is reachable. A low priority never causes a
-//! refused vote. See `paxos_priority.rs` for Paxos.
+//! rejected vote. See `paxos_priority.rs` for Paxos.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "zab"), feature = "check"))]
 
@@ -24,8 +24,7 @@ fn the_preferred_replica_leads_while_it_is_reachable<S: Subject>() {
     }
 }
 
-/// Even if it holds an older log than those around it: in Raft it pulls what it lacks before they campaign, in Zab
-/// discovery hands it the best.
+/// In Raft it pulls the missing entries before the others campaign. In Zab it adopts the best history in discovery.
 fn the_preferred_replica_leads_even_with_an_older_log<S: Subject>() {
     for seed in 0..40 {
         let mut pump = five::<S>(seed);
@@ -41,7 +40,7 @@ fn the_preferred_replica_leads_even_with_an_older_log<S: Subject>() {
     }
 }
 
-/// Never at the cost of a leader: without it the others elect, by at most the span of a timeout later.
+/// Priority delays the election by at most the width of the timeout range.
 fn another_replica_leads_when_no_preferred_one_is_left<S: Subject>() {
     for seed in 0..40 {
         let mut pump = five::<S>(seed);

@@ -1,7 +1,7 @@
 //! Claims of Ongaro's thesis ("Consensus: Bridging Theory and Practice", 2014), one test each, with its section.
 //!
-//! Small clusters wired by a loop; where a claim is about one replica's answer to one message, the message is made by
-//! hand. No test waits: time is a number that the test moves.
+//! The tests use small in-memory clusters and virtual time. A claim about one replica's response is tested with a
+//! hand-built message.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
 
@@ -20,12 +20,12 @@ use common::Notification;
 
 type Pump = pump::Pump<Raft>;
 
-/// Hands `to` a message as if `from` had sent it.
+/// Delivers a message to `to` as if `from` had sent it.
 fn inject(pump: &mut Pump, from: u64, to: u64, msg: RaftMsg) {
     pump.step(NodeId(to), Input::Message { from: NodeId(from), link: LinkSession(1), msg });
 }
 
-/// Finishes the writes of a member, without letting its state machine answer.
+/// Finishes the writes of a member, without letting its state machine respond.
 fn sync(pump: &mut Pump, id: u64) {
     if let Some(seq) = pump.nodes.get_mut(&NodeId(id)).unwrap().sync(usize::MAX) {
         pump.step(NodeId(id), Input::Persisted(seq));
@@ -81,7 +81,7 @@ fn three_replicas_elect_one_leader() {
     assert!(pump.nodes.keys().all(|id| pump.view(*id).leader == Some(leader)));
 }
 
-/// 3.5: what the leader takes is applied by all, in the same order.
+/// 3.5: what the leader accepts is applied by all, in the same order.
 #[test]
 fn accepted_proposals_are_applied_by_all() {
     let mut pump = Pump::new(3);
@@ -96,7 +96,7 @@ fn accepted_proposals_are_applied_by_all() {
     }
 }
 
-/// 3.10: a leader that a failed transfer deposed and that wins again takes proposals at once.
+/// 3.10: a leader that a failed transfer deposed and that wins again accepts proposals immediately.
 #[test]
 fn a_leader_elected_again_has_no_transfer_open() {
     let span = |cfg: &mut triune_consensus::Config| cfg.election_max = cfg.election_min.after(Nanos::from_millis(1));
@@ -141,7 +141,7 @@ fn a_learner_that_never_answered_is_not_promoted() {
     assert_eq!(outcome, Some(Err(AdminError::LearnerLags)));
 }
 
-/// 5.3 (figure 5.3, step 6): a snapshot whose last entry the log has meanwhile got takes nothing away.
+/// 5.3 (figure 5.3, step 6): a snapshot whose last entry the log has since received removes no entries.
 ///
 /// The suffix above it was acknowledged and may be committed, though this follower does not know of it yet.
 #[test]
@@ -167,15 +167,15 @@ fn a_snapshot_overtaken_by_the_log_is_not_installed_over_it() {
     assert_eq!(pump.view(NodeId(3)).last, Position::new(6, 12), "acknowledged entries are gone");
 }
 
-/// 6.4.1: within the shortest election timeout of hearing a leader no vote is given to another, whatever else happens:
-/// that leader's lease may rest on it.
+/// 6.4.1: within the shortest election timeout of hearing from a leader no vote is given to another, whatever else
+/// happens: that leader's lease may rest on it.
 #[test]
 fn a_newer_term_does_not_lift_the_promise_a_lease_rests_on() {
     let mut pump = Pump::with(5, |cfg| cfg.read = ReadMode::Lease);
     pump.now = pump.now.after(Nanos::from_millis(1_001));
     inject(&mut pump, 1, 3, heartbeat(5));
     sync(&mut pump, 3);
-    // The answer to a message of this replica's own, older leadership.
+    // The response to a message of this replica's own, older leadership.
     inject(
         &mut pump,
         4,
@@ -192,7 +192,7 @@ fn a_newer_term_does_not_lift_the_promise_a_lease_rests_on() {
     assert!(!sent(&mut pump, 3).iter().any(|(_, msg)| granted(msg)), "a vote within the lease");
 }
 
-/// Whether a member sent a vote that it granted, since the last look.
+/// Whether a member sent a vote that it granted, since the last call.
 fn granted(pump: &mut Pump, from: u64) -> bool {
     sent(pump, from).iter().any(|(_, msg)| matches!(msg, RaftMsg::VoteReply { granted: true, .. }))
 }
@@ -244,7 +244,7 @@ fn a_leader_that_sees_a_newer_term_steps_down() {
     );
 }
 
-/// 3.4: a replica starts as a follower and stays one as long as a leader is heard.
+/// 3.4: a replica starts as a follower and stays one as long as a leader is heard from.
 #[test]
 fn a_follower_that_hears_its_leader_does_not_campaign() {
     let mut pump = Pump::new(3);
@@ -267,7 +267,7 @@ fn an_idle_leader_sends_heartbeats() {
     assert_eq!(next.since(pump.now), Nanos::from_millis(100));
 }
 
-/// 3.4: one vote per term, for the first candidate. A repeated request gets the same answer.
+/// 3.4: one vote per term, for the first candidate. A duplicate request gets the same response.
 #[test]
 fn one_vote_a_term() {
     let mut pump = Pump::new(3);
@@ -292,7 +292,7 @@ fn a_vote_survives_a_crash() {
     assert!(!granted(&mut pump, 3));
 }
 
-/// 3.8: a vote leaves only when it is durable; lost with the power, it was never given.
+/// 3.8: a vote is sent only once it is durable, so one that is lost in a power failure was never granted.
 #[test]
 fn a_vote_is_durable_before_it_is_sent() {
     let mut pump = Pump::new(3);
@@ -306,7 +306,7 @@ fn a_vote_is_durable_before_it_is_sent() {
     assert!(granted(&mut pump, 3), "free to vote again");
 }
 
-/// 3.4: a candidate that hears a leader of its own term follows it; one of an older term it ignores.
+/// 3.4: a candidate that hears from a leader of its own term follows it; one of an older term it ignores.
 #[test]
 fn a_candidate_yields_to_a_leader_of_its_term_and_to_no_older_one() {
     let mut pump = Pump::new(3);
@@ -341,7 +341,7 @@ fn a_candidate_needs_more_than_half() {
     }
 }
 
-/// 3.4: duplicate votes count once, and refusals do not count.
+/// 3.4: duplicate votes count once, and rejections do not count.
 #[test]
 fn repeated_votes_and_rejections_count_for_nothing() {
     let mut pump = Pump::new(5);
@@ -372,7 +372,7 @@ fn election_timeouts_are_randomised_within_their_range() {
     assert!(drawn.len() > 40, "{} different ones of 50", drawn.len());
 }
 
-/// 3.5: the leader sends what precedes its entries, and a follower without that refuses them.
+/// 3.5: the leader sends what precedes its entries, and a follower without that rejects them.
 #[test]
 fn a_follower_rejects_entries_after_a_gap_or_a_conflict() {
     let mut pump = Pump::new(3);
@@ -438,7 +438,7 @@ fn every_follower_of_figure_3_6_ends_with_the_leaders_log() {
     }
 }
 
-/// 3.5: an append that arrives late or twice takes nothing away (figure 3.1, step 3: only a conflict cuts).
+/// 3.5: an append that arrives late or twice removes no entries (figure 3.1, step 3: only a conflict truncates).
 #[test]
 fn a_late_append_does_not_shorten_the_log() {
     let mut pump = Pump::new(3);
@@ -539,7 +539,7 @@ fn a_restarted_follower_is_brought_up_to_date() {
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[1], 5);
 }
 
-/// 3.10: the target campaigns at once, voters follow it though they hear the old leader, and nothing is lost.
+/// 3.10: the target campaigns immediately, voters follow it though they hear from the old leader, and nothing is lost.
 #[test]
 fn a_transfer_completes_within_a_round_trip() {
     let mut pump = Pump::new(3);
@@ -584,7 +584,7 @@ fn a_transfer_to_a_dead_target_ends_at_its_deadline() {
     assert_eq!((pump.leader(), pump.nodes[&leader].machine.values[0]), (Some(leader), 2));
 }
 
-/// 4.1: a configuration is in force from its append on, committed or not, and a truncation takes it back.
+/// 4.1: a configuration is in effect from its append on, committed or not, and a truncation reverts it.
 #[test]
 fn a_configuration_is_in_force_from_its_append_and_gone_with_it() {
     let mut pump = Pump::new(3);
@@ -599,7 +599,7 @@ fn a_configuration_is_in_force_from_its_append_and_gone_with_it() {
     assert_eq!(pump.view(leader).config, common::voters(1..=3), "it was never committed");
 }
 
-/// 4.1, and the bug of 2015: no change before an entry of the leader's own term is committed, none beside another.
+/// 4.1, and the bug of 2015: no change before an entry of the leader's own term is committed, and no two concurrently.
 #[test]
 fn a_change_waits_for_an_own_commit_and_for_the_change_before() {
     let mut pump = Pump::new(4);
@@ -624,7 +624,7 @@ fn a_change_waits_for_an_own_commit_and_for_the_change_before() {
     assert!(pump.notifications.contains(&(NodeId(1), Notification::Admin(early, Err(AdminError::NotReady)))));
 }
 
-/// 4.2.1: a replica without a configuration takes entries and never campaigns; a learner neither votes nor counts.
+/// 4.2.1: a replica without a configuration accepts entries and never campaigns; a learner neither votes nor counts.
 #[test]
 fn a_blank_replica_and_a_learner_never_campaign() {
     let mut pump = Pump::new(1);
@@ -644,7 +644,7 @@ fn a_blank_replica_and_a_learner_never_campaign() {
     assert_eq!((pump.role(NodeId(9)), pump.view(NodeId(9)).epoch), (Role::Learner, term));
 }
 
-/// 4.2.2: a leader that removes itself leads until that is committed, counts itself for nothing, then leaves.
+/// 4.2.2: a leader that removes itself leads until that is committed, does not count itself, then steps down.
 #[test]
 fn a_leader_that_is_removed_leaves_when_that_is_committed() {
     let mut pump = Pump::new(3);
@@ -744,7 +744,7 @@ fn a_candidate_of_a_joint_configuration_needs_both_majorities() {
     assert_eq!(pump.view(NodeId(2)).config, common::voters([1, 2, 4]));
 }
 
-/// 5.1: a replica that needs what is gone from the log gets a snapshot, then the entries above it.
+/// 5.1: a replica that needs compacted entries gets a snapshot, then the entries above it.
 #[test]
 fn a_replica_far_behind_gets_a_snapshot_and_the_rest() {
     let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.chunk_bytes_max) = (0, 32));
@@ -769,7 +769,7 @@ fn a_replica_far_behind_gets_a_snapshot_and_the_rest() {
     assert_eq!(pump.view(NodeId(3)).last, pump.view(leader).last);
 }
 
-/// 6.2: a leader that hears no quorum for an election timeout steps down.
+/// 6.2: a leader that hears from no quorum for an election timeout steps down.
 #[test]
 fn a_leader_without_a_quorum_steps_down() {
     let mut pump = Pump::new(3);
@@ -796,7 +796,7 @@ fn a_read_waits_for_a_quorum_of_heartbeats() {
     assert_eq!(read_outcome(&pump, lost), Some(false), "given up");
 }
 
-/// 6.4, step 3: an answer to an earlier round confirms no later read.
+/// 6.4, step 3: a response to an earlier round confirms no later read.
 #[test]
 fn an_answer_to_an_earlier_round_confirms_no_later_read() {
     let mut pump = Pump::new(3);
@@ -864,7 +864,7 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
     }
 }
 
-/// 6.4.1: with a lease the leader reads at once, until the promise less the drift of two clocks has passed.
+/// 6.4.1: with a lease the leader reads immediately, until the promise less the drift of two clocks has passed.
 #[test]
 fn a_lease_ends_before_another_leader_can_be_elected() {
     let mut pump = Pump::with(3, |cfg| cfg.read = ReadMode::Lease);
@@ -938,7 +938,7 @@ fn a_lease_lasts_as_long_as_the_shortest_promise_of_its_quorum() {
     pump.pass(Nanos::from_millis(150));
     let lease = pump.view(leader).lease.unwrap();
     assert!(lease.since(pump.now) <= Nanos::from_millis(147), "150 ms less 2 × 1 %");
-    // At that moment and not before may the others elect one of them.
+    // Only now may the others elect a new leader.
     pump.isolate(leader);
     pump.pass(Nanos(lease.since(pump.now).0 - 1));
     assert_eq!(pump.leader(), Some(leader));
@@ -949,7 +949,7 @@ fn a_lease_lasts_as_long_as_the_shortest_promise_of_its_quorum() {
     assert_eq!(read_outcome(&pump, late), None, "it needs a round now");
 }
 
-/// 6.4.1, 4.2.2: the last voter keeps that promise too: it needs nobody's vote, but the leader it is about to replace
+/// 6.4.1, 4.2.2: the last voter keeps that promise too: it needs no other vote, but the leader it is about to replace
 /// does not know yet that its removal is committed, and still reads under the lease that voter gave it.
 #[test]
 fn a_restarted_last_voter_keeps_its_promise_to_the_leader_being_removed() {
@@ -1000,7 +1000,7 @@ fn a_pre_vote_is_not_binding() {
     assert_eq!((pump.view(NodeId(3)).epoch, pump.view(NodeId(3)).detail.vote), (Epoch(0), None));
 }
 
-/// 10.2.1: the leader's disk works beside its sends; an entry may commit before it is durable at the leader.
+/// 10.2.1: the leader's writes run concurrently with its sends; an entry may commit before it is durable at the leader.
 #[test]
 fn a_leader_commits_what_followers_hold_before_its_own_disk_is_done() {
     let mut pump = Pump::new(3);
@@ -1031,7 +1031,7 @@ fn a_leaders_own_write_counts_only_when_durable() {
     }
 }
 
-/// 10.2.2: appends are pipelined up to the window, then wait for an answer.
+/// 10.2.2: appends are pipelined up to the window, then wait for a response.
 #[test]
 fn appends_are_pipelined_up_to_the_window() {
     let mut pump = Pump::with(3, |cfg| cfg.inflight_msgs_max = 4);
@@ -1046,7 +1046,7 @@ fn appends_are_pipelined_up_to_the_window() {
     assert_eq!(pump.view(NodeId(2)).last.index, Index(11));
 }
 
-/// 3.8: a replica whose disk failed answers all waiting requests, then stays silent.
+/// 3.8: a replica whose disk failed responds to all waiting requests, then stays silent.
 #[test]
 fn a_replica_whose_disk_failed_answers_waiting_requests_and_stops() {
     let mut pump = Pump::new(3);
@@ -1114,8 +1114,8 @@ fn a_candidate_that_is_told_to_campaign_repeats_its_request_in_the_same_term() {
     assert_eq!((pump.role(candidate), pump.view(candidate).epoch), (Role::Leader, term));
 }
 
-/// Member 1 of five has the pre-votes of 2 and 3, and waits for their votes. It is refused by `rejecter`, and then told
-/// to campaign. Returns how many more terms it needs to win.
+/// Member 1 of five has the pre-votes of 2 and 3, and waits for their votes. It is rejected by `rejecter`, and then
+/// told to campaign. Returns how many more terms it needs to win.
 fn further_terms_after_a_rejection_by(rejecter: u64) -> u64 {
     let mut pump = Pump::new(5);
     let candidate = NodeId(1);

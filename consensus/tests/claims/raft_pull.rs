@@ -1,4 +1,4 @@
-//! The pull rule: a candidate with an older log gets the newer one from a voter that refuses it, and the partial
+//! The pull rule: a candidate with an older log gets the newer one from a voter that rejects it, and the partial
 //! partitions of Omni-Paxos (EuroSys 2023, 2) heal within four election timeouts.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
@@ -154,7 +154,7 @@ fn append(term: u64, prev: Position, terms: &[u64]) -> RaftMsg {
     RaftMsg::Append { term: Epoch(term), prev, commit: Index::ZERO, matched: Index::ZERO, entries }
 }
 
-/// A follower of three whose leader, 2, was not heard for long, with entries of these terms.
+/// A follower of three whose leader, 2, has long been silent, with entries of these terms.
 fn leaderless_follower(terms: &[u64]) -> Pump {
     let mut pump = Pump::new(3);
     let term = *terms.last().unwrap();
@@ -198,7 +198,7 @@ fn a_replica_that_pulls_from_a_candidate_and_votes_for_it_does_not_depose_it() {
     }
 }
 
-/// A rival that has pulled campaigns at once, while the votes for the other candidate still wait for disks.
+/// A rival that has pulled campaigns immediately, while the votes for the other candidate still wait for disks.
 #[test]
 fn a_voter_gives_its_candidate_time_to_win_before_it_supports_a_rival() {
     let last = Position::new(1, 2);
@@ -265,7 +265,7 @@ fn a_follower_with_an_active_leader_serves_no_pull() {
     assert!(ask(&mut pump), "once it has not heard it for long");
 }
 
-/// A log released beyond the candidate's end cannot help it, and the requests stop.
+/// A log compacted beyond the candidate's end cannot help it, and the requests stop.
 #[test]
 fn compacted_entries_cannot_be_pulled() {
     let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);

@@ -1,4 +1,5 @@
-//! Idle groups asleep (`raft/quiescence.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas wired by a loop.
+//! Idle groups quiescent (`raft/quiescence.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas
+//! wired by a loop.
 #![cfg(all(feature = "raft", feature = "check"))]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 
@@ -63,7 +64,7 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster that has a leader and sleeps.
+    /// A quiescent cluster with a leader.
     fn quiesced() -> Self {
         let mut cluster = Self::new(|_| ());
         cluster.run_for(ms(6_000));

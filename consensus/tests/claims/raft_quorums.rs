@@ -16,7 +16,7 @@ use triune_transport::{Nanos, NodeId};
 
 type Pump = pump::Pump<Raft>;
 
-/// Members 1 to `size`, counted by this.
+/// Members 1 to `size`, with this quorum system.
 fn counted(size: u64, system: QuorumSystem) -> Pump {
     let config = common::voters(1..=size).with_quorums(system);
     let mut pump = Pump::new(0);
@@ -55,7 +55,7 @@ fn change(pump: &mut Pump, leader: NodeId, change: ConfigChange) -> Option<Resul
     })
 }
 
-/// Flexible Paxos, 1: a small commit quorum, and the election quorum that meets it.
+/// Flexible Paxos, 1: a small commit quorum, and the election quorum that intersects it.
 #[test]
 fn two_of_five_commit_and_four_of_five_elect() {
     let mut pump = counted(5, committing(2));
@@ -75,7 +75,7 @@ fn two_of_five_commit_and_four_of_five_elect() {
     assert_eq!(pump.nodes[&leader].machine.values[0], 7, "2 held it, and sends it to any candidate");
 }
 
-/// Reads and leases need a set that meets every election quorum: the one that commits does.
+/// Reads and leases need a set that intersects every election quorum, as a commit quorum does.
 #[test]
 fn a_read_round_is_answered_by_a_commit_quorum() {
     let mut pump = counted(5, committing(2));
@@ -144,7 +144,7 @@ fn a_leader_cut_off_from_a_zone_steps_down_and_one_that_is_not_leads() {
     panic!("nobody that reaches both zones leads");
 }
 
-/// Pâris 1986: a witness counts for quorums and refuses candidates that lack its entries. It never leads.
+/// Pâris 1986: a witness counts for quorums and rejects candidates that lack its entries. It never leads.
 #[test]
 fn a_witness_acknowledges_votes_and_never_campaigns() {
     let mut pump = counted(3, QuorumSystem { witnesses: [NodeId(3)].into(), ..QuorumSystem::default() });
@@ -166,7 +166,7 @@ fn a_witness_acknowledges_votes_and_never_campaigns() {
     assert_eq!(pump.nodes[&elected].machine.values[0], 7);
 }
 
-/// What it acknowledges is a position: head and payload stay with those that could lead.
+/// A witness acknowledges only positions. Only full replicas store heads and payloads.
 #[test]
 fn a_witness_holds_no_payload_and_serves_no_read() {
     let mut pump = counted(3, QuorumSystem { witnesses: [NodeId(3)].into(), ..QuorumSystem::default() });
@@ -266,7 +266,7 @@ fn a_system_that_cannot_decide_is_rejected() {
     assert_eq!(rejected.unwrap_err(), RecoverError::Quorums(error));
 }
 
-/// Sizes chosen for five do not meet among six: the system changes first, then the voters.
+/// Quorums sized for five do not intersect among six: the system changes first, then the voters.
 #[test]
 fn voters_can_change_only_while_quorums_intersect() {
     let mut pump = counted(5, QuorumSystem { election: 4, ..committing(2) });

@@ -1,4 +1,4 @@
-//! Repair of a damaged log from the leader. Until it completes, the replica neither acknowledges nor votes.
+//! Repair of a corrupt log from the leader. Until it completes, the replica neither acknowledges nor votes.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
 
@@ -25,7 +25,7 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     pump
 }
 
-/// Crashes the member and damages these entries.
+/// Crashes the member and corrupts these entries.
 fn corrupt_entries(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
     pump.nodes.get_mut(&NodeId(id)).unwrap().image.corrupt_entries(Index(first), Index(last));
@@ -35,7 +35,7 @@ fn repairing(pump: &Pump, id: u64) -> Option<Index> {
     pump.view(NodeId(id)).detail.repairing
 }
 
-/// The member is as the leader is, and its disk holds all of it.
+/// Asserts that the member's state and durable log equal the leader's.
 fn assert_repaired(pump: &mut Pump, id: u64) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
@@ -167,7 +167,7 @@ fn the_first_write_truncates_the_corrupt_suffix() {
     assert_eq!(repairing(&pump, 2), Some(Index(11)));
 }
 
-/// Damage below the applied index needs no repair.
+/// Corruption below the applied index needs no repair.
 #[test]
 fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
@@ -238,7 +238,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
     assert_repaired(&mut pump, 2);
 }
 
-/// A repair does not wait for uncommitted entries that a later leader lacks.
+/// A repair does not wait for uncommitted entries that a later leader is missing.
 #[test]
 fn a_repair_skips_entries_that_the_leader_never_had() {
     let mut pump = written(3, |_| {});
@@ -256,7 +256,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
     assert_repaired(&mut pump, 1);
 }
 
-/// An answer to an earlier boot may say that the leader's log ended sooner.
+/// A response to an earlier boot may say that the leader's log ended sooner.
 #[test]
 fn an_unsolicited_answer_repairs_nothing() {
     let mut pump = written(5, |_| {});
@@ -282,7 +282,7 @@ fn a_replica_without_a_repair_source_does_not_start() {
     assert_eq!(rejected, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
 }
 
-/// Two of five damaged in different places: a minority, whatever it lost.
+/// Two of five logs are corrupt at different indexes.
 #[test]
 fn any_minority_is_repaired() {
     for seed in 0..40_u64 {

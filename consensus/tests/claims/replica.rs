@@ -1,4 +1,4 @@
-//! A replica with a program on top, stepped by hand: no thread, no clock, one order of events each.
+//! A replica with an application, stepped manually without threads or clocks.
 #![cfg(feature = "raft")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
@@ -133,7 +133,7 @@ fn a_snapshot_is_output_for_saving_before_it_serves_a_read() {
     follower.read_waiting_for(Token(7), Index(5));
     assert!(follower.outputs().is_empty(), "nothing is applied yet");
     follower.receive(&Journal(vec![1, 2]), Index(5));
-    // Only the snapshot can answer the read. The state must be handed out before the answer.
+    // Only the snapshot can serve the read. The state must be handed out before the response.
     match follower.outputs().as_slice() {
         [ReplicaOutput::Save(_), ReplicaOutput::Answer { token: Token(7), answer: Ok(journal) }] => {
             assert_eq!(journal, &[1, 2]);

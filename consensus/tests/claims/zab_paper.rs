@@ -61,7 +61,7 @@ fn outcome(pump: &Pump, id: ProposalId) -> Option<ProposeOutcome> {
     })
 }
 
-/// What is in flight from `from` to `to`, by what `pick` makes of it.
+/// The in-flight messages from `from` to `to`, filtered and mapped by `pick`.
 fn in_flight<T>(pump: &Pump, from: NodeId, to: NodeId, pick: impl Fn(&ZabMsg) -> Option<T>) -> Vec<T> {
     pump.net.iter().filter(|f| (f.from, f.to) == (from, to)).filter_map(|f| pick(&f.msg)).collect()
 }
@@ -239,7 +239,7 @@ fn l_1_2_of_one_current_epoch_the_longer_history_is_taken() {
     pump.settle();
     pump.cut.clear();
     pump.crash(A, 0);
-    // C lacks what A and B committed, and B has it.
+    // C is missing what A and B committed, and B has it.
     pump.elect_this(3);
     assert_eq!(last(&pump, C), Position::new(1, 1), "pulled from B");
     assert_eq!(applied_values(&pump, C), [1]);
@@ -416,7 +416,7 @@ fn snap_is_used_when_the_missing_entries_are_released() {
 fn a_follower_that_lags_behind_the_released_log_is_synchronised_again() {
     let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.inflight_msgs_max) = (0, 1));
     pump.elect_this(1);
-    // One proposal is in progress to C, whose answer is late; the rest waits for the window, and is released.
+    // One proposal is in progress to C, whose response is late; the rest waits for the window, and is compacted.
     for value in 1..=4 {
         pump.put(A, 0, value);
         pump.settle_until(|f| f.from == C && matches!(f.msg, ZabMsg::Ack { .. }));
@@ -718,7 +718,7 @@ fn a_change_is_in_force_when_it_commits_and_not_before() {
 
 #[test]
 fn a_change_is_committed_by_a_quorum_of_the_old_and_of_the_new() {
-    // From {A, B, C} to {A, D, E} by two replacements would need each; here from {A} to {A, B}: the new one alone decides.
+    // From {A} to {A, B}: a quorum of the old configuration is not enough.
     let mut pump = Pump::new(1);
     pump.pass(T);
     pump.add(2, None, |_| {});
@@ -731,7 +731,7 @@ fn a_change_is_committed_by_a_quorum_of_the_old_and_of_the_new() {
     pump.slow.clear();
     pump.settle();
     assert_eq!(commit(&pump, A), Index(2));
-    // And back: {A, B} to {A}. The new one alone must not do.
+    // And back: {A, B} to {A}. The new one alone is not enough.
     pump.slow.insert(B);
     pump.change(A, ConfigChange::Remove(B));
     pump.settle();
@@ -958,7 +958,7 @@ fn constrained_the_one_that_reaches_a_quorum_leads_with_an_older_history() {
     pump.settle();
     assert_eq!((commit(&pump, E), last(&pump, C)), (Index(1), Position::ZERO), "C is behind");
     pump.cut.clear();
-    // E is gone; only C reaches a quorum, and lacks what is committed.
+    // E is gone; only C reaches a quorum, and is missing what is committed.
     let leader = recovers(&mut pump, &[(C, A), (C, B), (C, D)]);
     assert_eq!(leader, C);
     assert_eq!(applied_values(&pump, C).first(), Some(&1), "the pull rule");
@@ -1012,7 +1012,7 @@ fn chained_the_leader_stays_or_moves_once() {
     let epoch = pump.view(leader).epoch;
     pump.pass(Nanos::from_secs(30));
     assert_eq!((pump.leader(), pump.view(leader).epoch), (Some(leader), epoch), "and nothing moves any more");
-    // Of five in a row, led from the end.
+    // A chain of five, with the leader at one end.
     let mut pump = led_by(5, 1);
     let leader = recovers(&mut pump, &[(A, B), (B, C), (C, D), (D, E)]);
     let epoch = pump.view(leader).epoch;
@@ -1020,7 +1020,7 @@ fn chained_the_leader_stays_or_moves_once() {
     assert_eq!((pump.leader(), pump.view(leader).epoch), (Some(leader), epoch));
 }
 
-// Outside of the paper: a cluster of one out of a survivor.
+// Beyond the paper: forcing a single-member cluster from a survivor.
 
 #[test]
 fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_history_and_takes_observers_in() {
@@ -1066,7 +1066,7 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_history_and_takes_obs
     assert_eq!(applied_values(&pump, D), [1, 2, 3, 4]);
 }
 
-/// A leader takes the best history from its followers, so each must be able to hand its payload over.
+/// A leader adopts the best history from its followers, so each must be able to send payloads.
 #[test]
 fn witnesses_are_rejected() {
     let system = QuorumSystem { witnesses: [C].into(), ..QuorumSystem::default() };

@@ -1,4 +1,4 @@
-//! Repair of a damaged history from the leader. Until it completes, the replica promises epochs but its history does
+//! Repair of a corrupt history from the leader. Until it completes, the replica promises epochs but its history does
 //! not count.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "zab", feature = "check"))]
@@ -26,7 +26,7 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     pump
 }
 
-/// Crashes the member and damages these entries.
+/// Crashes the member and corrupts these entries.
 fn corrupt_entries(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
     pump.nodes.get_mut(&NodeId(id)).unwrap().image.corrupt_entries(Index(first), Index(last));
@@ -36,7 +36,7 @@ fn repairing(pump: &Pump, id: u64) -> Option<Index> {
     pump.view(NodeId(id)).detail.repairing
 }
 
-/// The member is as the leader is, and its disk holds all of it.
+/// Asserts that the member's state and durable log equal the leader's.
 fn assert_repaired(pump: &mut Pump, id: u64) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
@@ -147,7 +147,7 @@ fn it_counts_for_no_commit_meanwhile() {
     assert_eq!(pump.view(NodeId(1)).commit, Index(6));
 }
 
-/// Damage below the applied index needs no repair.
+/// Corruption below the applied index needs no repair.
 #[test]
 fn corruption_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
@@ -180,7 +180,7 @@ fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     );
 }
 
-/// A repair does not wait for uncommitted entries that a later leader lacks.
+/// A repair does not wait for uncommitted entries that a later leader is missing.
 #[test]
 fn a_repair_skips_entries_that_the_leader_never_had() {
     let mut pump = written(3, |_| {});
@@ -252,7 +252,7 @@ fn a_voter_that_was_a_quorum_in_the_lost_part_does_not_start() {
     assert!(matches!(node.restart(now, 9_999), Err(RecoverError::Faulty { first: Index(4), .. })));
 }
 
-/// Two of five damaged in different places: a minority, whatever it lost.
+/// Two of five logs are corrupt at different indexes.
 #[test]
 fn any_minority_is_repaired() {
     for seed in 0..40_u64 {

@@ -1,22 +1,23 @@
-//! A small cluster as a value to be searched: production replicas behind their gates, disks with a written and a durable
-//! part, a network, and what the observer remembers. It knows no protocol but what [`Explored`] tells.
+//! A small cluster as a value to be searched: production replicas behind their gates, disks with a written and a
+//! durable part, a network, and what the observer remembers. [`Explored`] supplies everything protocol-specific.
 //!
 //! - **Network.** Without sessions: a set of messages, each deliverable forever: loss is a message not delivered, a
 //!   copy one delivered twice, and any order is possible. With sessions: queues; a session may break with all that is
-//!   under way in it, and a single message may be refused to its sender, which shows only where a later one arrives. A
-//!   message is dropped once it can change nothing any more: an answer in an epoch older than what the receiver's disk
-//!   knows.
-//! - **Disk.** A write completes at once, or the disk hangs before it ([`Step::hangs`]): then no write completes until
-//!   the crash, which keeps any number of those that wait and loses the others. A write that is late but completes
-//!   before the crash is not searched: only what waits for it is late (the sends it gates, the leader's own vote and
-//!   share of a commit), and the network can be as late with these or with what caused the write. The replica starts
-//!   again from its disk at once (to be down is to be sent nothing); what of its messages was to arrive arrived before
-//!   the crash, or not. Applying and reading entries back are done at once.
+//!   in flight in it, and a single message may be rejected by the transport, which shows only where a later one
+//!   arrives. A message is dropped once it can change nothing any more: a response in an epoch older than what the
+//!   receiver's disk knows.
+//! - **Disk.** A write completes immediately, or the disk hangs before it ([`Step::hangs`]): then no write completes
+//!   until the crash, which keeps any number of those that wait and loses the others. A write that is late but
+//!   completes before the crash is not searched: only what waits for it is late (the sends it gates, the leader's own
+//!   vote and share of a commit), and the network can be as late with these or with what caused the write. The replica
+//!   starts again from its disk immediately (to be down is to be sent nothing); what of its messages was to arrive
+//!   arrived before the crash, or not. Applying and reading entries back are done immediately.
 //! - **Time.** Each member has its own, and it advances only by three actions: `Timeout` lets the longest election
 //!   timeout pass and fires it, `Beat` fires a leader's timer after 600 ms (so that what it sent looks stalled),
-//!   `Quiet` after all contacts have expired. A vote asked of a member that just heard a leader comes soon or late.
-//!   With [`Clock::Shared`], `Advance` moves all clocks instead, and `Timer` fires what is due.
-//! - **Symmetry.** States that differ only in which of the equal members is which are one, unless names decide something.
+//!   `Quiet` after all contacts have expired. A vote asked of a member that just heard from a leader comes soon or
+//!   late. With [`Clock::Shared`], `Advance` moves all clocks instead, and `Timer` fires what is due.
+//! - **Symmetry.** States that differ only in a permutation of the members are merged, unless node ids affect
+//!   behaviour.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -71,7 +72,7 @@ impl<M: fmt::Debug> fmt::Debug for Step<M> {
 pub enum Action<M> {
     /// The election timeout of a member.
     Timeout(NodeId),
-    /// A leader's timer, its followers heard not long ago.
+    /// A leader's timer, after recent contact with its followers.
     Beat(NodeId),
     /// A leader's timer after a long silence.
     Quiet(NodeId),
@@ -90,8 +91,8 @@ pub enum Action<M> {
     Crash(NodeId, usize),
     /// The session of the frames from the second to the first ends, and the next begins.
     Break(NodeId, NodeId),
-    /// A message arrives; `late`: long after the receiver last heard anything; `rejected`: this many before it in its
-    /// queue could not be handed over, and the session went on.
+    /// A message arrives. `late` means long after the receiver's last contact. `rejected` is the number of earlier
+    /// messages in its queue that the transport dropped without ending the session.
     Deliver {
         flying: Rc<InFlight<M>>,
         late: bool,
@@ -317,7 +318,7 @@ impl<S: Explored> Cluster<S> {
         self.frame.nodes.iter().copied().filter(|other| *other != node).collect()
     }
 
-    /// Gives a member an input, carries out what it wants, and lets the observer see all of it.
+    /// Steps a member, executes its effects and reports them to the observer.
     fn step(&mut self, node: NodeId, input: Input<S::Msg>, seen: &mut Counters) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -412,8 +413,8 @@ impl<S: Explored> Cluster<S> {
         if S::NEEDS_SESSIONS { net.put(flying) } else { net.put_loose(flying, scope.window) }
     }
 
-    /// The session of the frames from `from` ends, with all that is in flight in it, and the next begins. `to` is told
-    /// of the end if it knew of the session.
+    /// The session of the frames from `from` ends, with all that is in flight in it, and the next begins. `to` is
+    /// notified of the end if it knew of the session.
     fn connect(&mut self, to: NodeId, from: NodeId, knew: bool, seen: &mut Counters) {
         let on_link = |flying: &InFlight<S::Msg>| (flying.from, flying.to) == (from, to);
         Rc::make_mut(&mut self.net).retain(|flying| !on_link(flying) || flying.channel.lane() == Lane::Bulk);
@@ -607,7 +608,7 @@ impl<S: Explored> Cluster<S> {
         }
     }
 
-    /// What follows at once.
+    /// What follows immediately.
     fn settle(&mut self, node: NodeId, hangs: Option<u8>, seen: &mut Counters) {
         for writes in 0.. {
             if hangs == Some(writes) || !self.members.at(node).is_hung() {
@@ -646,7 +647,7 @@ impl<S: Explored> Cluster<S> {
         self.observer = Rc::clone(known.observers.entry(print).or_insert_with(|| Rc::clone(&self.observer)));
     }
 
-    /// Names what the observer remembers, and what it knows of the members.
+    /// Fingerprints the observer's state, including its view of the members.
     fn watched(&self) -> u128 {
         let mut hash = StateHash::new(None);
         self.observer.hash_whole(&mut hash);
@@ -681,7 +682,7 @@ impl<S: Explored> Cluster<S> {
         }
         let asks = self.members.at(to).replica.state().role == Role::PreCandidate;
         if asks && !self.frame.scope.pre_votes {
-            // It was told to take over, and rehearses that too.
+            // The target of a transfer also runs a pre-vote.
             self.grant_pre_votes(to, seen);
         }
     }

@@ -1,4 +1,4 @@
-//! What a search must know of a protocol's messages, so that what changes nothing is not searched.
+//! Classifies a protocol's messages, so that the search can skip those without effect.
 
 use triune_consensus::Input;
 use triune_consensus::invariants::{State, Subject};
@@ -10,12 +10,12 @@ use triune_transport::NodeId;
 pub enum Category {
     /// Entries for a replica without a leader, or a request for them.
     Pull,
-    /// A pre-vote request or reply. Dropped in scopes without rehearsals, where [`Explored::campaign_input`] replaces the
-    /// replies.
+    /// A pre-vote request or reply. Dropped in scopes without pre-votes, where [`Explored::campaign_input`] replaces
+    /// the replies.
     PreVote,
     /// A heartbeat. Dropped in scopes without heartbeats.
     Beat,
-    /// Rejects an outbid leader or candidate. Dropped in scopes without refusals, where only its successor's messages
+    /// Rejects an outbid leader or candidate. Dropped in scopes without rejections, where only its successor's messages
     /// depose it.
     #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "only Paxos has such messages"))]
     Rejection,
@@ -28,13 +28,13 @@ pub trait Explored: Subject {
     /// Whether node ids affect behaviour, as a ballot's rank does. That disables symmetry reduction.
     const RANKED: bool = false;
 
-    /// A step makes at most this many writes, one after the other: what a write lets through may lead to the next.
+    /// The limit on sequential writes in one step. The completion of one write may cause the next.
     const WRITES_MAX: u8 = 2;
 
     /// A message's category, which scopes use to filter it.
     fn category(msg: &Self::Msg) -> Category;
 
-    /// Whether a voter that just heard its leader does not listen to this.
+    /// Whether a sticky voter ignores this message.
     fn is_vote_request(msg: &Self::Msg) -> bool;
 
     /// Whether this message counts as contact with the leader.
@@ -50,7 +50,7 @@ pub trait Explored: Subject {
         None
     }
 
-    /// What to give a replica whose election timeout has passed, so that it campaigns at once whatever others think.
-    /// Asked with the name of each member in turn; its own comes last.
+    /// The input that makes a replica campaign immediately after its election timeout. Called for each member in turn,
+    /// and for the replica itself last.
     fn campaign_input(&self, from: NodeId) -> Option<Input<Self::Msg>>;
 }

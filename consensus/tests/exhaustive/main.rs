@@ -1,7 +1,7 @@
-//! Small scopes of the production replicas, searched whole: the queue of states must run empty.
+//! Exhaustive model checking of the production replicas in small scopes.
 //!
 //! `TRIUNE_SCOPE_CHANGES`, `…_ELECTIONS`, `…_PROPOSALS`, `…_CRASHES`, `…_WINDOW`, `…_COPIES`, `…_DROPS` and `…_BREAKS`
-//! search others, `TRIUNE_SCOPE_WATCH` tells every level, `TRIUNE_SCOPE_STATES` bounds the states of each.
+//! change the scope, `TRIUNE_SCOPE_WATCH` prints every level, `TRIUNE_SCOPE_STATES` bounds the states of each.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -35,7 +35,7 @@ use triune_consensus::{ConfigChange, ReadMode, StateHash};
 use triune_sim::explore::{Explored as Outcome, Explorer};
 use triune_transport::NodeId;
 
-/// Many prints as one.
+/// Combines several fingerprints.
 fn fold(parts: impl IntoIterator<Item = u128>) -> u128 {
     let mut hash = StateHash::new(None);
     for part in parts {
@@ -75,15 +75,15 @@ fn led<S: Explored>(scope: &Scope) -> [Cluster<S>; 2] {
     [Cluster::led_by(scope.clone(), NodeId(1)), Cluster::led_by(scope.clone(), crashing)]
 }
 
-/// What a link with sessions loses beside what a crash ends: single messages, and by hand whole sessions. The network of a
-/// protocol without sessions loses anything anyway.
+/// The losses of a link with sessions, apart from crashes: single messages and, in manual runs, whole sessions. A
+/// network without sessions can lose any message anyway.
 fn losses<S: Explored>(budget: Budget) -> Budget {
     let (breaks, drops) = (env("TRIUNE_SCOPE_BREAKS", 0) as u8, env("TRIUNE_SCOPE_DROPS", 1) as u8);
     if S::NEEDS_SESSIONS { Budget { breaks, drops, ..budget } } else { budget }
 }
 
-/// From a leader whose log is everywhere: one leader change, two commands, one crash, drops and repetitions. A link
-/// carries one message, the newest: it may be lost, late, and arrive again and again; or it has sessions.
+/// From a leader whose log is fully replicated: one leader change, two commands, one crash, drops and repetitions. A
+/// link carries one message, the newest: it may be lost, late, and duplicated; or it has sessions.
 fn scope_s<S: Explored>() -> Scope {
     let (proposals, crashes) = (env("TRIUNE_SCOPE_PROPOSALS", 2) as u8, env("TRIUNE_SCOPE_CRASHES", 1) as u8);
     let budget = losses::<S>(Budget { elections: 1, proposals, crashes, ..Budget::default() });
@@ -92,13 +92,13 @@ fn scope_s<S: Explored>() -> Scope {
     Scope { crashing: Some(NodeId(3)), window, copies, ..Scope::new(3, budget) }
 }
 
-/// As scope S, with two leader changes and three commands. By hand: hours.
+/// As scope S, with two leader changes and three commands. Run manually; it takes hours.
 fn scope_l<S: Explored>() -> Scope {
     let scope = scope_s::<S>();
     Scope { budget: Budget { elections: 2, proposals: 3, ..scope.budget }, shares: true, ..scope }
 }
 
-/// From nothing: two elections that may run at once, every order and repetition of every message.
+/// From an empty cluster: two elections that may run concurrently, every order and repetition of every message.
 fn elections() -> Scope {
     let budget = Budget { elections: 2, ..Budget::default() };
     Scope { crashing: Some(NodeId(3)), ..Scope::new(3, budget) }
@@ -139,7 +139,8 @@ fn membership_of(voters: u64, changes: u8, elections: u8, removed: impl IntoIter
     Scope { spares: 1, changes, crashing, window: 1, copies: false, shares: true, ..Scope::new(voters, budget) }
 }
 
-/// From nothing: one election, one command, one crash, writes that complete late; a link remembers two messages.
+/// From an empty cluster: one election, one command, one crash, writes that complete late; a link remembers two
+/// messages.
 fn first_term() -> Scope {
     let budget = Budget { elections: 1, proposals: 1, crashes: 1, ..Budget::default() };
     Scope { crashing: Some(NodeId(3)), slow: true, window: 2, ..Scope::new(3, budget) }
@@ -231,7 +232,7 @@ mod multi_paxos {
 
     use super::*;
 
-    /// Scope S. A leader that is refused outbids, which is one more leader change than the scope has.
+    /// Scope S. A leader that is rejected outbids, which is one more leader change than the scope has.
     pub(crate) fn scope_s() -> Scope {
         Scope {
             rejections: false,
@@ -306,7 +307,7 @@ mod zab_scopes {
 
     use super::*;
 
-    /// Scope S with less of something.
+    /// Scope S with a smaller budget.
     pub(crate) fn less(proposals: u8, drops: u8) -> Scope {
         let scope = scope_s::<Zab>();
         Scope { budget: Budget { proposals, drops, ..scope.budget }, ..scope }
@@ -315,7 +316,8 @@ mod zab_scopes {
     /// A removed leader waits for confirmation in ping replies, which this scope does not have.
     const CHANGED_WITHOUT_ELECTION: [&str; 3] = ["commits", "changes carried out", "crashes that lost writes"];
 
-    /// A learner hears of its leader by a ping, so it is brought in, and can be promoted, only where the leader's timer fires.
+    /// A learner learns of its leader by a ping, so it is brought in, and can be promoted, only where the leader's
+    /// timer fires.
     fn with_a_ping(scope: Scope) -> Scope {
         Scope { heartbeats: true, budget: Budget { beats: 1, ..scope.budget }, ..scope }
     }

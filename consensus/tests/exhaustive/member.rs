@@ -25,7 +25,7 @@ pub struct Member<S: Explored> {
     pub applied: Index,
     pub now: Nanos,
     pub boot: u64,
-    /// It heard a leader since time last passed: a candidate may now find it sticky.
+    /// It heard from a leader since time last passed: a candidate may now find it sticky.
     pub recent: bool,
     /// The session of each peer's frames; empty where links have none.
     pub sessions: BTreeMap<NodeId, LinkSession>,
@@ -141,8 +141,8 @@ impl<S: Explored> Member<S> {
         self.fingerprints = fingerprints;
     }
 
-    /// What waits at the gate, as far as it matters: of equal messages the one that leaves first, none that the network
-    /// holds already; each with the write that lets it out.
+    /// The relevant effects that wait at the gate, each with the write that it waits for. Duplicates, and messages that
+    /// are already in the network, are omitted.
     fn held(&self, net: &Net<S::Msg>) -> Vec<(IoSeq, &Effect<S::Msg>)> {
         let me = self.id;
         let mut held: Vec<(IoSeq, &Effect<S::Msg>)> = Vec::new();
@@ -161,7 +161,7 @@ impl<S: Explored> Member<S> {
     }
 }
 
-/// Whether two effects that wait do the same once they are let out.
+/// Whether two waiting effects are equivalent.
 fn alike<M: PartialEq>(one: &Effect<M>, other: &Effect<M>) -> bool {
     match (one, other) {
         (Effect::Send { to, msg, .. }, Effect::Send { to: other_to, msg: other_msg, .. }) => {

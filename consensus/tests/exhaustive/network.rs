@@ -1,7 +1,7 @@
 //! The network of a search: every message sent that may still matter, in the order of sending.
 //!
-//! - A *loose* link forgets all but its newest messages; those may arrive in any order, again and again, or never.
-//! - A link with *sessions* is a queue for each channel: the oldest arrives next, once. A session ends as a whole.
+//! - A loose link forgets all but its newest messages; those may arrive in any order, repeatedly, or never.
+//! - A link with sessions is a queue for each channel: the oldest arrives next, once. A session ends as a whole.
 
 use std::rc::Rc;
 
@@ -54,7 +54,7 @@ impl<M> Default for Net<M> {
 }
 
 impl<M: Hashed + PartialEq> Net<M> {
-    /// Takes a message on a link that remembers `window` of them. One that it knows already becomes its newest.
+    /// Adds a message to a link that retains `window` of them. A duplicate becomes the newest.
     pub fn put_loose(&mut self, flying: InFlight<M>, window: usize) {
         let on_link = |other: &Rc<InFlight<M>>| other.link() == flying.link();
         let known = self.0.iter().rposition(|other| on_link(other) && other.msg == flying.msg);
@@ -74,17 +74,17 @@ impl<M: Hashed + PartialEq> Net<M> {
         self.0.push(Rc::new(flying));
     }
 
-    /// Takes a message on a link with sessions.
+    /// Adds a message to a link with sessions.
     pub fn put(&mut self, flying: InFlight<M>) {
         self.0.push(Rc::new(flying));
     }
 
-    /// Takes the oldest message out.
+    /// Removes the oldest message.
     pub fn pop(&mut self) -> Option<Rc<InFlight<M>>> {
         (!self.0.is_empty()).then(|| self.0.remove(0))
     }
 
-    /// Takes this message out, and this many before it in its queue.
+    /// Removes this message, and this many before it in its queue.
     pub fn take(&mut self, flying: &Rc<InFlight<M>>, before: u8) {
         for _ in 0..before {
             let first = self.0.iter().position(|other| other.link() == flying.link()).expect("a queue that long");
@@ -111,7 +111,7 @@ impl<M: Hashed + PartialEq> Net<M> {
         (0..self.0.len()).filter(move |at| !sessions || is_first(*at)).map(|at| &self.0[at])
     }
 
-    /// What would arrive next if some before it in its queue were refused, up to `rejected_max`; with how many.
+    /// What would arrive next if some before it in its queue were rejected, up to `rejected_max`; with how many.
     pub fn behind(&self, rejected_max: u8) -> impl Iterator<Item = (u8, &Rc<InFlight<M>>)> {
         let before = |at: usize| self.0.iter().take(at).filter(|other| other.link() == self.0[at].link()).count();
         let placed = (0..self.0.len()).map(move |at| (u8::try_from(before(at)).unwrap_or(u8::MAX), &self.0[at]));

@@ -1,4 +1,4 @@
-//! Multi-Paxos, to be searched.
+//! Exhaustive search for Multi-Paxos.
 
 use triune_consensus::invariants::State;
 use triune_consensus::paxos::{Paxos, PaxosMsg};
@@ -18,7 +18,7 @@ impl Explored for Paxos {
         match msg {
             PaxosMsg::BeatRequest { .. } | PaxosMsg::BeatReply { .. } => Category::PreVote,
             PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Category::Beat,
-            // One that names a stop-sign hands a decision over.
+            // One that names a stop-sign carries a decision.
             PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Category::Rejection,
             _ => Category::Other,
         }
@@ -37,7 +37,7 @@ impl Explored for Paxos {
         let over = |ballot: Epoch, role: Role| ballot <= durable && (at.epoch != ballot || at.role != role);
         match msg {
             PaxosMsg::HeartbeatReply { ballot, .. } | PaxosMsg::Lead { ballot } => *ballot < durable,
-            // It may tell of a stop-sign as well.
+            // It may report a stop-sign as well.
             PaxosMsg::NotAccepted { promised, stopped, .. } => *promised <= durable && *stopped == Position::ZERO,
             PaxosMsg::Promise { ballot, .. } | PaxosMsg::Suffix { ballot, .. } => over(*ballot, Role::Candidate),
             PaxosMsg::Accepted { ballot, .. } => over(*ballot, Role::Leader),

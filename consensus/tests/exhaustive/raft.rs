@@ -1,4 +1,4 @@
-//! Raft, to be searched.
+//! Exhaustive search for Raft.
 
 use triune_consensus::invariants::State;
 use triune_consensus::raft::{Raft, RaftMsg};

@@ -33,7 +33,7 @@ pub struct Scope {
     pub heartbeats: bool,
     /// Enables the pull rule. Otherwise its messages are dropped.
     pub pulls: bool,
-    /// Refusals of what is outbid arrive; without, they are lost.
+    /// Whether rejections of outbid ballots are delivered.
     pub rejections: bool,
     #[cfg(feature = "mutants")]
     pub mutant: Option<triune_consensus::Mutant>,
@@ -61,7 +61,7 @@ pub struct Budget {
     pub reads: u8,
     /// Sessions that end, with all that is in flight in them.
     pub breaks: u8,
-    /// Single messages of a session that its sender could not hand over.
+    /// Single messages of a session that the transport drops.
     pub drops: u8,
     /// False reports to a follower that its leader has crashed.
     pub hints: u8,

@@ -1,4 +1,4 @@
-//! The Synod, claim by claim, and a small world of it searched whole.
+//! Tests of the Synod's claims, and an exhaustive search of a small scope.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -97,9 +97,9 @@ fn only_members_are_heard() {
     }
 }
 
-/// A message sent stays in flight forever: it can arrive late, again, or never. A write completes at once, or is lost
-/// with the process, which starts again from its disk: a slow disk shows only by late messages, and those the network
-/// has already.
+/// A message sent stays in flight forever: it can arrive late, again, or never. A write completes immediately, or is
+/// lost with the process, which starts again from its disk: a slow disk shows only by late messages, and those the
+/// network has already.
 #[derive(Clone)]
 struct World {
     processes: [Synod<u8>; 3],
@@ -111,7 +111,7 @@ struct World {
     crashes: u8,
 }
 
-/// An acceptor that nobody proposes at.
+/// An acceptor that does not propose.
 const CRASHES: usize = 2;
 
 impl World {
@@ -120,7 +120,7 @@ impl World {
         Self { processes, disk: Durable::default(), net: BTreeSet::new(), tries, crashes }
     }
 
-    /// What comes of an input whose writes complete.
+    /// Handles an input, and completes its writes.
     fn step(&self, at: usize, input: SynodInput<u8>) -> Self {
         let mut next = self.clone();
         for effect in next.processes[at].step(input) {
@@ -128,7 +128,7 @@ impl World {
                 SynodEffect::Persist { state, .. } if at == CRASHES => next.disk = state,
                 SynodEffect::Persist { .. } => {}
                 SynodEffect::Send { to, msg, .. } => next.say(at, to, msg),
-                // Votes stay in flight: `chosen` counts them there, for a learner that hears all.
+                // Votes stay in flight: `chosen` counts them there, for a learner that receives all.
                 SynodEffect::Chosen(value) => panic!("{value} was learned from votes nobody delivered"),
             }
         }
@@ -199,7 +199,7 @@ impl World {
     }
 }
 
-/// Every state that can come of `root`; how many, and in how many of them each value is chosen.
+/// Explores every state reachable from `root`. Returns their number, and in how many each value is chosen.
 fn search(root: World) -> (usize, BTreeMap<u8, usize>) {
     let (mut seen, mut queue) = (HashSet::from([root.fingerprint()]), VecDeque::from([root]));
     let mut chosen = BTreeMap::new();
@@ -215,7 +215,7 @@ fn search(root: World) -> (usize, BTreeMap<u8, usize>) {
     (seen.len(), chosen)
 }
 
-/// A learner hears a majority of one ballot, and is told of a choice once.
+/// A learner needs a majority in one ballot, and reports the chosen value once.
 #[test]
 fn a_learner_learns_from_a_majority_of_one_ballot() {
     let mut learner = Synod::new(IDS[0], IDS);

@@ -1,4 +1,4 @@
-//! Zab, to be searched.
+//! Exhaustive search for Zab.
 //!
 //! An elected leader's ping makes an unsynchronized peer start a synchronization, which brings back a deposed leader.
 //! All other pings are heartbeats or repeats.

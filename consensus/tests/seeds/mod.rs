@@ -10,7 +10,7 @@ fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Runs the seeds that the environment names; with enough of them, everything must have been seen.
+/// Runs the seeds that the environment selects. With enough seeds, every expected event must occur.
 pub(crate) fn check_random_seeds<S: Subject>(test: &str) {
     let (first_seed, seeds) = (env("SEED", 1), env("SEEDS", 10));
     let steps = env("TRIUNE_SIM_STEPS", 5_000);
@@ -34,7 +34,7 @@ pub(crate) fn check_random_seeds<S: Subject>(test: &str) {
     }
 }
 
-/// Seeds that a search found to fail.
+/// Runs seeds that once failed.
 pub(crate) fn check_regression_seeds<S: Subject>(seeds: &[u64]) {
     let how = Plan { is_pinned: true, ..Plan::of(5_000) };
     for seed in seeds {
@@ -44,7 +44,7 @@ pub(crate) fn check_regression_seeds<S: Subject>(seeds: &[u64]) {
     }
 }
 
-/// A seed is run twice.
+/// Checks that two runs of a seed produce the same trace.
 pub(crate) fn check_determinism<S: Subject>() {
     let how = Plan::of(2_000);
     for seed in 1..=3 {

@@ -30,7 +30,7 @@ impl<V: Clone + Eq> Acceptor<V> {
         self.accepted.as_ref()
     }
 
-    /// Phase 1b. Returns `None` if the ballot is refused. Otherwise returns whether the durable state has changed.
+    /// Phase 1b. Returns `None` if the ballot is rejected. Otherwise returns whether the durable state has changed.
     pub(super) fn promise(&mut self, ballot: Ballot) -> Option<bool> {
         if ballot < self.promised {
             return None;
@@ -41,7 +41,7 @@ impl<V: Clone + Eq> Acceptor<V> {
         Some(changed)
     }
 
-    /// Phase 2b. Returns `None` if the vote is refused. Otherwise returns whether the durable state has changed.
+    /// Phase 2b. Returns `None` if the vote is rejected. Otherwise returns whether the durable state has changed.
     pub(super) fn accept(&mut self, vote: &Vote<V>) -> Option<bool> {
         let mut changed = self.promise(vote.ballot)?;
         if self.accepted.as_ref() != Some(vote) {

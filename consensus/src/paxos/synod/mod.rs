@@ -3,8 +3,8 @@
 //!
 //! | role | file | paper |
 //! |--|--|--|
-//! | proposer | `proposer` | phases 1a and 2a: asks for promises, proposes what it must |
-//! | acceptor | `acceptor` | phases 1b and 2b: promises and accepts, durably before it says so |
+//! | proposer | `proposer` | phases 1a and 2a: requests promises, proposes what it must |
+//! | acceptor | `acceptor` | phases 1b and 2b: promises and accepts, durably before it responds |
 //! | learner | `learner` | finds out what a majority accepted |
 //!
 //! ```text
@@ -24,7 +24,7 @@
 //!    accepted.
 //! 3. Promises, votes and new ballots are durable before any message refers to them (`after`).
 //!
-//! It does not elect a proposer or retry. Two proposers can outbid each other indefinitely (2.4), so the embedder
+//! It does not elect a proposer or retry. Two proposers can outbid each other indefinitely (2.4), so the application
 //! retries after a delay, preferably on one process.
 //!
 //! ```
@@ -39,15 +39,15 @@
 //! while let Some((at, input)) = inputs.pop_front() {
 //!     for effect in processes[at.0 as usize - 1].step(input) {
 //!         match effect {
-//!             // A disk that is done at once: it completes before anything that waits for it is delivered.
+//!             // Writes complete instantly, before any message that waits for them is delivered.
 //!             SynodEffect::Persist { seq, .. } => inputs.push_front((at, SynodInput::Persisted(seq))),
 //!             SynodEffect::Send { to, msg, .. } => inputs.push_back((to, SynodInput::Message { from: at, msg })),
 //!             SynodEffect::Chosen(value) => chosen.push(value),
 //!         }
 //!     }
 //! }
-//! assert_eq!(chosen.len(), 3, "everybody learns");
-//! assert!(chosen.iter().all(|value| *value == chosen[0]), "the same");
+//! assert_eq!(chosen.len(), 3, "every process learns a value");
+//! assert!(chosen.iter().all(|value| *value == chosen[0]), "all learn the same value");
 //! ```
 
 mod acceptor;
@@ -116,7 +116,7 @@ pub enum SynodMsg<V> {
     Phase2b(Vote<V>),
 }
 
-/// An event that the embedder passes to a process.
+/// An event that the application passes to a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodInput<V> {
@@ -128,7 +128,7 @@ pub enum SynodInput<V> {
     Persisted(IoSeq),
 }
 
-/// An action that the embedder must execute.
+/// An action that the application must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodEffect<V> {
@@ -195,7 +195,7 @@ impl<V: Clone + Ord> Synod<V> {
             SynodInput::Propose(value) => self.propose(value, &mut out),
             SynodInput::Message { from, msg } if self.members.contains(&from) => self.on_message(from, msg, &mut out),
             SynodInput::Message { .. } => {}
-            // The embedder delays the effects that wait for a write.
+            // The application delays the effects that wait for a write.
             SynodInput::Persisted(seq) => assert!(seq <= self.written, "completion of a write that was not requested"),
         }
         out

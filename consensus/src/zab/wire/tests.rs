@@ -1,4 +1,4 @@
-//! Tests that Zab's messages survive their encoding, and that damaged ones are rejected.
+//! Tests that Zab's messages survive their encoding, and that corrupt ones are rejected.
 
 use proptest::prelude::*;
 use triune_transport::NodeId;

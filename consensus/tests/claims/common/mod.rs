@@ -1,4 +1,4 @@
-//! The seeded world's member as Raft's tests use it.
+//! The seeded simulation's member as Raft's tests use it.
 
 #![allow(dead_code, unused_imports, unreachable_pub, reason = "each test file uses a part")]
 
@@ -17,7 +17,7 @@ pub fn voters(ids: impl IntoIterator<Item = u64>) -> Configuration {
     Configuration::of(ids.into_iter().map(NodeId))
 }
 
-/// The defaults, for a small world.
+/// The defaults, for a small simulation.
 pub fn config(id: u64, boot: u64) -> Config {
     Config::new(GroupId(0), NodeId(id), boot)
 }

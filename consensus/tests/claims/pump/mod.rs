@@ -1,4 +1,4 @@
-//! A cluster wired by a loop, for tests that decide every delivery: no loss or delay but what the test asks for.
+//! An in-memory cluster for tests that control every delivery. Messages are lost or delayed only on request.
 
 #![allow(dead_code, reason = "each test file uses a part")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, unreachable_pub, reason = "test support")]
@@ -74,7 +74,7 @@ impl<S: Subject> Pump<S> {
         }
     }
 
-    /// Finishes all writes of a member and lets its state machine answer.
+    /// Finishes all writes of a member and lets its state machine respond.
     pub fn finish_io(&mut self, id: NodeId) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         if !self.slow.contains(&id)
@@ -109,7 +109,7 @@ impl<S: Subject> Pump<S> {
         panic!("the cluster does not come to rest");
     }
 
-    /// Delivers what is in flight and chosen, once; all else stays in flight.
+    /// Delivers the selected in-flight messages once. The others stay in flight.
     pub fn settle_only(&mut self, chosen: impl Fn(&InFlight<S::Msg>) -> bool) {
         let (now, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.net).into_iter().partition(chosen);
         self.net.extend(later);
@@ -135,7 +135,7 @@ impl<S: Subject> Pump<S> {
         panic!("the cluster does not come to rest");
     }
 
-    /// Finishes all writes of a member and all answers of its state machine.
+    /// Finishes all writes of a member and all responses of its state machine.
     pub fn finish_all_io(&mut self, id: NodeId) {
         while self.finish_io(id) {}
     }
@@ -169,13 +169,13 @@ impl<S: Subject> Pump<S> {
         panic!("there is no leader");
     }
 
-    /// The longest silence passes, and this one notices.
+    /// Expires this replica's election timer.
     pub fn campaign(&mut self, id: u64) {
         self.now = self.now.after(Nanos::from_secs(3));
         self.step(NodeId(id), Input::Timeout);
     }
 
-    /// Makes this one campaign at once.
+    /// Makes this one campaign immediately.
     pub fn elect_this(&mut self, id: u64) -> NodeId {
         let id = NodeId(id);
         self.now = self.now.after(Nanos::from_secs(3));
@@ -223,7 +223,7 @@ impl<S: Subject> Pump<S> {
         self.admin(id, AdminOp::Change { change, context: Bytes::new() })
     }
 
-    /// Its state machine makes itself durable, so that the log before may go.
+    /// Checkpoints the member's state machine, so that its log can be compacted.
     pub fn checkpoint(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).unwrap().checkpoint();
         self.finish_all_io(id);
@@ -239,7 +239,7 @@ impl<S: Subject> Pump<S> {
         self.nodes.get_mut(&id).unwrap().crash(kept);
     }
 
-    /// Its settings from the next start on.
+    /// Changes the member's settings for its next start.
     pub fn configure(&mut self, id: NodeId, tune: impl FnOnce(&mut Config)) {
         tune(&mut self.nodes.get_mut(&id).unwrap().cfg);
     }

@@ -1,6 +1,6 @@
 //! The interpreter of `testdata/*/*.txt`: a handful of replicas of one protocol, every step of which is printed.
 //!
-//! A file is blocks: commands, one a line, then `----`, what happened, and an empty line. `#` begins a comment.
+//! A file consists of blocks: one command per line, then `----`, the output, and an empty line. `#` begins a comment.
 //!
 //! | command | does |
 //! |--|--|
@@ -11,16 +11,16 @@
 //! | `pass 1500ms` | time passes; deadlines fire in order and everything settles after each |
 //! | `sleep 500ms` | time passes without firing timers |
 //! | `propose 1 x`, `read 2` | a client's command, a client's read |
-//! | `transfer 1 2` | hand the leadership over |
+//! | `transfer 1 2` | transfer leadership |
 //! | `change 1 add-learner 4`, `… promote 4`, `… remove 3`, `… replace 3 4` | change the configuration |
-//! | `persist 1`, `persist 1 one` | 1's disk finishes its writes and its state machine answers; the oldest write only |
+//! | `persist 1`, `persist 1 one` | 1's disk finishes its writes and its state machine responds; the oldest write only |
 //! | `deliver`, `deliver 1->2`, `deliver 1->2 Vote`, `drop …` | what is in flight (and matches) arrives, or is lost |
 //! | `duplicate …` | what is in flight (and matches) arrives and stays in flight |
 //! | `settle` | deliver and persist until nothing is left to do |
 //! | `slow 2`, `fast 2` | 2's disk finishes only when told to (`persist 2`), also in `settle` |
 //! | `cut 1->2`, `isolate 1`, `heal` | links that deliver nothing |
 //! | `crash 2`, `restart 2` | power loss: what was not durable is gone |
-//! | `checkpoint 1` | 1's state machine makes itself durable, the log before may go |
+//! | `checkpoint 1` | 1's state machine checkpoints, so its log can be compacted |
 //! | `squeeze 1` | the same, and 1's disk is full |
 //! | `status`, `log`, `network` | shows the replicas, their logs (`|` ends what is durable), what is in flight |
 //! | `quiet …`, `brief …` | any of them without its output, without its heartbeats |
@@ -56,7 +56,7 @@ pub trait ScriptFormat: Subject {
     /// Describes the hard state that a replica with this view writes.
     fn describe_state(view: &View<Self::Detail>) -> String;
 
-    /// What `status` shows beside the leader: begins with a comma, or is empty.
+    /// What `status` shows after the leader: begins with a comma, or is empty.
     fn describe_promises(view: &View<Self::Detail>) -> String;
 }
 
@@ -82,7 +82,7 @@ pub fn check<S: ScriptFormat>(directory: &str) {
     assert!(failures.is_empty(), "{failures}\nif this is meant: TRIUNE_REWRITE=1, then read the diff");
 }
 
-/// Runs a script; the same text with the outputs that happened.
+/// Runs a script, and returns its text with the actual outputs.
 pub fn run<S: ScriptFormat>(script: &str) -> String {
     let mut world = World::<S>::new();
     let mut text = String::new();
@@ -378,7 +378,7 @@ impl<S: ScriptFormat> World<S> {
         }
     }
 
-    /// The disk finishes; whether it had something to do.
+    /// Completes pending writes. Returns whether there were any.
     fn persist(&mut self, id: u64, count: usize) -> bool {
         let Some(seq) = self.nodes.get_mut(&id).unwrap().sync(count) else {
             return false;
@@ -388,7 +388,7 @@ impl<S: ScriptFormat> World<S> {
         true
     }
 
-    /// The state machine answers; whether it had to.
+    /// Delivers a response of the state machine. Returns whether there was one.
     fn answer(&mut self, id: u64) -> bool {
         let input = self.nodes.get_mut(&id).unwrap().local.pop_front();
         input.map(|input| self.step(id, input)).is_some()

@@ -46,10 +46,10 @@ impl Archive {
         });
         Self {
             age_ms: status.age_ms,
-            last_cut_ms: status.last_cut.filter(|cut| cut.is_restorable()).map(|cut| cut.day_ms),
+            last_cut_ms: status.last_cut.filter(|cut| cut.is_restorable()).map(|cut| cut.wall_time_ms),
             error: status.error.clone(),
             gaps: status.gaps,
-            last_gap: status.last_gap.map(|gap| (gap.from_day_ms, gap.to_day_ms)),
+            last_gap: status.last_gap.map(|gap| (gap.from_wall_time_ms, gap.to_wall_time_ms)),
             standbys: standbys.collect(),
         }
     }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_cut_is_not_shown_before_the_first_bases_are_complete() {
-        let without_bases = CutKey { log_ms: 5, day_ms: 7, since_ms: 0 };
+        let without_bases = CutKey { log_ms: 5, wall_time_ms: 7, since_ms: 0 };
         let mut status = ArchiveStatus::default();
         status.last_cut = Some(without_bases);
         let archive = Archive::new(&status);

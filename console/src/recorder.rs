@@ -170,7 +170,7 @@ impl Recorder {
 
     /// The cluster's time in ms since 1970, so that the points of all members line up.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.member_client.clock.now().day_ms()
+        self.member_client.clock.now().wall_time_ms()
     }
 
     fn problems(&self, status: Option<&Status>, groups: Option<&Groups>) -> Vec<Problem> {

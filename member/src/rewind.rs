@@ -56,7 +56,7 @@ impl Jump {
         let guess_ms = if is_behind(last, now) { GUESS_MS } else { 0 };
         let passed_ms = last.map_or(0, |last| now.log_ms.saturating_sub(last.log_ms));
         // Log time lags if the time of day was once stepped forward, and then differs between backups.
-        let since_epoch_ms = now.log_ms.max(now.day_ms()).saturating_sub(EPOCH_MS);
+        let since_epoch_ms = now.log_ms.max(now.wall_time_ms()).saturating_sub(EPOCH_MS);
         let numbers_in = |ms: u64| ms.saturating_add(guess_ms).saturating_mul(PER_MS).min(NUMBER_MAX).cast_signed();
         Self { floor: numbers_in(since_epoch_ms), distance_min: numbers_in(passed_ms.max(1)) }
     }
@@ -75,7 +75,7 @@ impl Jump {
 
 /// Whether the time of day is wrong, because it precedes the group's last entry or the floor's epoch.
 pub(crate) fn is_behind(last: Option<Time>, now: Time) -> bool {
-    now.day_ms().saturating_add(SKEW_MS) < last.map_or(0, Time::day_ms).max(EPOCH_MS)
+    now.wall_time_ms().saturating_add(SKEW_MS) < last.map_or(0, Time::wall_time_ms).max(EPOCH_MS)
 }
 
 // These values decide the results of entries, so they are part of the log's format.
@@ -97,13 +97,13 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     const fn at(log_ms: u64) -> Time {
-        Time { log_ms, day_offset_ms: 0 }
+        Time { log_ms, wall_offset_ms: 0 }
     }
 
     #[test]
     fn a_later_rewind_passes_an_earlier_one_whatever_it_starts_from() {
         let first = Jump::new(Some(at(NOON - DAY)), at(NOON)).ahead_of(100);
-        let stepped = Time { log_ms: NOON - DAY, day_offset_ms: DAY.cast_signed() };
+        let stepped = Time { log_ms: NOON - DAY, wall_offset_ms: DAY.cast_signed() };
         for (last, now) in [
             (Some(at(NOON - DAY)), at(NOON + 1_000)),
             (Some(at(NOON - 1)), at(NOON + 1_000)),
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_behind_counts_as_an_hour() {
         let number = Jump::new(None, at(NOON)).ahead_of(1);
-        let behind = Time { log_ms: NOON, day_offset_ms: -DAY.cast_signed() };
+        let behind = Time { log_ms: NOON, wall_offset_ms: -DAY.cast_signed() };
         assert!(Jump::new(Some(at(NOON)), behind).ahead_of(number) >= number + 36_000_000_000);
         assert!(Jump::new(None, at(0)).ahead_of(1) >= 36_000_000_000);
     }

@@ -11,7 +11,7 @@ pub struct Time {
     /// Log time, which measures elapsed time. It is near the time of day until that is stepped.
     pub log_ms: u64,
     /// The time of day minus log time.
-    pub day_offset_ms: i64,
+    pub wall_offset_ms: i64,
 }
 
 impl Time {
@@ -19,8 +19,8 @@ impl Time {
     pub(crate) const MS_MAX: i64 = 1 << 56;
 
     /// Returns the time of day in ms since 1970.
-    pub const fn day_ms(self) -> u64 {
-        self.log_ms.saturating_add_signed(self.day_offset_ms)
+    pub const fn wall_time_ms(self) -> u64 {
+        self.log_ms.saturating_add_signed(self.wall_offset_ms)
     }
 }
 
@@ -29,7 +29,7 @@ impl Time {
 pub struct ClusterClock {
     /// The log time when the monotonic clock showed 0.
     pub(crate) origin_ms: i64,
-    pub(crate) day_offset_ms: i64,
+    pub(crate) wall_offset_ms: i64,
     /// Whether the clock stays at its origin, as on a read-only member.
     pub(crate) is_stopped: bool,
 }
@@ -38,7 +38,7 @@ impl ClusterClock {
     /// Returns the time at which the monotonic clock shows `now`.
     pub const fn at(self, now: Nanos) -> Time {
         let elapsed_ms = if self.is_stopped { 0 } else { now.as_millis() };
-        Time { log_ms: elapsed_ms.saturating_add_signed(self.origin_ms), day_offset_ms: self.day_offset_ms }
+        Time { log_ms: elapsed_ms.saturating_add_signed(self.origin_ms), wall_offset_ms: self.wall_offset_ms }
     }
 }
 

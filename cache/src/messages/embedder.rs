@@ -32,7 +32,7 @@ pub struct Reading {
     /// The clock of key expiry, in milliseconds. All members share it, and it never steps.
     pub unix_ms: u64,
     /// The time of day minus `unix_ms`.
-    pub day_offset_ms: i64,
+    pub wall_offset_ms: i64,
     /// This member's lease in each group. `None` if it does not lead or has given up its lease, or if the group is
     /// asleep.
     pub leases: [Option<Lease>; GROUPS_MAX],
@@ -40,8 +40,8 @@ pub struct Reading {
 
 impl Reading {
     /// The time of day, in milliseconds since 1970.
-    pub(crate) const fn day_ms(&self) -> u64 {
-        self.unix_ms.saturating_add_signed(self.day_offset_ms)
+    pub(crate) const fn wall_time_ms(&self) -> u64 {
+        self.unix_ms.saturating_add_signed(self.wall_offset_ms)
     }
 
     pub(crate) fn lease(&self, group: GroupId) -> Option<Lease> {

@@ -31,7 +31,7 @@ pub(crate) struct Deadlines {
     first_relative: Option<IndexEntry>,
     first_absolute: Option<IndexEntry>,
     /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
-    pub(crate) day_offset_ms: Option<i64>,
+    pub(crate) wall_offset_ms: Option<i64>,
 }
 
 /// The number of keys for each deadline and hash.
@@ -80,12 +80,12 @@ impl Deadlines {
 
     /// Converts a deadline to the clock of `now_ms`.
     pub(crate) fn resolve(&self, deadline: u64) -> u64 {
-        resolve(deadline, self.day_offset_ms)
+        resolve(deadline, self.wall_offset_ms)
     }
 
     /// Converts a deadline, or `now_ms`, to the time of day.
-    pub(crate) fn day_ms(&self, time: u64) -> u64 {
-        let convert = || time.saturating_add_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
+    pub(crate) fn wall_time_ms(&self, time: u64) -> u64 {
+        let convert = || time.saturating_add_signed(self.wall_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
         // A deadline with the bit `ABSOLUTE` is a time of day already.
         time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
     }
@@ -133,7 +133,7 @@ impl Deadlines {
 
     /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
     pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
-        let of_day = |time| ABSOLUTE | self.day_ms(time);
+        let of_day = |time| ABSOLUTE | self.wall_time_ms(time);
         // `resolve` turns every time of day before the start of the clock into 0, so a span from 0 includes them all.
         let first_of_day = if span.start == 0 { ABSOLUTE } else { of_day(span.start) };
         [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
@@ -158,9 +158,9 @@ impl Deadlines {
 }
 
 /// Converts a deadline to the clock of `now_ms`.
-pub(crate) fn resolve(deadline: u64, day_offset_ms: Option<i64>) -> u64 {
+pub(crate) fn resolve(deadline: u64, wall_offset_ms: Option<i64>) -> u64 {
     match deadline.checked_sub(ABSOLUTE) {
-        Some(day_ms) => day_ms.saturating_sub_signed(day_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
+        Some(wall_time_ms) => wall_time_ms.saturating_sub_signed(wall_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
         None => deadline,
     }
 }

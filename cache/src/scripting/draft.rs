@@ -104,7 +104,7 @@ impl Draft {
             keyspace.rng = Rng(seed);
             let read_set = ReadSet {
                 now_ms: now_ms.max(loan.clock_ms()),
-                day_offset_ms: keyspace.day_offset_ms().unwrap_or(0),
+                wall_offset_ms: keyspace.wall_offset_ms().unwrap_or(0),
                 seed,
                 hash_seed: Some(keyspace.hash_seed()),
                 loan: loan.number(),

@@ -190,7 +190,7 @@ impl<'a> Session<'a> {
             ("select", [_, index]) => self.select(index, out),
             ("ping", [_]) => out.simple("PONG"),
             ("time", _) => {
-                let now_ms = self.host.read().day_ms();
+                let now_ms = self.host.read().wall_time_ms();
                 out.bulks([now_ms / 1000, now_ms % 1000 * 1000].map(|part| part.to_string()));
             }
             (name @ ("publish" | "spublish"), [word, channel, payload]) => {

@@ -194,32 +194,32 @@ fn only_the_log_expires_a_key() {
 }
 
 #[test]
-fn a_step_of_the_time_of_day_moves_only_what_was_given_as_a_time_of_day() {
+fn a_step_of_the_wall_time_moves_only_what_was_given_as_a_wall_time() {
     let mut replica = Replica::default();
-    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.state.set_wall_offset(STAMP.now_ms, 50_000);
     replica.run("SET relative 1 PX 100; SET early 1 PXAT 51200; SET late 1 PXAT 60000; INCR late");
     assert_eq!(replica.run("PTTL early; PEXPIRETIME relative; PEXPIRE late 9001 GT"), ":200 :51100 :1");
     assert_eq!(replica.run("PEXPIREAT late 60000 LT; XADD s * a b"), ":1 $7 51000-0");
     replica.restart();
-    replica.state.set_day_offset(STAMP.now_ms, 58_950);
+    replica.state.set_wall_offset(STAMP.now_ms, 58_950);
     assert_eq!(replica.state.read(&batch("GET early"), 1_000, &mut Budget(10_000)).unwrap().bytes, b"$-1\r\n");
-    replica.state.set_day_offset(STAMP.now_ms, 0);
+    replica.state.set_wall_offset(STAMP.now_ms, 0);
     assert_eq!(replica.run("EXISTS early; PTTL relative; PTTL late; PEXPIRETIME late"), ":0 :100 :59000 :60000");
-    replica.state.set_day_offset(STAMP.now_ms, 58_950);
+    replica.state.set_wall_offset(STAMP.now_ms, 58_950);
     assert_eq!(replica.state.keyspace().next_expiry(), Some(1_051));
 }
 
 #[test]
-fn the_payload_of_a_stream_has_times_of_day() {
+fn the_payload_of_a_stream_has_wall_times() {
     let mut replica = Replica::default();
-    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.state.set_wall_offset(STAMP.now_ms, 50_000);
     replica.run("XADD s 1 a b; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >");
     let reply = replica.state.apply(&batch("DUMP s"), STAMP, ReplyPolicy::Collect).bytes.to_vec();
     let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     let payload = &reply[start..reply.len() - 2];
 
     // It is restored when the time of day is 400 ms later.
-    replica.state.set_day_offset(STAMP.now_ms, 50_400);
+    replica.state.set_wall_offset(STAMP.now_ms, 50_400);
     let words: [&[u8]; 4] = [b"RESTORE", b"copy", b"0", payload];
     replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
     assert_eq!(replica.run("XPENDING copy g - + 1"), "*1 *4 $3 1-0 $1 c :400 :1");
@@ -227,17 +227,17 @@ fn the_payload_of_a_stream_has_times_of_day() {
 }
 
 #[test]
-fn fields_expire_by_the_log_and_stay_expired_when_the_time_of_day_goes_back() {
+fn fields_expire_by_the_log_and_stay_expired_when_the_wall_time_goes_back() {
     let mut replica = Replica::default();
-    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.state.set_wall_offset(STAMP.now_ms, 50_000);
     replica.run("HSETEX h PX 100 FIELDS 1 relative 1; HSETEX h PXAT 51200 FIELDS 1 early 1; HSET h lasting 1");
     replica.restart();
-    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.state.set_wall_offset(STAMP.now_ms, 50_000);
     assert_eq!(replica.run("HPTTL h FIELDS 2 relative early"), "*2 :100 :200");
     let mut read = |field| replica.state.read(&batch(&format!("HGET h {field}")), 1_101, &mut Budget(10_000)).is_some();
     assert_eq!(["relative", "early"].map(&mut read), [false, true], "only the log may say that a field has expired");
-    replica.state.set_day_offset(STAMP.now_ms, 59_000);
-    replica.state.set_day_offset(STAMP.now_ms, 0);
+    replica.state.set_wall_offset(STAMP.now_ms, 59_000);
+    replica.state.set_wall_offset(STAMP.now_ms, 0);
     assert_eq!(replica.run("HKEYS h"), "*2 $8 relative $7 lasting");
     replica.state.expire(Stamp { now_ms: 1_101, seed: 1 }, 9);
     replica.restart();

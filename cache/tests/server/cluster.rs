@@ -53,7 +53,7 @@ impl Clock for TestClock {
         Reading {
             now: self.now,
             unix_ms: self.now.as_millis(),
-            day_offset_ms: 0,
+            wall_offset_ms: 0,
             leases: std::array::from_fn(|group| lease.filter(|_| group == 0)),
         }
     }

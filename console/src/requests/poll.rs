@@ -95,9 +95,10 @@ impl RequestPoll {
 
     fn own_slow(&self) -> Vec<SlowRequest> {
         // The cluster's time of day, so that the requests of all members are in order.
-        let day_ms_at_boot = self.member_client.clock.now().day_ms().saturating_sub(boot_time().as_millis());
+        let wall_time_ms_at_boot =
+            self.member_client.clock.now().wall_time_ms().saturating_sub(boot_time().as_millis());
         let describe = |port: &str, record: &Record| SlowRequest {
-            began_ms: day_ms_at_boot + record.began_at.as_millis(),
+            began_ms: wall_time_ms_at_boot + record.began_at.as_millis(),
             member: self.name.clone(),
             port: port.to_owned(),
             operation: record.operation.to_owned(),

@@ -444,7 +444,7 @@ impl Logins {
             if !jwt.can_sign() {
                 return Err(RequestError::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
             }
-            let expires_ms = self.member_client.clock.now().day_ms() + tokens.ttl_ms;
+            let expires_ms = self.member_client.clock.now().wall_time_ms() + tokens.ttl_ms;
             return Ok((header, jwt.sign(&principal, expires_ms).ok_or(RequestError::Busy)?));
         }
 

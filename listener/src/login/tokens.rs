@@ -38,7 +38,7 @@ struct Session {
     renewal_ms: u64,
     /// For a JWT, the offset with which its time of day was converted. If the time of day is stepped, the JWT is
     /// verified again.
-    day_offset_ms: Option<i64>,
+    wall_offset_ms: Option<i64>,
 }
 
 impl Tokens {
@@ -55,7 +55,7 @@ impl Tokens {
     /// Remembers a simple token that this member has issued, or that has arrived through the log.
     pub(super) fn add(&self, Token { digest, principal }: Token, issued_ms: u64) {
         let session =
-            Session { principal, expires_ms: issued_ms + self.ttl_ms, renewal_ms: self.ttl_ms, day_offset_ms: None };
+            Session { principal, expires_ms: issued_ms + self.ttl_ms, renewal_ms: self.ttl_ms, wall_offset_ms: None };
         self.insert(&mut self.issued.lock(), &digest, session, issued_ms);
     }
 
@@ -64,7 +64,7 @@ impl Tokens {
     pub(super) fn find(&self, token: &[u8], time: Time) -> Option<Principal> {
         let now_ms = time.log_ms;
         if let Some(session) = self.used.lock().get_mut(token)
-            && session.day_offset_ms.is_none_or(|offset_ms| offset_ms == time.day_offset_ms)
+            && session.wall_offset_ms.is_none_or(|offset_ms| offset_ms == time.wall_offset_ms)
         {
             return session.renew(now_ms);
         }
@@ -74,9 +74,9 @@ impl Tokens {
             let (principal, expires_ms) = self.jwt.as_ref()?.verify(token)?;
             Some(Session {
                 principal,
-                expires_ms: expires_ms.saturating_sub_signed(time.day_offset_ms),
+                expires_ms: expires_ms.saturating_sub_signed(time.wall_offset_ms),
                 renewal_ms: 0,
-                day_offset_ms: Some(time.day_offset_ms),
+                wall_offset_ms: Some(time.wall_offset_ms),
             })
         })?;
         let principal = session.renew(now_ms)?;
@@ -145,7 +145,7 @@ mod tests {
         };
         login("modest", 0);
         (1..=1_000).for_each(|now_ms| login("greedy", now_ms));
-        let is_valid = |token: &str| tokens.find(token.as_bytes(), Time { log_ms: 1_000, day_offset_ms: 0 }).is_some();
+        let is_valid = |token: &str| tokens.find(token.as_bytes(), Time { log_ms: 1_000, wall_offset_ms: 0 }).is_some();
         assert_eq!(["modest0", "greedy1", "greedy1000"].map(is_valid), [true, false, true]);
         assert!((80..=100).contains(&tokens.count(1_000)));
         assert_eq!(tokens.count(11_000), 0);
@@ -159,11 +159,11 @@ mod tests {
         let digest = sha256(b"simple").as_ref().to_vec();
         tokens.add(Token { digest: digest.clone(), principal }, 0);
         let is_valid = |token: &[u8]| {
-            [1_500, 3_000, 5_000].map(|log_ms| tokens.find(token, Time { log_ms, day_offset_ms: 7_000 }).is_some())
+            [1_500, 3_000, 5_000].map(|log_ms| tokens.find(token, Time { log_ms, wall_offset_ms: 7_000 }).is_some())
         };
         assert_eq!(is_valid(&digest), [false; 3], "the log must not hold a usable token");
         assert_eq!(is_valid(b"simple"), [true, true, false]);
         assert_eq!(is_valid(jwt.as_bytes()), [true, false, false]);
-        assert!(tokens.find(jwt.as_bytes(), Time { log_ms: 1_500, day_offset_ms: 8_000 }).is_none());
+        assert!(tokens.find(jwt.as_bytes(), Time { log_ms: 1_500, wall_offset_ms: 8_000 }).is_none());
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct AppliedState {
     /// The highest log time of any applied command. Log time measures elapsed time, and never steps.
     pub(crate) stamp_ms: u64,
     /// The time of day minus log time, according to the last command. `None` until a command is applied.
-    pub(crate) day_offset_ms: Option<i64>,
+    pub(crate) wall_offset_ms: Option<i64>,
     /// Set from a restore or a forced recovery until the next command, which tells the stores.
     pub(crate) rewind: Option<PendingRewind>,
     /// Whether another cluster has taken over, so that this group refuses all clients.
@@ -94,7 +94,7 @@ impl AppliedState {
             learners: ids(&self.config.learners),
             config_index: self.config_index.0,
             stamp_ms: self.stamp_ms,
-            day_offset_ms: self.day_offset_ms,
+            wall_offset_ms: self.wall_offset_ms,
             rewind: self.rewind,
             is_fenced: self.is_fenced,
             chain: self.chain,
@@ -107,7 +107,7 @@ impl AppliedState {
     }
 
     pub(crate) fn time(&self) -> Time {
-        Time { log_ms: self.stamp_ms, day_offset_ms: self.day_offset_ms.unwrap_or(0) }
+        Time { log_ms: self.stamp_ms, wall_offset_ms: self.wall_offset_ms.unwrap_or(0) }
     }
 
     pub(crate) fn snapshot_mark(&self) -> SnapshotMark {
@@ -153,7 +153,7 @@ impl TryFrom<AppliedStateRow> for AppliedState {
             table_index_min: Index(row.table_index_min),
             limits: row.limits.unwrap_or_default(),
             stamp_ms: row.stamp_ms,
-            day_offset_ms: row.day_offset_ms,
+            wall_offset_ms: row.wall_offset_ms,
             rewind: row.rewind,
             is_fenced: row.is_fenced,
             chain: row.chain,
@@ -193,7 +193,7 @@ struct AppliedStateRow {
     #[prost(message, optional, tag = "13")]
     limits: Option<LoggedLimits>,
     #[prost(sint64, optional, tag = "14")]
-    day_offset_ms: Option<i64>,
+    wall_offset_ms: Option<i64>,
     #[prost(message, optional, tag = "15")]
     rewind: Option<PendingRewind>,
 }
@@ -229,7 +229,7 @@ mod tests {
             table_index_min: Index(7),
             limits: LoggedLimits::default(),
             stamp_ms: 77,
-            day_offset_ms: Some(-8),
+            wall_offset_ms: Some(-8),
             rewind: Some(PendingRewind { is_promotion: true, ..PendingRewind::default() }),
             is_fenced: true,
             chain: 5,

@@ -65,7 +65,7 @@ pub(crate) struct Envelope {
     /// The log time at which the leader proposed the command.
     pub(crate) stamp_ms: u64,
     /// The time of day minus `stamp_ms`.
-    pub(crate) day_offset_ms: i64,
+    pub(crate) wall_offset_ms: i64,
     /// The only source of randomness for the command's operations.
     pub(crate) seed: u64,
 }
@@ -87,7 +87,7 @@ impl Envelope {
         for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
             buf.put_u64_le(word);
         }
-        buf.put_i64_le(self.day_offset_ms);
+        buf.put_i64_le(self.wall_offset_ms);
     }
 
     /// Removes the envelope from the front of `bytes`. The caller decides whether its version is too new.
@@ -109,7 +109,7 @@ impl Envelope {
             acked_below: bytes.get_u64_le(),
             stamp_ms: bytes.get_u64_le(),
             seed: bytes.get_u64_le(),
-            day_offset_ms: bytes.get_i64_le(),
+            wall_offset_ms: bytes.get_i64_le(),
         })
     }
 }
@@ -308,7 +308,7 @@ mod tests {
             id: CommandId { session: 5, seq: 7 },
             acked_below: 6,
             stamp_ms: 11,
-            day_offset_ms: -17,
+            wall_offset_ms: -17,
             seed: 13,
         };
         let mut buf = BytesMut::new();

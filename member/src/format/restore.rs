@@ -51,7 +51,7 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// # Errors
 /// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
-    let AppliedState { version, position, stamp_ms, day_offset_ms, rewind: earlier, .. } =
+    let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, .. } =
         AppliedState::read(view)?.unwrap_or_default();
     // With Multi-Paxos, a group can have a leader and still no entry. It needs a mark too, or its numbers would not jump.
     let index = index.unwrap_or(position.index.0.max(1));
@@ -75,7 +75,7 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
     });
     batch
         .ops
-        .push(AppliedState { version, position, stamp_ms, day_offset_ms, rewind, ..AppliedState::default() }.row());
+        .push(AppliedState { version, position, stamp_ms, wall_offset_ms, rewind, ..AppliedState::default() }.row());
     Ok(batch)
 }
 

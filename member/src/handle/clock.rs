@@ -24,7 +24,7 @@ impl SharedClock {
 
     /// Like [`Self::known`], but falls back on the system clock.
     pub fn now(&self) -> Time {
-        self.known().unwrap_or_else(|| Time { log_ms: wall_ms(), day_offset_ms: 0 })
+        self.known().unwrap_or_else(|| Time { log_ms: wall_ms(), wall_offset_ms: 0 })
     }
 }
 

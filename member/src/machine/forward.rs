@@ -371,7 +371,7 @@ mod tests {
                 spare_bytes: Some(7),
                 wall_ms: 1,
                 log_ms: Some(5),
-                day_offset_ms: -3,
+                wall_offset_ms: -3,
                 replicas: vec![ReplicaProgress {
                     group: 1,
                     commit: 3,

@@ -21,9 +21,9 @@ pub(crate) struct PeerStatus {
     /// The cluster's log time at the sender, or `None` while its clocks are unset.
     #[prost(uint64, optional, tag = "5")]
     pub(crate) log_ms: Option<u64>,
-    /// See [`Time::day_offset_ms`].
+    /// See [`Time::wall_offset_ms`].
     #[prost(sint64, tag = "6")]
-    pub(crate) day_offset_ms: i64,
+    pub(crate) wall_offset_ms: i64,
     /// All of the sender's replicas, or none: there can be hundreds, so an unchanged list is sent only once a second.
     #[prost(message, repeated, tag = "7")]
     pub(crate) replicas: Vec<ReplicaProgress>,
@@ -77,7 +77,7 @@ pub(crate) struct HealthReport {
 
 impl PeerStatus {
     pub(crate) fn clocks(&self) -> Report {
-        let time = self.log_ms.map(|log_ms| Time { log_ms, day_offset_ms: self.day_offset_ms });
+        let time = self.log_ms.map(|log_ms| Time { log_ms, wall_offset_ms: self.wall_offset_ms });
         Report { wall_ms: self.wall_ms, time }
     }
 }

@@ -93,7 +93,7 @@ impl Admitter<'_> {
 
     async fn admitted(&self, Append { topic, batch, .. }: &Append) -> Batch {
         let batch = batch.clone();
-        let now_ms = self.kafka.member_client.clock.now().day_ms();
+        let now_ms = self.kafka.member_client.clock.now().wall_time_ms();
         match self.settings.get(topic) {
             Some(settings) if (Admission { settings, now_ms }).concerns(&batch) => {
                 let settings = settings.clone();

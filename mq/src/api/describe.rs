@@ -237,7 +237,7 @@ impl KafkaApi {
         // This member may be behind the others.
         let applied = topology.members.iter().filter_map(|member| Some(reported(member.node())?.applied));
         let high_watermark = applied.fold(status.commit, u64::max).cast_signed();
-        let now_ms = self.member_client.clock.now().day_ms().cast_signed();
+        let now_ms = self.member_client.clock.now().wall_time_ms().cast_signed();
         let to_ms = |at: Instant| now_ms - at.elapsed().as_millis() as i64;
         let leader_epoch = header.raft_term.try_into().unwrap_or(i32::MAX);
         let mut quorum = QuorumPartition { leader_epoch, high_watermark, ..Default::default() };

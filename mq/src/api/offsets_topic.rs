@@ -80,10 +80,10 @@ impl KafkaApi {
         {
             return Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into());
         }
-        let day_offset_ms = self.member_client.clock.now().day_offset_ms;
+        let wall_offset_ms = self.member_client.clock.now().wall_offset_ms;
         let from = match target {
-            OffsetTarget::Time(day_ms) => {
-                CommitsFrom::Time(day_ms.saturating_sub(day_offset_ms).max(0).cast_unsigned())
+            OffsetTarget::Time(wall_time_ms) => {
+                CommitsFrom::Time(wall_time_ms.saturating_sub(wall_offset_ms).max(0).cast_unsigned())
             }
             _ => CommitsFrom::LastTime,
         };
@@ -93,7 +93,7 @@ impl KafkaApi {
             (OffsetTarget::Earliest | OffsetTarget::EarliestLocal, _) => without_time(0),
             (OffsetTarget::Latest | OffsetTarget::LastStable, _) => without_time(page.end),
             (OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp, Some(commit)) => {
-                FoundOffset { offset: commit.position, timestamp_ms: commit.to_record(day_offset_ms).timestamp_ms }
+                FoundOffset { offset: commit.position, timestamp_ms: commit.to_record(wall_offset_ms).timestamp_ms }
             }
             _ => without_time(-1),
         })
@@ -122,7 +122,7 @@ impl KafkaApi {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
-        let batches = to_batches(permissions, &page.commits, self.member_client.clock.now().day_offset_ms);
+        let batches = to_batches(permissions, &page.commits, self.member_client.clock.now().wall_offset_ms);
         Ok(Fetched {
             high_watermark: page.end,
             last_stable_offset: page.end,
@@ -147,7 +147,7 @@ impl KafkaApi {
 }
 
 /// Encodes the commits that the reader may see, each as a batch of its own, because their offsets are far apart.
-fn to_batches(permissions: &Permissions, commits: &[Commit], day_offset_ms: i64) -> Vec<u8> {
+fn to_batches(permissions: &Permissions, commits: &[Commit], wall_offset_ms: i64) -> Vec<u8> {
     let is_visible = |Commit { key, .. }: &Commit| {
         permissions
             .consumer_group(Need::Describe, &key.group_id)
@@ -156,7 +156,7 @@ fn to_batches(permissions: &Permissions, commits: &[Commit], day_offset_ms: i64)
     };
     let mut out = Vec::new();
     for commit in commits.iter().filter(|commit| is_visible(commit)) {
-        Batch::build(&[commit.to_record(day_offset_ms)], None).view().stamp(commit.position, &mut out);
+        Batch::build(&[commit.to_record(wall_offset_ms)], None).view().stamp(commit.position, &mut out);
     }
     // An empty batch, such as compaction leaves, moves the reader past the hidden commits. Without it, the reader would
     // ask for the same ones again, and never get to those behind them.

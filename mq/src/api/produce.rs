@@ -246,7 +246,7 @@ impl KafkaApi {
             return Vec::new();
         };
 
-        let now_ms = self.member_client.clock.now().day_ms();
+        let now_ms = self.member_client.clock.now().wall_time_ms();
         let fault = move |has_key: bool, timestamp_ms| {
             let key_fault = (lacks_keys && !has_key).then_some(QueueError::KeyRequired);
             topic.settings.timestamp_fault(timestamp_ms, now_ms).or(key_fault)

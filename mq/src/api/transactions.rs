@@ -161,10 +161,10 @@ impl KafkaApi {
             Err(error) => ids.into_iter().map(|id| failed(id, self.metrics.count(rejection_code(&error)))).collect(),
         };
         // The coordinator keeps log time, and clients expect the time of day.
-        let day_offset_ms = self.member_client.clock.now().day_offset_ms;
+        let wall_offset_ms = self.member_client.clock.now().wall_offset_ms;
         for state in &mut transaction_states {
             if state.transaction_start_time_ms > 0 {
-                state.transaction_start_time_ms += day_offset_ms;
+                state.transaction_start_time_ms += wall_offset_ms;
             }
             match permissions.transactional_id(Need::Describe, &state.transactional_id) {
                 Ok(()) => state.topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok()),

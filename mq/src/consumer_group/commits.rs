@@ -180,9 +180,9 @@ impl CommitIndex {
 }
 
 impl Commit {
-    /// Encodes the commit as Apache Kafka does. `day_offset_ms` is the time of day minus the log time.
-    pub fn to_record(&self, day_offset_ms: i64) -> Record {
-        let timestamp_ms = self.time_ms.cast_signed().saturating_add(day_offset_ms);
+    /// Encodes the commit as Apache Kafka does. `wall_offset_ms` is the time of day minus the log time.
+    pub fn to_record(&self, wall_offset_ms: i64) -> Record {
+        let timestamp_ms = self.time_ms.cast_signed().saturating_add(wall_offset_ms);
         let encode = |(offset, leader_epoch, metadata)| -> Bytes {
             to_versioned(VALUE_VERSION, &CommitValue { offset, leader_epoch, metadata, commit_timestamp: timestamp_ms })
         };

@@ -72,7 +72,8 @@ impl Queue {
     /// Ends the producer's transaction in a partition, if this group holds it. A marker takes one offset.
     pub(crate) fn write_marker(&mut self, topic: &str, partition: i32, marker: Marker, now_ms: u64) {
         let Ok(id) = self.topics.partition(topic, partition) else { return };
-        let offset = self.push(id, Batch::of_marker(marker, self.day_ms(now_ms).cast_signed()).view()).base_offset;
+        let offset =
+            self.push(id, Batch::of_marker(marker, self.wall_time_ms(now_ms).cast_signed()).view()).base_offset;
         self.isolation.end(id, marker, offset);
         if !marker.commit {
             self.producers.on_abort(id, marker.producer_id);

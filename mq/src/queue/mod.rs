@@ -94,7 +94,7 @@ pub struct Queue {
     /// What recent requests have concerned, so that a client's older request is refused if it arrives after them.
     request_seqs: RequestSeqs,
     /// The time of day minus the log time.
-    day_offset_ms: i64,
+    wall_offset_ms: i64,
 }
 
 /// A batch and its destination.
@@ -207,7 +207,7 @@ impl Queue {
             store: Store { rows: store, bucket: None },
             totals,
             totals_taken: totals,
-            day_offset_ms: 0,
+            wall_offset_ms: 0,
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
             shares: Shares::load(&*view)?,
@@ -443,13 +443,13 @@ impl Queue {
     ///
     /// Unless a method says otherwise, `now_ms` is log time: it measures elapsed time and never goes back. Only the
     /// timestamps that clients see or send are times of day.
-    pub(crate) const fn set_day_offset(&mut self, offset_ms: i64) {
-        self.day_offset_ms = offset_ms;
+    pub(crate) const fn set_wall_offset(&mut self, offset_ms: i64) {
+        self.wall_offset_ms = offset_ms;
     }
 
     /// Converts a log time to the time of day.
-    pub(crate) const fn day_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_add_signed(self.day_offset_ms)
+    pub(crate) const fn wall_time_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add_signed(self.wall_offset_ms)
     }
 
     /// Appends a batch. If it repeats one of its producer's last five, returns the earlier result instead.
@@ -473,8 +473,8 @@ impl Queue {
         let end_offset = self.partitions.get(id).end_offset();
         // The target of a delay topic cannot reject a record later, when there is no producer to tell.
         let target_allows = self.topics.target_of(topic).map_or(Ok(()), |target| target.check_content(batch));
-        let allowed = topic.check_batch(batch, self.day_ms(now_ms)).and(target_allows);
-        let append_time_ms = topic.settings.append_time(self.day_ms(now_ms));
+        let allowed = topic.check_batch(batch, self.wall_time_ms(now_ms)).and(target_allows);
+        let append_time_ms = topic.settings.append_time(self.wall_time_ms(now_ms));
         // A batch from `Batch::split` can claim 2^31 records, so an overflow is within reach.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);

@@ -150,18 +150,18 @@ fn the_last_five_batches_are_deduplicated_across_a_restart() {
 #[test]
 fn a_producer_continues_after_its_state_was_dropped() {
     let (mut queue, _) = setup();
-    let (idle, busy, day_ms) = (queue.init_producer(), queue.init_producer(), 86_400_000);
+    let (idle, busy, wall_time_ms) = (queue.init_producer(), queue.init_producer(), 86_400_000);
     send(&mut queue, sequence(idle, 0, 0), 0).unwrap();
-    send(&mut queue, sequence(busy, 0, 0), day_ms).unwrap();
+    send(&mut queue, sequence(busy, 0, 0), wall_time_ms).unwrap();
     assert_eq!(queue.stats().producers, 2);
-    send(&mut queue, sequence(busy, 0, 2), day_ms + 1000).unwrap();
+    send(&mut queue, sequence(busy, 0, 2), wall_time_ms + 1000).unwrap();
     restart(&mut queue);
     assert_eq!(queue.stats().producers, 1);
-    assert_eq!(send(&mut queue, sequence(idle, 0, i32::MAX), day_ms + 1000), Ok(6));
-    assert_eq!(send(&mut queue, sequence(idle, 0, 1), day_ms + 1000), Ok(8), "sequence numbers wrap");
+    assert_eq!(send(&mut queue, sequence(idle, 0, i32::MAX), wall_time_ms + 1000), Ok(6));
+    assert_eq!(send(&mut queue, sequence(idle, 0, 1), wall_time_ms + 1000), Ok(8), "sequence numbers wrap");
     queue.delete_topic("t").unwrap();
     create(&mut queue, "t", 1).unwrap();
-    assert_eq!(send(&mut queue, sequence(busy, 0, 4), day_ms + 1000), Ok(0));
+    assert_eq!(send(&mut queue, sequence(busy, 0, 4), wall_time_ms + 1000), Ok(0));
 }
 
 /// Lets a new producer write to each partition of `wide`. Returns how many accepted it.
@@ -184,7 +184,7 @@ fn a_retry_is_stored_once_however_many_producers_have_written_since() {
 
 #[test]
 fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
-    let ((mut queue, _), day_ms) = (setup(), 86_401_000);
+    let ((mut queue, _), wall_time_ms) = (setup(), 86_401_000);
     create(&mut queue, "wide", 10).unwrap();
     (0..8).for_each(|_| _ = write_widely(&mut queue, 10, 0));
     restart(&mut queue);
@@ -194,10 +194,10 @@ fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
     assert!(queue.append(&Append { topic: "wide".into(), partition: 0, batch }, 1_000).is_ok(), "it has state");
     let new = queue.init_producer();
     assert_eq!([(); 2].map(|()| send(&mut queue, sequence(new, 0, 0), 1_000)), [Ok(0); 2]);
-    assert_eq!(write_widely(&mut queue, 10, day_ms), 9);
+    assert_eq!(write_widely(&mut queue, 10, wall_time_ms), 9);
     queue.delete_topic("wide").unwrap();
     create(&mut queue, "wide", 80).unwrap();
-    assert_eq!(write_widely(&mut queue, 80, day_ms), 80);
+    assert_eq!(write_widely(&mut queue, 80, wall_time_ms), 80);
 }
 
 /// Fills the share of `t` under a limit of 100 states.
@@ -213,16 +213,19 @@ fn crowd(queue: &mut Queue, now_ms: u64) {
 #[ignore = "slow: .ci/long has it"]
 fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
     for (first, rejections_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
-        let ((mut queue, _), day_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
+        let ((mut queue, _), wall_time_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
         let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
         crowd(&mut queue, 0);
         (0..rejections_before)
-            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), day_ms - 1_000), no_room));
+            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), wall_time_ms - 1_000), no_room));
         // The refusal itself lets old state expire.
-        assert_eq!(send(&mut queue, sequence(id, 0, first), day_ms), no_room);
+        assert_eq!(send(&mut queue, sequence(id, 0, first), wall_time_ms), no_room);
         restart(&mut queue);
-        assert_eq!(send(&mut queue, sequence(id, 0, second), day_ms), no_room);
-        assert_eq!([first, second].map(|first| send(&mut queue, sequence(id, 0, first), day_ms)), [Ok(182), Ok(184)]);
+        assert_eq!(send(&mut queue, sequence(id, 0, second), wall_time_ms), no_room);
+        assert_eq!(
+            [first, second].map(|first| send(&mut queue, sequence(id, 0, first), wall_time_ms)),
+            [Ok(182), Ok(184)]
+        );
     }
 }
 

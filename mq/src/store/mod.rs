@@ -409,7 +409,7 @@ impl Engine for MqStore {
                 QueueReply::Topics(all.iter().map(|one| queue.validate_change(one)).collect())
             }
             Query::Cleaner { first_topic, time } => {
-                QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
+                QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.wall_time_ms()).into())
             }
             Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
             Query::Tier { now_ms, delete_delay_ms } => {
@@ -461,7 +461,7 @@ impl Engine for MqStore {
             // `Nanos::MAX` answers all waiting fetches now.
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
-            Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
+            Notice::DayOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
             Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
             Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
             _ => {}

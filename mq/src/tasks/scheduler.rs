@@ -23,7 +23,7 @@ async fn release_due_records(io: &impl TaskIo) -> Result<Duration, TaskError> {
     let mut scheduler = Scheduler::default();
     loop {
         let Some(time) = io.time() else { return Ok(INTERVAL) };
-        let due = io.call(requests::due_records(time.day_ms()).local()).await?;
+        let due = io.call(requests::due_records(time.wall_time_ms()).local()).await?;
         if !due.has_delay_topics() {
             return Ok(until_next(IDLE_INTERVAL, io.time()));
         }
@@ -84,7 +84,7 @@ mod tests {
     fn schedulers_without_delay_topics_ask_again_at_the_same_moment() {
         let (queue, _) = setup();
         for log_ms in [1_000, 1_001, 1_250, 1_499] {
-            let now = Some(Time { log_ms, day_offset_ms: 0 });
+            let now = Some(Time { log_ms, wall_offset_ms: 0 });
             let mut task = SimTask::new(GroupId(0), schedule);
             task.resume(now);
             task.complete_call(Ok(QueueReply::Due(Box::new(queue.due(log_ms)))));

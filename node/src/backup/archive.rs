@@ -9,7 +9,7 @@ use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
 use triune_member::recovery;
 use triune_member::recovery::archive::{
-    Archive, ArchiveError, Catalog, Codec, DayTime, Manifest, Progress, Restorer, Timeline,
+    Archive, ArchiveError, Catalog, Codec, Manifest, Progress, Restorer, Timeline, WallTime,
 };
 use triune_member::system::founding::RestoreScope;
 use triune_transport::ClusterId;
@@ -28,7 +28,7 @@ pub(crate) struct Source {
 
 impl Source {
     /// Opens the archive that the URL names, or else that of the cluster that ran at the time `at`.
-    pub(crate) fn open(url: &ArchiveUrl, at: Option<DayTime>, identity: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn open(url: &ArchiveUrl, at: Option<WallTime>, identity: Option<&Path>) -> anyhow::Result<Self> {
         let decrypt = identity.map(decryption).transpose()?;
         let _bar = progress::bar("listing the archive", Unit::None, None);
         let mut archive = choose(url, at)?;
@@ -39,7 +39,7 @@ impl Source {
     }
 
     /// Reads the manifest of the last cut up to the time `at`, or of the newest.
-    pub(crate) fn target(&self, at: Option<DayTime>) -> anyhow::Result<Manifest> {
+    pub(crate) fn target(&self, at: Option<WallTime>) -> anyhow::Result<Manifest> {
         self.catalog.target(&self.archive, at).map_err(|error| self.explain(error))
     }
 
@@ -91,14 +91,14 @@ impl Source {
         }
         let Some(bad_ms) = error.bad_object_ms() else { return error.into() };
         match self.catalog.last_before(bad_ms) {
-            Some(cut) => anyhow!("{error}. The last time before it is --at {}", DayTime(cut.day_ms)),
+            Some(cut) => anyhow!("{error}. The last time before it is --at {}", WallTime(cut.wall_time_ms)),
             None => anyhow!("{error}. No earlier time is in the archive"),
         }
     }
 }
 
 /// Returns the archive that the URL names, or else that of the cluster that ran at the time `at`, or ran last.
-pub(crate) fn choose(url: &ArchiveUrl, at: Option<DayTime>) -> anyhow::Result<Archive> {
+pub(crate) fn choose(url: &ArchiveUrl, at: Option<WallTime>) -> anyhow::Result<Archive> {
     let store = url.connect("the URL")?;
     let archive = match url.cluster {
         Some(cluster) => Ok(Archive::new(store, cluster)),

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
-use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::archive::WallTime;
 use triune_member::system::founding::RestoreScope;
 
 use super::backup::input::Backup;
@@ -29,7 +29,7 @@ pub(super) struct Options {
     pub(super) from: Option<PathBuf>,
     /// Recovery target time in an archive, in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
     #[arg(long, value_name = "TIME", requires = "from")]
-    at: Option<DayTime>,
+    at: Option<WallTime>,
     /// File with the age private key of an encrypted backup or archive
     #[arg(long, value_name = "FILE", requires = "from")]
     identity: Option<PathBuf>,
@@ -78,7 +78,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let target = source.target(options.at)?;
-    eprintln!("copying {} as of {}", source.archive.directory(), DayTime(target.key.day_ms));
+    eprintln!("copying {} as of {}", source.archive.directory(), WallTime(target.key.wall_time_ms));
     let groups = target.global_groups();
     let fill = move |dir: &Path| {
         let check = |files: &StateFiles| {

@@ -20,7 +20,7 @@ use triune_listener::metrics::Page;
 use triune_listener::{bind_without_member, http};
 use triune_member::format::restore::Rewind;
 use triune_member::host::{End, lock};
-use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::archive::WallTime;
 use triune_member::recovery::standby::{Promoted, Standby, StandbyEnd, StandbyStatus};
 use triune_storage::Disk;
 
@@ -126,7 +126,8 @@ async fn readyz(State(status): State<SharedStatus>, RawQuery(query): RawQuery) -
     let is_following = status.reached.is_some() && status.error.is_none();
     let accepts_standby = query.as_deref() == Some("standby");
     let code = if is_following && accepts_standby { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let position = status.reached.map_or("that imports its bases".into(), |cut| format!("at {}", DayTime(cut.day_ms)));
+    let position =
+        status.reached.map_or("that imports its bases".into(), |cut| format!("at {}", WallTime(cut.wall_time_ms)));
     let error = status.error.map(|error| format!(": {error}")).unwrap_or_default();
     (code, format!("a standby {position}{error}\n"))
 }

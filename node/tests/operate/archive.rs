@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use triune_member::clock::wall_ms;
-use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::archive::WallTime;
 
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
@@ -81,7 +81,7 @@ impl Site {
             self.put("tick", "").ok()?;
             self.status()?["archive"]["last_cut_ms"].as_u64().filter(|ms| *ms > now_ms + 10)
         });
-        DayTime(cut_ms).to_string()
+        WallTime(cut_ms).to_string()
     }
 
     fn restore(&self, at: Option<&str>, flags: &[&'static str]) -> Result<Self, String> {

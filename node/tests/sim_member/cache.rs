@@ -164,9 +164,9 @@ impl CacheClients {
 impl Client {
     fn call(&self, time: Time) -> Call {
         let Self { group, token, .. } = *self;
-        let Time { log_ms: now_ms, day_offset_ms } = time;
+        let Time { log_ms: now_ms, wall_offset_ms } = time;
         let expiry =
-            if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.day_ms() + TTL_MS) };
+            if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.wall_time_ms() + TTL_MS) };
         let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
         let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {{t}}{token}\nLRANGE list -30 -1\n"));
@@ -185,7 +185,7 @@ impl Client {
             }
             Step::Commit { version, .. } => {
                 let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
-                let read_set = ReadSet { now_ms, day_offset_ms, seed: token, reads, ..ReadSet::default() };
+                let read_set = ReadSet { now_ms, wall_offset_ms, seed: token, reads, ..ReadSet::default() };
                 log(Batch { read_set: Some(Box::new(read_set)), ..write })
             }
             Step::Write => log(write),

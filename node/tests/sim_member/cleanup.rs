@@ -193,7 +193,7 @@ impl CleanupClients {
 
     /// Runs a cleaner up to its next call, and begins a new visit whenever one ends.
     fn clean(&mut self, visit: &mut Option<Box<Worker>>) -> Option<Call> {
-        let time = Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 };
+        let time = Time { log_ms: self.acknowledged as u64, wall_offset_ms: 0 };
         loop {
             let worker = visit.get_or_insert_with(|| Box::new(Worker::new(SimTask::new(self.group, clean))));
             match worker.advance(Some(time), &mut self.rng)? {

@@ -82,13 +82,14 @@ impl ClockChecker {
         }
         self.was_misled |= self.steps_ms > 0 && (may_be_cold || voters.len() < 3);
 
-        let [log_ms, day_ms] = [time.log_ms, time.day_ms()].map(|ms| ms.cast_signed() - true_ms(now).cast_signed());
+        let [log_ms, wall_time_ms] =
+            [time.log_ms, time.wall_time_ms()].map(|ms| ms.cast_signed() - true_ms(now).cast_signed());
         self.error = ClockError(self.error.0.min(log_ms), self.error.1.max(log_ms));
         if log_ms.unsigned_abs() > DELAY_MS_MAX + self.excused_ms {
             return Err(format!("the log time of {} is off by {log_ms} ms", node.name));
         }
-        if day_ms.unsigned_abs() > DELAY_MS_MAX && !self.was_misled {
-            return Err(format!("one wrong clock has moved the time of day of {} by {day_ms} ms", node.name));
+        if wall_time_ms.unsigned_abs() > DELAY_MS_MAX && !self.was_misled {
+            return Err(format!("one wrong clock has moved the time of day of {} by {wall_time_ms} ms", node.name));
         }
         Ok(())
     }
@@ -97,11 +98,11 @@ impl ClockChecker {
 pub fn follow_majority(now: Nanos, nodes: &[Node], voters: &[NodeId]) -> bool {
     let walls = || nodes.iter().filter(|node| voters.contains(&node.id)).map(|node| node.clock.wall_ms_at(now));
     nodes.iter().filter(|node| !node.gone).all(|node| {
-        node.time(now).map(|time| time.day_ms().cast_signed()).is_some_and(|day_ms| {
+        node.time(now).map(|time| time.wall_time_ms().cast_signed()).is_some_and(|wall_time_ms| {
             let is_majority = |count| count > voters.len() / 2;
             // An even number of voters can be split in half. Any time between the halves is right then.
-            !is_majority(walls().filter(|wall| *wall < day_ms - SKEW_MS_MAX).count())
-                && !is_majority(walls().filter(|wall| *wall > day_ms + SKEW_MS_MAX).count())
+            !is_majority(walls().filter(|wall| *wall < wall_time_ms - SKEW_MS_MAX).count())
+                && !is_majority(walls().filter(|wall| *wall > wall_time_ms + SKEW_MS_MAX).count())
         })
     })
 }

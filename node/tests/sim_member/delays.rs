@@ -88,11 +88,11 @@ impl DelayClients {
     pub fn call(&mut self, id: RequestId, members: &[usize], clocks: &Clocks) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members).filter(|_| !self.has_finished())?;
         if !self.is_finishing && (!self.pipeline.is_ready() || self.rng.below(5) == 0) {
-            let day_ms = clocks.time(member).map_or(clocks.true_ms(), Time::day_ms);
-            self.ahead_ms = self.ahead_ms.max(day_ms.saturating_sub(clocks.true_ms()));
+            let wall_time_ms = clocks.time(member).map_or(clocks.true_ms(), Time::wall_time_ms);
+            self.ahead_ms = self.ahead_ms.max(wall_time_ms.saturating_sub(clocks.true_ms()));
             return self.pipeline.call(id, member, &mut self.rng, |record, rng| {
                 // Some are overdue, and sort before records that have moved.
-                let due_ms = day_ms + rng.below(DELAY_MS_MAX * 4 / 3) - DELAY_MS_MAX / 3;
+                let due_ms = wall_time_ms + rng.below(DELAY_MS_MAX * 4 / 3) - DELAY_MS_MAX / 3;
                 record.headers.push((DELIVER_AT_HEADER.into(), Some(due_ms.to_string().into())));
             });
         }
@@ -223,12 +223,12 @@ impl DelayClients {
         let mut idle: Vec<_> = self.schedulers.iter_mut().filter(|(at, it)| it.open.is_none() && holds(at.1)).collect();
         let (&(member, _), leader) = idle.swap_remove(self.rng.index(idle.len())?);
         // A clock that was set back would hold the records for up to an hour.
-        let true_time = Time { log_ms: clocks.true_ms() + self.ahead_ms, day_offset_ms: 0 };
+        let true_time = Time { log_ms: clocks.true_ms() + self.ahead_ms, wall_offset_ms: 0 };
         let time = if self.is_finishing { Some(true_time) } else { clocks.time(member) };
         let next = leader.worker.advance(time, &mut self.rng)?;
         let Stop::Call(call) = next else { panic!("delays: unexpected {next:?}") };
         if op_in(&call).is_none() {
-            self.latest_ms = self.latest_ms.max(time.map_or(0, Time::day_ms));
+            self.latest_ms = self.latest_ms.max(time.map_or(0, Time::wall_time_ms));
         }
         leader.open = Some(id);
         Some((member, call))

@@ -232,7 +232,7 @@ impl TierClients {
     /// Runs a worker up to its next call, and begins a new visit whenever one ends.
     fn work(&mut self, slot: &mut Option<Box<Visit>>) -> Option<Call> {
         // So late that every retired object may be deleted.
-        let time = Time { log_ms: u64::MAX / 4, day_offset_ms: 0 };
+        let time = Time { log_ms: u64::MAX / 4, wall_offset_ms: 0 };
         loop {
             let visit = slot.get_or_insert_with(|| self.begin_visit().into());
             let stop = visit.worker.advance(Some(time), &mut self.rng);

@@ -271,7 +271,7 @@ impl Clock for Shared {
             None => (self.cluster.now(), Default::default()),
         };
         let now = (self.now)();
-        Reading { leases, now, unix_ms: time.log_ms, day_offset_ms: time.day_offset_ms }
+        Reading { leases, now, unix_ms: time.log_ms, wall_offset_ms: time.wall_offset_ms }
     }
 }
 

@@ -173,7 +173,7 @@ impl Owner {
     /// Answers the requests for near copies. One that cannot be served now is dropped: the member asks again if the key
     /// stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
-        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         for (node, request) in mem::take(&mut self.coherence.borrows) {
             // Running Lua scripts take the keyspace to their thread, and leave an empty one here.
             let has_keyspace = self.scripts.lent.is_none();

@@ -251,7 +251,7 @@ impl Owner {
     /// Runs a data command of a client on this member directly, without a job. The command must be one that cannot
     /// block. Returns false if it has to wait. The caller is responsible for invariant 2.
     pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
-        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         // A command on all keys, such as `KEYS`, runs here only if this group has all slots.
         if !self.serves(time)
             || self.scripts.lent.is_some()
@@ -389,7 +389,7 @@ impl Owner {
 
         if !self.queue.is_empty() {
             let time = clock.read();
-            self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+            self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
                     self.txns_wait |= self.must_not_be_overtaken(&time, arrived, &task);

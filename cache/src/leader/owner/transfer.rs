@@ -278,7 +278,7 @@ impl Owner {
     /// Deletes and frees a limited number of expired keys and strays. It also ends the expired *fill tokens*, each of
     /// which is one client's right to store a value after a miss.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
-        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
         self.keyspace.free_slice();

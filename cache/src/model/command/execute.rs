@@ -25,7 +25,7 @@ pub struct Call<'a> {
     pub args: &'a [&'a [u8]],
     /// The selected database.
     pub db: u8,
-    /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_day_offset`] turns it into the time of
+    /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_wall_offset`] turns it into the time of
     /// day.
     pub now_ms: u64,
     /// Whether the command is inside a transaction. It then never blocks, and the caller has called

@@ -103,7 +103,7 @@ pub(crate) fn expire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
 pub(crate) fn ttl(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     let [key] = exactly(args)?;
     let (unit_ms, origin_ms) = unit.scale(cx.db.now_ms);
-    let convert = if unit.is_absolute() { Keyspace::day_ms } else { Keyspace::resolve };
+    let convert = if unit.is_absolute() { Keyspace::wall_time_ms } else { Keyspace::resolve };
     cx.out.int(match cx.db.peek(key).map(Entry::deadline) {
         Some(Some(deadline)) => {
             ((convert(cx.db.clocks(), deadline) - origin_ms).saturating_add(unit_ms / 2) / unit_ms) as i64

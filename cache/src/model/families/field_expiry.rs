@@ -65,7 +65,7 @@ pub(crate) fn hexpire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
         return Err(Error::new("ERR Multiple condition flags specified"));
     }
 
-    let offset_ms = cx.db.clocks().day_offset_ms();
+    let offset_ms = cx.db.clocks().wall_offset_ms();
     let new = resolve(deadline, offset_ms);
     let is_allowed =
         |old: Option<u64>| match (conditions.first().map(Vec::as_slice), old.map(|old| resolve(old, offset_ms))) {
@@ -89,7 +89,7 @@ pub(crate) fn hpersist(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn httl(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     let (key, names) = key_and_fields(cx, args)?;
     let (unit_ms, origin_ms) = unit.scale(cx.db.now_ms);
-    let convert = if unit.is_absolute() { Keyspace::day_ms } else { Keyspace::resolve };
+    let convert = if unit.is_absolute() { Keyspace::wall_time_ms } else { Keyspace::resolve };
     let hash = cx.db.hash(key)?;
     cx.out.array(names.len());
     for name in names {
@@ -276,7 +276,7 @@ fn deadline(cx: &Context, unit: TimeUnit, time: &[u8]) -> Result<u64> {
         return Err(Error::new("ERR invalid expire time, must be >= 0"));
     }
     let deadline = unit.deadline(cx, time, 0)?;
-    if cx.db.clocks().day_ms(deadline) > DAY_MS_MAX { Err(invalid_time(cx.command.name)) } else { Ok(deadline) }
+    if cx.db.clocks().wall_time_ms(deadline) > DAY_MS_MAX { Err(invalid_time(cx.command.name)) } else { Ok(deadline) }
 }
 
 /// Parses a command that has no options.

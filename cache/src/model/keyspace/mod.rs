@@ -85,7 +85,7 @@ pub(crate) const DURABLE_STRING_BYTES_MAX: usize = 64 << 20;
 
 /// Keys and their values.
 ///
-/// Times are milliseconds on a clock that never steps: see [`Keyspace::set_day_offset`].
+/// Times are milliseconds on a clock that never steps: see [`Keyspace::set_wall_offset`].
 /// Methods panic if a database number is not below [`DATABASES`].
 #[derive(Debug)]
 pub struct Keyspace {

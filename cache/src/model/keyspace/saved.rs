@@ -71,7 +71,7 @@ pub(crate) struct Totals {
     /// The limit on a write's *work*, an estimate of the time for which it holds up the log.
     work_max: u64,
     /// The time of day minus the log's clock.
-    day_offset_ms: Option<i64>,
+    wall_offset_ms: Option<i64>,
 }
 
 /// Rebuilds a durable keyspace from its rows in ascending order.
@@ -190,7 +190,7 @@ impl Keyspace {
     pub(crate) fn totals(&self) -> Totals {
         let database_bytes = self.accounting.database_bytes.clone();
         let volatile = self.accounting.volatile.clone();
-        Totals { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
+        Totals { database_bytes, volatile, work_max: self.work_max, wall_offset_ms: self.wall_offset_ms() }
     }
 
     /// Makes a partly loaded keyspace report the sizes of the whole one. No write may follow.
@@ -198,8 +198,8 @@ impl Keyspace {
         self.accounting.database_bytes = totals.database_bytes.clone();
         self.accounting.bytes = totals.database_bytes.0.iter().sum();
         self.accounting.volatile = totals.volatile.clone();
-        self.accounting.deadlines.day_offset_ms = totals.day_offset_ms;
-        self.accounting.field_deadlines.day_offset_ms = totals.day_offset_ms;
+        self.accounting.deadlines.wall_offset_ms = totals.wall_offset_ms;
+        self.accounting.field_deadlines.wall_offset_ms = totals.wall_offset_ms;
         self.work_max = totals.work_max;
     }
 

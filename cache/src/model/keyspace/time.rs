@@ -13,21 +13,21 @@ use crate::model::value::Hash;
 impl Keyspace {
     /// Sets the time of day minus `now_ms`. If it goes back, the keys that would return are removed first.
     #[inline]
-    pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
-        if self.accounting.deadlines.day_offset_ms != Some(offset_ms) {
-            self.step_day(now_ms, offset_ms);
+    pub fn set_wall_offset(&mut self, now_ms: u64, offset_ms: i64) {
+        if self.accounting.deadlines.wall_offset_ms != Some(offset_ms) {
+            self.step_wall_clock(now_ms, offset_ms);
         }
     }
 
     /// Applies a new offset. `before` and `after` are the present time of day, as a deadline, by the old and the new
     /// one.
     #[cold]
-    fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
-        let before = ABSOLUTE | self.day_ms(now_ms);
-        let is_first = self.accounting.deadlines.day_offset_ms.is_none();
-        self.accounting.deadlines.day_offset_ms = Some(offset_ms);
-        self.accounting.field_deadlines.day_offset_ms = Some(offset_ms);
-        let after = ABSOLUTE | self.day_ms(now_ms);
+    fn step_wall_clock(&mut self, now_ms: u64, offset_ms: i64) {
+        let before = ABSOLUTE | self.wall_time_ms(now_ms);
+        let is_first = self.accounting.deadlines.wall_offset_ms.is_none();
+        self.accounting.deadlines.wall_offset_ms = Some(offset_ms);
+        self.accounting.field_deadlines.wall_offset_ms = Some(offset_ms);
+        let after = ABSOLUTE | self.wall_time_ms(now_ms);
         if is_first || after >= before {
             return;
         }
@@ -45,18 +45,18 @@ impl Keyspace {
         }
     }
 
-    pub(crate) const fn day_offset_ms(&self) -> Option<i64> {
-        self.accounting.deadlines.day_offset_ms
+    pub(crate) const fn wall_offset_ms(&self) -> Option<i64> {
+        self.accounting.deadlines.wall_offset_ms
     }
 
     /// Converts a deadline, or `now_ms`, to milliseconds since 1970.
-    pub(crate) fn day_ms(&self, time: u64) -> u64 {
-        self.accounting.deadlines.day_ms(time)
+    pub(crate) fn wall_time_ms(&self, time: u64) -> u64 {
+        self.accounting.deadlines.wall_time_ms(time)
     }
 
     /// Returns the deadline for a time of day, which must be below 2^63.
-    pub(crate) const fn absolute(&self, day_ms: u64) -> u64 {
-        if self.day_offset_ms().is_some() { day_ms | ABSOLUTE } else { day_ms }
+    pub(crate) const fn absolute(&self, wall_time_ms: u64) -> u64 {
+        if self.wall_offset_ms().is_some() { wall_time_ms | ABSOLUTE } else { wall_time_ms }
     }
 
     /// Converts a deadline to the clock of `now_ms`. Deadlines can be compared only after this.

@@ -76,13 +76,13 @@ impl Encoder {
         self.length(group.pending.len() as u64);
         for (id, delivery) in &group.pending {
             self.bytes.extend(id.0.to_be_bytes());
-            self.bytes.extend(clocks.day_ms(delivery.at_ms).to_le_bytes());
+            self.bytes.extend(clocks.wall_time_ms(delivery.at_ms).to_le_bytes());
             self.length(delivery.count.cast_unsigned());
         }
         self.length(group.consumers.len() as u64);
         for (name, consumer) in &group.consumers {
             self.string(name);
-            self.bytes.extend(clocks.day_ms(consumer.seen_ms).to_le_bytes());
+            self.bytes.extend(clocks.wall_time_ms(consumer.seen_ms).to_le_bytes());
             self.length(consumer.pending.len() as u64);
             self.bytes.extend(consumer.pending.iter().flat_map(|id| id.0.to_be_bytes()));
         }
@@ -140,7 +140,7 @@ impl Decoder<'_> {
 
     fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, target: Target<'_>) -> Decoded {
         let Target { clocks, limits, .. } = target;
-        let elapsed = |day_ms| clocks.resolve(clocks.absolute(day_ms));
+        let elapsed = |wall_time_ms| clocks.resolve(clocks.absolute(wall_time_ms));
         let group = self.name()?;
         let last_id = self.id()?;
         let read = if tag >= STREAM { self.length()?.try_into().ok() } else { stream.added_until(last_id) };

@@ -73,13 +73,13 @@ impl Encoder {
 
     /// Writes a hash with deadlines. Each is 1 more than its distance from the earliest, and 0 stands for none.
     fn expiring_hash(&mut self, hash: &Hash, clocks: &Keyspace) {
-        let base_ms = hash.first_deadlines().into_iter().flatten().map(|at| clocks.day_ms(at)).min().unwrap_or(0);
+        let base_ms = hash.first_deadlines().into_iter().flatten().map(|at| clocks.wall_time_ms(at)).min().unwrap_or(0);
         self.has_field_deadlines = true;
         self.byte(EXPIRING_HASH);
         self.bytes.extend(base_ms.to_le_bytes());
         self.length(hash.len() as u64);
         for field in hash.ordered() {
-            self.length(field.deadline().map_or(0, |at| clocks.day_ms(at) - base_ms + 1));
+            self.length(field.deadline().map_or(0, |at| clocks.wall_time_ms(at) - base_ms + 1));
             self.string(field.name());
             self.string(field.value());
         }
@@ -149,8 +149,8 @@ impl Decoder<'_> {
     fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
         let mut value = Hash::empty();
         let hash = &mut Edit::unrecorded(Hash::of_mut(&mut value).ok_or(Malformed)?, hasher);
-        let mut add = |name: &[u8], text: &[u8], day_ms: Option<i64>| {
-            let deadline = day_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
+        let mut add = |name: &[u8], text: &[u8], wall_time_ms: Option<i64>| {
+            let deadline = wall_time_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
             require(name.len() + text.len() <= limits.string_bytes)?;
             let is_new = hash.insert(name, text, deadline);
             require(is_new && hash.expanded_bytes() <= limits.value_bytes)
@@ -162,11 +162,11 @@ impl Decoder<'_> {
         } else if tag == EXPIRING_HASH {
             let base_ms = u64::from_le_bytes(self.array()?);
             for _ in 0..self.length()? {
-                let day_ms = match self.length()? {
+                let wall_time_ms = match self.length()? {
                     0 => None,
                     after => Some(narrow(base_ms.checked_add(after - 1).ok_or(Malformed)?)?),
                 };
-                add(&self.string()?, &self.string()?, day_ms)?;
+                add(&self.string()?, &self.string()?, wall_time_ms)?;
             }
         } else {
             // The first number should be the earliest deadline, but Redis 8.8 does not keep it up to date.

@@ -197,7 +197,7 @@ pub struct ReadSet {
     pub bytes_max: u64,
     /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
     #[prost(sint64, tag = "15")]
-    pub day_offset_ms: i64,
+    pub wall_offset_ms: i64,
 }
 
 /// The leader's decision on eviction.

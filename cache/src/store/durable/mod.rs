@@ -77,7 +77,7 @@ pub struct Durable {
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
     /// Milliseconds on a clock that never steps. It differs from the time of day by the offset of
-    /// [`Durable::set_day_offset`], and must not decrease from one entry to the next.
+    /// [`Durable::set_wall_offset`], and must not decrease from one entry to the next.
     pub now_ms: u64,
     /// A random number. The first entry's number also seeds the hash function.
     pub seed: u64,
@@ -181,14 +181,14 @@ impl Durable {
 
     /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
     /// so call it after loading too.
-    pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
+    pub fn set_wall_offset(&mut self, now_ms: u64, offset_ms: i64) {
         self.reclaim();
         // The time of day goes back. Move the log's clock up to this entry, so that the keys that have expired by now
         // stay expired for a reader whose clock is behind.
-        if self.clock_ms.is_some() && self.keyspace.day_offset_ms().is_some_and(|before| offset_ms < before) {
+        if self.clock_ms.is_some() && self.keyspace.wall_offset_ms().is_some_and(|before| offset_ms < before) {
             self.advance(Stamp { now_ms, seed: 0 });
         }
-        self.keyspace.set_day_offset(now_ms, offset_ms);
+        self.keyspace.set_wall_offset(now_ms, offset_ms);
     }
 
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
@@ -340,8 +340,8 @@ impl Durable {
         if is_first_entry {
             let mut seeded = Keyspace::with_journal(stamp.seed, 0);
             seeded.work_max = self.keyspace.work_max;
-            if let Some(offset_ms) = self.keyspace.day_offset_ms() {
-                seeded.set_day_offset(0, offset_ms);
+            if let Some(offset_ms) = self.keyspace.wall_offset_ms() {
+                seeded.set_wall_offset(0, offset_ms);
             }
             self.keyspace = seeded;
         }

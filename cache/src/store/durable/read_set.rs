@@ -34,8 +34,8 @@ impl ReadSet {
         };
         let is_too_old = after_ms.saturating_sub(self.now_ms) >= Self::AGE_MS_MAX;
         // The time of day has been set meanwhile, so a command such as `EXPIREAT` could have another effect.
-        let has_other_day_offset = self.day_offset_ms != keyspace.day_offset_ms().unwrap_or(0);
-        if is_too_old || has_other_day_offset {
+        let has_other_wall_offset = self.wall_offset_ms != keyspace.wall_offset_ms().unwrap_or(0);
+        if is_too_old || has_other_wall_offset {
             return false;
         }
         let has_same_seed = self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed());

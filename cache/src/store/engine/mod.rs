@@ -380,7 +380,7 @@ impl Engine for CacheStore {
         match notice {
             Notice::Leader(_) => self.announce(cx),
             Notice::DayOffset(time) => {
-                self.durable.set_day_offset(time.log_ms, time.day_offset_ms);
+                self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
                 // When the system's clock is set back, the keys that had expired by the old time are removed. Tracking
                 // clients must hear of that.
                 if let Some(keys) = self.durable.take_changes(None) {

@@ -51,7 +51,7 @@ pub struct Copies {
     /// The encoded keys. Empty if they take more than [`BYTES_MAX`].
     packed: Bytes,
     clock_ms: u64,
-    day_offset_ms: Option<i64>,
+    wall_offset_ms: Option<i64>,
 }
 
 /// One group's share of what the steps have done to the copies.
@@ -265,8 +265,8 @@ impl Optimistic {
         }
         let mut scratch = Durable::default();
         scratch.set_work_max(WORK_MAX);
-        if let Some(offset_ms) = copies.iter().find_map(|copy| copy.day_offset_ms) {
-            scratch.set_day_offset(0, offset_ms);
+        if let Some(offset_ms) = copies.iter().find_map(|copy| copy.wall_offset_ms) {
+            scratch.set_wall_offset(0, offset_ms);
         }
         scratch.advance(stamp);
         scratch.choose_classes(self.txn.memory_databases);
@@ -341,7 +341,7 @@ impl Durable {
         let found = || keys.iter().filter(|it| it.version != 0).map(|it| (it.db as u8, &it.key));
         let bytes = size(keyspace, found(), clock_ms);
         let packed = keyspace.pack_all(found().filter(|_| bytes <= BYTES_MAX), clock_ms);
-        Copies { keys, bytes, packed, clock_ms, day_offset_ms: keyspace.day_offset_ms() }
+        Copies { keys, bytes, packed, clock_ms, wall_offset_ms: keyspace.wall_offset_ms() }
     }
 }
 

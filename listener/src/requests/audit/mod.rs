@@ -175,8 +175,9 @@ impl Writer {
 
     fn take_entries(&self) -> Vec<AuditEntry> {
         let events = self.log.queue(self.kind).backlog.lock().take(boot_time());
-        let day_ms_at_boot = self.member_client.clock.now().day_ms().saturating_sub(boot_time().as_millis());
-        events.iter().map(|event| self.entry_of(event, day_ms_at_boot + event.began_at.as_millis())).collect()
+        let wall_time_ms_at_boot =
+            self.member_client.clock.now().wall_time_ms().saturating_sub(boot_time().as_millis());
+        events.iter().map(|event| self.entry_of(event, wall_time_ms_at_boot + event.began_at.as_millis())).collect()
     }
 
     fn entry_of(&self, event: &Event, time_ms: u64) -> AuditEntry {

@@ -71,8 +71,8 @@ impl Clocks {
     /// Returns `None` while the clocks are unset.
     pub(super) fn get(&self) -> Option<ClusterClock> {
         let running = self.running?.clock();
-        let Some(Time { log_ms, day_offset_ms }) = self.stopped_at else { return Some(running) };
-        Some(ClusterClock { origin_ms: origin(log_ms, Nanos::ZERO), day_offset_ms, is_stopped: true })
+        let Some(Time { log_ms, wall_offset_ms }) = self.stopped_at else { return Some(running) };
+        Some(ClusterClock { origin_ms: origin(log_ms, Nanos::ZERO), wall_offset_ms, is_stopped: true })
     }
 
     /// How far this member's system clock is ahead of the cluster's time of day.
@@ -94,7 +94,7 @@ impl Clocks {
     pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: Report) {
         if let Some(time) = report.time {
             let log = origin(time.log_ms, now) - ROUNDING_MS;
-            let own = self.running.get_or_insert(Origins { log, day: origin(time.day_ms(), now) });
+            let own = self.running.get_or_insert(Origins { log, day: origin(time.wall_time_ms(), now) });
             own.log = own.log.max(log);
             // A report that has waited, in the network or during a pause, looks like a clock that is behind.
             if own.log - log > DELAY_MS_MAX {
@@ -142,11 +142,11 @@ impl Clocks {
         let range = self.day_range()?;
         // If the voters disagree, take the earliest clock: it is better that keys expire late than early. But ignore a
         // clock that is behind the log's last time of day, because it must be wrong.
-        let logged = origin(end.day_ms(), now);
+        let logged = origin(end.wall_time_ms(), now);
         let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
         let day = range.choose(plausible.unwrap_or(logged), self.own_wall());
         // With the offset of the last entry, log time advances by the downtime. It never starts behind an entry.
-        let log = day.saturating_sub(end.day_offset_ms).max(origin(self.stamp_ms.max(end.log_ms), now));
+        let log = day.saturating_sub(end.wall_offset_ms).max(origin(self.stamp_ms.max(end.log_ms), now));
         Some(Origins { log: log.min(Time::MS_MAX), day })
     }
 
@@ -171,7 +171,7 @@ impl Clocks {
 
 impl Origins {
     const fn clock(self) -> ClusterClock {
-        ClusterClock { origin_ms: self.log, day_offset_ms: self.day - self.log, is_stopped: false }
+        ClusterClock { origin_ms: self.log, wall_offset_ms: self.day - self.log, is_stopped: false }
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
 
     fn review(clocks: &mut Clocks, now: Nanos) -> Option<(u64, u64)> {
         clocks.review(now, [1, 2, 3].map(NodeId).into());
-        clocks.get().map(|clock| clock.at(now)).map(|time| (time.log_ms, time.day_ms()))
+        clocks.get().map(|clock| clock.at(now)).map(|time| (time.log_ms, time.wall_time_ms()))
     }
 
     /// Starts member 1 of three after all were down. It hears as many peers as there are further `walls`.
@@ -219,7 +219,7 @@ mod tests {
     }
 
     const fn ended_at(log_ms: u64) -> Time {
-        Time { log_ms, day_offset_ms: 0 }
+        Time { log_ms, wall_offset_ms: 0 }
     }
 
     #[test]
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_step_before_the_downtime_does_not_count_as_downtime() {
-        let end = Time { log_ms: NOON - 5_000, day_offset_ms: DAY.cast_signed() };
+        let end = Time { log_ms: NOON - 5_000, wall_offset_ms: DAY.cast_signed() };
         assert_eq!(start(end, &[NOON + DAY; 3]).1, Some((NOON, NOON + DAY)));
     }
 
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_moves_only_the_time_of_day_and_only_with_a_majority() {
+    fn a_step_moves_only_the_wall_time_and_only_with_a_majority() {
         for wall_ms in [NOON + DAY, NOON - DAY] {
             let (mut clocks, _) = start(ended_at(NOON), &[NOON; 3]);
             clocks.on_wall(Nanos::ZERO, wall_ms);

@@ -158,7 +158,7 @@ struct ReplicaSlot {
     /// The size of the last snapshot that was taken to be sent.
     snapshot_bytes: u64,
     /// The time of day minus the log time, in the last applied command.
-    day_offset_ms: i64,
+    wall_offset_ms: i64,
     /// The replica's deadline, as recorded in `Replicator::deadlines`.
     deadline: Option<Nanos>,
     /// Whether `Replicator::heartbeats` counts the replica as asleep.
@@ -333,7 +333,7 @@ impl Replicator {
             last_vote: LastVote::default(),
             is_returning: view.last.index > Index::ZERO,
             snapshot_bytes: 0,
-            day_offset_ms: 0,
+            wall_offset_ms: 0,
             deadline: None,
             asleep: false,
         };

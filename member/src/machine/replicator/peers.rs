@@ -190,7 +190,7 @@ impl Replicator {
             spare_bytes: self.space.spare_bytes(),
             wall_ms: clocks.wall_ms,
             log_ms: clocks.time.map(|time| time.log_ms),
-            day_offset_ms: clocks.time.map_or(0, |time| time.day_offset_ms),
+            wall_offset_ms: clocks.time.map_or(0, |time| time.wall_offset_ms),
             replicas: Vec::new(),
             stand_in_disks: self.peers.stand_ins_for(peer),
         }

@@ -114,7 +114,7 @@ impl Replicator {
         let stamped = Envelope {
             needs_prepare: false,
             stamp_ms: proposals.last_stamp_ms,
-            day_offset_ms: time.day_offset_ms,
+            wall_offset_ms: time.wall_offset_ms,
             seed: self.rng.draw(),
             ..command.envelope
         };

@@ -47,9 +47,9 @@ impl Replicator {
         let Some(after) = after else { return };
         // Each group that this member leads logs the new offset if its log has another. That is checked each second,
         // and at once when the clocks start or step.
-        let has_stepped = |offset_ms: i64| after.day_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
-        if is_tick || before.is_none_or(|clock| has_stepped(clock.day_offset_ms)) {
-            let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.day_offset_ms));
+        let has_stepped = |offset_ms: i64| after.wall_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
+        if is_tick || before.is_none_or(|clock| has_stepped(clock.wall_offset_ms)) {
+            let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.wall_offset_ms));
             let outdated: Vec<_> = outdated.map(|(group, _)| *group).collect();
             for group in outdated {
                 self.log_time(turn, group);
@@ -63,7 +63,7 @@ impl Replicator {
             ToClock::Report(from, report) => self.clocks.on_report(now, from, report),
             ToClock::Logged { group, time, is_end } => {
                 if let Some(slot) = self.slots.get_mut(&group) {
-                    slot.day_offset_ms = time.day_offset_ms;
+                    slot.wall_offset_ms = time.wall_offset_ms;
                 }
                 self.clocks.on_stamp(time.log_ms);
                 if is_end && group == FIRST_GROUP {

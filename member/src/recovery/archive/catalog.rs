@@ -5,7 +5,7 @@ use std::sync::Arc;
 use triune_storage::bucket::ObjectStore;
 use triune_transport::ClusterId;
 
-use super::error::{ArchiveError, DayTime};
+use super::error::{ArchiveError, WallTime};
 use super::manifest::{CutKey, Manifest};
 use super::objects::Archive;
 
@@ -40,7 +40,7 @@ impl Timeline {
             };
             timelines.push(Self { archive, newest, parent });
         }
-        timelines.sort_by_key(|timeline| timeline.newest.day_ms);
+        timelines.sort_by_key(|timeline| timeline.newest.wall_time_ms);
         Ok(timelines)
     }
 
@@ -48,7 +48,7 @@ impl Timeline {
     ///
     /// # Errors
     /// If the bucket fails, and [`ArchiveError::Unavailable`] if there is no such cluster or more than one.
-    pub fn choose(mut timelines: Vec<Self>, at: Option<DayTime>) -> Result<Self, ArchiveError> {
+    pub fn choose(mut timelines: Vec<Self>, at: Option<WallTime>) -> Result<Self, ArchiveError> {
         let directories = Vec::from_iter(timelines.iter().map(|timeline| format!("/{}", timeline.archive.directory())));
         if let Some(at) = at.filter(|_| timelines.len() > 1) {
             let mut running = Vec::new();
@@ -141,7 +141,7 @@ impl Catalog {
     ///
     /// # Errors
     /// If that time cannot be restored, or its manifest is missing or damaged.
-    pub fn target(&self, archive: &Archive, at: Option<DayTime>) -> Result<Manifest, ArchiveError> {
+    pub fn target(&self, archive: &Archive, at: Option<WallTime>) -> Result<Manifest, ArchiveError> {
         let cut = match at {
             Some(at) => self.cut_at(at)?,
             None => self.last_before(u64::MAX).ok_or_else(nothing_yet)?,
@@ -150,30 +150,33 @@ impl Catalog {
         if let Some(next) = self.cuts.iter().find(|next| next.log_ms > cut.log_ms)
             && let Ok(Manifest { previous: Some(previous), .. }) = archive.manifest(*next)
             && previous.log_ms > cut.log_ms
-            && at.is_none_or(|at| cut.day_ms < at.0)
+            && at.is_none_or(|at| cut.wall_time_ms < at.0)
         {
             return Err(ArchiveError::Missing { key: archive.full(&previous.to_string()) });
         }
         archive.manifest(cut)
     }
 
-    fn cut_at(&self, at: DayTime) -> Result<CutKey, ArchiveError> {
+    fn cut_at(&self, at: WallTime) -> Result<CutKey, ArchiveError> {
         let spans = self.spans();
         let (Some(oldest), Some(newest)) = (spans.first(), spans.last()) else { return Err(nothing_yet()) };
-        let is_inside = |span: &&Span| (span.first.day_ms..=span.last.day_ms + CUT_AGE_MS_MAX).contains(&at.0);
+        let is_inside =
+            |span: &&Span| (span.first.wall_time_ms..=span.last.wall_time_ms + CUT_AGE_MS_MAX).contains(&at.0);
         if let Some(span) = spans.iter().rfind(is_inside) {
-            let cut = self.restorable().rfind(|cut| cut.log_ms <= span.last.log_ms && cut.day_ms <= at.0);
+            let cut = self.restorable().rfind(|cut| cut.log_ms <= span.last.log_ms && cut.wall_time_ms <= at.0);
             return Ok(cut.unwrap_or(span.first));
         }
 
-        let before = spans.iter().rfind(|span| span.last.day_ms < at.0).map(|span| DayTime(span.last.day_ms));
-        let after = spans.iter().find(|span| span.first.day_ms > at.0).map(|span| DayTime(span.first.day_ms));
+        let before =
+            spans.iter().rfind(|span| span.last.wall_time_ms < at.0).map(|span| WallTime(span.last.wall_time_ms));
+        let after =
+            spans.iter().find(|span| span.first.wall_time_ms > at.0).map(|span| WallTime(span.first.wall_time_ms));
         Err(ArchiveError::Unavailable(match (before, after) {
             (Some(before), Some(after)) => format!("{at} is in a gap; the nearest times are {before} and {after}"),
-            (None, _) => format!("{at} is too early; the archive begins at {}", DayTime(oldest.first.day_ms)),
+            (None, _) => format!("{at} is too early; the archive begins at {}", WallTime(oldest.first.wall_time_ms)),
             (_, None) => format!(
                 "{at} is too late; the archive ends at {}. Use that time, or leave out --at",
-                DayTime(newest.last.day_ms)
+                WallTime(newest.last.wall_time_ms)
             ),
         }))
     }

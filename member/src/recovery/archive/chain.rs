@@ -109,7 +109,7 @@ impl Chain {
 
         let last = self.last.as_ref();
         let mut manifest = Manifest {
-            key: CutKey { log_ms, day_ms: cut.time.day_ms(), since_ms: 0 },
+            key: CutKey { log_ms, wall_time_ms: cut.time.wall_time_ms(), since_ms: 0 },
             previous: last.map(|last| last.key),
             groups: cut.points.values().map(group).collect(),
             objects,
@@ -200,21 +200,21 @@ impl Chain {
 
     /// Sets since when every second can be restored, and records the beginning or the end of a gap.
     fn record_span(&self, manifest: &mut Manifest) {
-        let CutKey { log_ms, day_ms, .. } = manifest.key;
+        let CutKey { log_ms, wall_time_ms, .. } = manifest.key;
         let is_restorable = manifest.groups.iter().all(|group| group.base.is_some());
         if let Some(previous) = manifest.previous.filter(|previous| previous.is_restorable()) {
             if is_restorable && log_ms.saturating_sub(self.current_at_ms) <= PAUSE_MS_MAX {
                 manifest.key.since_ms = previous.since_ms;
                 return;
             }
-            let from_day_ms = previous.day_ms + (self.current_at_ms - previous.log_ms);
-            manifest.last_gap = Some(Gap { from_day_ms, to_day_ms: None });
+            let from_wall_time_ms = previous.wall_time_ms + (self.current_at_ms - previous.log_ms);
+            manifest.last_gap = Some(Gap { from_wall_time_ms, to_wall_time_ms: None });
             manifest.gaps += 1;
         }
         if is_restorable {
             manifest.key.since_ms = log_ms;
             if let Some(gap) = &mut manifest.last_gap {
-                gap.to_day_ms.get_or_insert(day_ms);
+                gap.to_wall_time_ms.get_or_insert(wall_time_ms);
             }
         }
     }

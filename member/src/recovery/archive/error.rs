@@ -56,9 +56,9 @@ impl ArchiveError {
 
 /// A time of day in ms since 1970. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DayTime(pub u64);
+pub struct WallTime(pub u64);
 
-impl fmt::Display for DayTime {
+impl fmt::Display for WallTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// The end of the year 9999, after which the format has no text.
         const MS_MAX: u64 = 253_402_300_799_999;
@@ -66,7 +66,7 @@ impl fmt::Display for DayTime {
     }
 }
 
-impl FromStr for DayTime {
+impl FromStr for WallTime {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {

@@ -20,7 +20,7 @@ pub struct CutKey {
     pub log_ms: u64,
     /// The time of day of the cut, in ms since 1970.
     #[prost(uint64, tag = "2")]
-    pub day_ms: u64,
+    pub wall_time_ms: u64,
     /// The log time since which every second can be restored, or 0 if this cut cannot.
     #[prost(uint64, tag = "3")]
     pub since_ms: u64,
@@ -34,7 +34,7 @@ impl CutKey {
 
     pub(super) fn parse(key: &str) -> Option<Self> {
         let mut numbers = key.rsplit('/').next()?.split('-').map(|number| number.parse().ok());
-        let key = Self { log_ms: numbers.next()??, day_ms: numbers.next()??, since_ms: numbers.next()?? };
+        let key = Self { log_ms: numbers.next()??, wall_time_ms: numbers.next()??, since_ms: numbers.next()?? };
         numbers.next().is_none().then_some(key)
     }
 }
@@ -42,7 +42,7 @@ impl CutKey {
 /// The key within the cluster's folder.
 impl fmt::Display for CutKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{}", timed_key(CUTS, self.log_ms), self.day_ms, self.since_ms)
+        write!(f, "{}-{}-{}", timed_key(CUTS, self.log_ms), self.wall_time_ms, self.since_ms)
     }
 }
 
@@ -161,10 +161,10 @@ pub struct EntryRange {
 pub struct Gap {
     /// The last time before the gap that can be restored.
     #[prost(uint64, tag = "1")]
-    pub from_day_ms: u64,
+    pub from_wall_time_ms: u64,
     /// The first time after it, or `None` while the gap lasts.
     #[prost(uint64, optional, tag = "2")]
-    pub to_day_ms: Option<u64>,
+    pub to_wall_time_ms: Option<u64>,
 }
 
 impl Manifest {

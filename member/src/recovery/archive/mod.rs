@@ -41,7 +41,7 @@ pub use base::{BaseOrder, check_base, put_base};
 pub use catalog::{Catalog, Span, Timeline};
 pub use chain::{Chain, ChainSettings, remaining};
 pub use entries::put_entries;
-pub use error::{ArchiveError, DayTime};
+pub use error::{ArchiveError, WallTime};
 pub use manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
 pub use objects::{Archive, Codec, Upload};
 pub use promotion::{End, StandbyRecord};

@@ -77,7 +77,7 @@ impl Primary {
     fn cut(&mut self) -> CutKey {
         self.now_ms += 1_000;
         let point = CutPoint { index: self.index(), digest: self.state.digest(GROUP).unwrap(), ..CutPoint::default() };
-        let time = Time { log_ms: self.now_ms, day_offset_ms: 0 };
+        let time = Time { log_ms: self.now_ms, wall_offset_ms: 0 };
         let cut = Cut { time, parent: self.parent, points: [(GROUP, point)].into(), ..Cut::default() };
         let objects =
             put_entries(&self.archive, &self.wal.reader(), &self.chain.wanted(&cut), self.now_ms, Upload::new(1));
@@ -107,7 +107,7 @@ impl Primary {
 
 /// Returns the index that a restore of this time reaches.
 fn restore(archive: &Archive, at_ms: Option<u64>) -> Result<u64, ArchiveError> {
-    let target = Catalog::read(archive)?.target(archive, at_ms.map(DayTime))?;
+    let target = Catalog::read(archive)?.target(archive, at_ms.map(WallTime))?;
     let mut restorer = Restorer::new(archive.clone(), &StoreList::default(), RestoreScope::AllGroups);
     restorer.advance(&target, &mut |_| Ok(Arc::new(MemStore::new())), &mut |_| true)?;
     Ok(target.groups[0].index)
@@ -120,10 +120,10 @@ fn a_time_gives_the_last_cut_before_it_and_a_time_outside_is_rejected() {
     let cuts = [(); 3].map(|()| primary.write_and_cut());
     let restore = |at_ms| restore(&primary.archive, at_ms);
     assert_eq!(restore(None), Ok(15));
-    assert_eq!(restore(Some(cuts[1].day_ms)), Ok(10));
-    assert_eq!(restore(Some(cuts[1].day_ms - 1)), Ok(5));
-    assert!(restore(Some(cuts[0].day_ms - 1)).unwrap_err().to_string().contains("too early"));
-    assert!(restore(Some(cuts[2].day_ms + 60_000)).unwrap_err().to_string().contains("too late"));
+    assert_eq!(restore(Some(cuts[1].wall_time_ms)), Ok(10));
+    assert_eq!(restore(Some(cuts[1].wall_time_ms - 1)), Ok(5));
+    assert!(restore(Some(cuts[0].wall_time_ms - 1)).unwrap_err().to_string().contains("too early"));
+    assert!(restore(Some(cuts[2].wall_time_ms + 60_000)).unwrap_err().to_string().contains("too late"));
 }
 
 #[test]
@@ -145,14 +145,14 @@ fn no_missing_cut_or_corrupt_object_goes_unnoticed() {
             assert!(error.to_string().contains(key), "{key}: {error}");
             // The time that the operator is told about must work.
             if let Some(reachable) = catalog.last_before(error.bad_object_ms().unwrap()) {
-                assert!(restore(&primary.archive, Some(reachable.day_ms)).is_ok(), "{key}");
+                assert!(restore(&primary.archive, Some(reachable.wall_time_ms)).is_ok(), "{key}");
             }
         }
         primary.bucket.publish(key, object).unwrap();
     }
 
     primary.bucket.delete(&format!("cluster-1/{}", cuts[2])).unwrap();
-    assert!(matches!(restore(&primary.archive, Some(cuts[2].day_ms + 1)), Err(ArchiveError::Missing { .. })));
+    assert!(matches!(restore(&primary.archive, Some(cuts[2].wall_time_ms + 1)), Err(ArchiveError::Missing { .. })));
 }
 
 #[test]
@@ -183,9 +183,9 @@ fn a_gap_is_reported_and_ends_with_the_next_base() {
     let last = primary.chain.last().unwrap();
     assert_eq!(
         (last.gaps, last.last_gap),
-        (1, Some(Gap { from_day_ms: before.day_ms, to_day_ms: Some(after.day_ms) }))
+        (1, Some(Gap { from_wall_time_ms: before.wall_time_ms, to_wall_time_ms: Some(after.wall_time_ms) }))
     );
-    assert!(restore(&primary.archive, Some(after.day_ms - 1)).unwrap_err().to_string().contains("in a gap"));
+    assert!(restore(&primary.archive, Some(after.wall_time_ms - 1)).unwrap_err().to_string().contains("in a gap"));
     assert!(
         !Restorer::new(primary.archive.clone(), &StoreList::default(), RestoreScope::AllGroups)
             .resuming(Some(before))
@@ -200,7 +200,7 @@ fn a_long_time_without_a_cut_is_a_gap_unless_the_cluster_was_idle() {
         primary.write_and_cut();
         primary.now_ms += 600_000;
         if is_idle {
-            primary.chain.on_unchanged(Time { log_ms: primary.now_ms, day_offset_ms: 0 });
+            primary.chain.on_unchanged(Time { log_ms: primary.now_ms, wall_offset_ms: 0 });
         }
         primary.write_and_cut();
         assert_eq!(restore(&primary.archive, Some(START_MS + 300_000)).ok(), is_idle.then_some(5));
@@ -221,7 +221,7 @@ fn old_objects_go_only_when_a_base_precedes_the_whole_window() {
     for (n, start) in cuts.iter().enumerate() {
         prune(&primary.archive, start.log_ms).unwrap();
         for (m, cut) in cuts.iter().enumerate() {
-            assert_eq!(restore(&primary.archive, Some(cut.day_ms)).ok(), (m >= n).then_some(5 * m as u64 + 5));
+            assert_eq!(restore(&primary.archive, Some(cut.wall_time_ms)).ok(), (m >= n).then_some(5 * m as u64 + 5));
         }
     }
     assert!(primary.keys("cuts/").len() <= 4 && primary.archive.directories("bases/").unwrap().len() <= 2);

@@ -270,7 +270,7 @@ impl KafkaApi {
         }
 
         let mut starts = BTreeMap::new();
-        let target = settings.first_record(self.member_client.clock.now().day_ms());
+        let target = settings.first_record(self.member_client.clock.now().wall_time_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
         let found =
             self.find_offsets(group, partitions.iter().map(query).collect(), IsolationLevel::ReadUncommitted).await;

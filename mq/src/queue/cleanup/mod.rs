@@ -171,7 +171,7 @@ struct Job {
     /// The log time, which measures elapsed time and never goes back.
     now_ms: i64,
     /// The time of day, which is compared with the records' timestamps.
-    day_ms: i64,
+    wall_time_ms: i64,
 }
 
 impl Queue {
@@ -196,8 +196,8 @@ impl Queue {
 
     /// Finds the work in about 1,000 partitions, from `first_topic` on. Start with an empty name.
     ///
-    /// The age of a record is measured by the time of day, `day_ms`, and the time since a compaction by `now_ms`.
-    pub fn cleaner(&self, first_topic: &str, now_ms: u64, day_ms: u64) -> Cleaner {
+    /// The age of a record is measured by the time of day, `wall_time_ms`, and the time since a compaction by `now_ms`.
+    pub fn cleaner(&self, first_topic: &str, now_ms: u64, wall_time_ms: u64) -> Cleaner {
         let mut topics = self.topics.iter_from(first_topic);
         let mut visited = 0;
         let mut to_trim = VecDeque::new();
@@ -206,7 +206,7 @@ impl Queue {
         {
             visited += topic.partitions;
             let ids = (0..topic.partitions).map(|index| PartitionId { topic: topic.number, index });
-            to_trim.extend(ids.filter_map(|id| self.job(topic, id, now_ms.cast_signed(), day_ms.cast_signed())));
+            to_trim.extend(ids.filter_map(|id| self.job(topic, id, now_ms.cast_signed(), wall_time_ms.cast_signed())));
         }
         let next_topic = topics.next().map(|topic| topic.name.clone());
         Cleaner { to_trim, to_compact: VecDeque::new(), pass: None, next_topic }
@@ -243,7 +243,7 @@ impl Queue {
     }
 
     /// Returns the work for one partition, if it has any.
-    fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64, day_ms: i64) -> Option<Job> {
+    fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64, wall_time_ms: i64) -> Option<Job> {
         let partition = self.partitions.get(id);
         // A cleaner reads the store. Until a checkpoint has written the last compaction, it would find the replaced
         // chunks there, and count their bytes again.
@@ -260,7 +260,7 @@ impl Queue {
             aborted: AbortedRanges::default(),
             extents: self.manifest.extents(id),
             now_ms,
-            day_ms,
+            wall_time_ms,
         };
         if !job.needs_trim() && !job.needs_compaction() {
             return None;
@@ -336,7 +336,7 @@ impl Job {
 
     /// Converts a record's timestamp to the clock of `now_ms`.
     const fn log_ms(&self, timestamp_ms: i64) -> i64 {
-        timestamp_ms.saturating_add(self.now_ms - self.day_ms)
+        timestamp_ms.saturating_add(self.now_ms - self.wall_time_ms)
     }
 
     /// Whether the time that `setting` names has passed.

@@ -66,7 +66,7 @@ impl Job {
         // `first_bytes` is 0 until the search finds a batch or an extent that stays, and then has its size.
         if next.first_bytes > 0 {
             // If no timestamp was found, look again after the retention time.
-            next.oldest_ms.get_or_insert(self.day_ms);
+            next.oldest_ms.get_or_insert(self.wall_time_ms);
             // The start offset may lie inside the first batch or extent.
             next.trimmed_end = next.trimmed_end.max(next.start_offset);
         }
@@ -153,6 +153,8 @@ impl Job {
     }
 
     fn is_expired(&self, time_ms: i64) -> bool {
-        self.settings().retention(Setting::RetentionMs).is_some_and(|limit| self.day_ms.saturating_sub(time_ms) > limit)
+        self.settings()
+            .retention(Setting::RetentionMs)
+            .is_some_and(|limit| self.wall_time_ms.saturating_sub(time_ms) > limit)
     }
 }

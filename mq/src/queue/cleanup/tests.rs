@@ -109,16 +109,16 @@ fn retention_and_compaction_pass_the_gap_of_a_restore() {
 }
 
 #[test]
-fn timestamps_and_retention_follow_the_time_of_day_but_tombstones_elapsed_time() {
-    let clean_at = |queue: &mut Queue, now_ms, day_ms| {
+fn timestamps_and_retention_follow_the_wall_time_but_tombstones_elapsed_time() {
+    let clean_at = |queue: &mut Queue, now_ms, wall_time_ms| {
         restart(queue);
-        let mut cleaner = queue.cleaner("", now_ms, day_ms);
+        let mut cleaner = queue.cleaner("", now_ms, wall_time_ms);
         std::iter::from_fn(|| cleaner.step()).for_each(|cleanups| assert!(queue.clean(&cleanups)));
         (0..2).for_each(|_| restart(queue));
         records(queue).iter().map(|record| record.timestamp_ms).collect::<Vec<_>>()
     };
     let (mut queue, _disk) = setup_with(&[(RetentionMs, "100"), (TimestampType, "LogAppendTime")]);
-    queue.set_day_offset(-8_000);
+    queue.set_wall_offset(-8_000);
     let batch = Batch::build(&[record(1)], None);
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, 9_000).unwrap();
     assert_eq!(clean_at(&mut queue, 9_100, 1_100), [1_000]);
@@ -128,8 +128,8 @@ fn timestamps_and_retention_follow_the_time_of_day_but_tombstones_elapsed_time()
     for record in [keyed("a", None), keyed("b", Some("1"))] {
         append(&mut queue, 0, &[record]);
     }
-    let counts =
-        [(100, 100), (101, 9_000), (150, 20)].map(|(now_ms, day_ms)| clean_at(&mut queue, now_ms, day_ms).len());
+    let counts = [(100, 100), (101, 9_000), (150, 20)]
+        .map(|(now_ms, wall_time_ms)| clean_at(&mut queue, now_ms, wall_time_ms).len());
     assert_eq!(counts, [2, 2, 1]);
 }
 

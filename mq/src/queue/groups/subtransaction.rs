@@ -39,7 +39,7 @@ messages! {
 
 impl Subtransaction {
     /// Appends the records and commits the offsets. Returns the offset of each record, or `None` if its topic is gone.
-    /// `now_ms` is log time, which only measures elapsed time. `day_ms` turns it into the time of day for timestamps.
+    /// `now_ms` is log time, which only measures elapsed time. `wall_time_ms` turns it into the time of day for timestamps.
     pub(crate) fn apply(self, queue: &mut Queue, consumer_groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
         for Append { topic, partition, batch } in self.appends {
@@ -47,7 +47,7 @@ impl Subtransaction {
             if let Some(topic) = queue.topics.by_number(topic)
                 && let Ok(id) = topic.partition(partition)
             {
-                let append_time_ms = topic.settings.append_time(queue.day_ms(now_ms));
+                let append_time_ms = topic.settings.append_time(queue.wall_time_ms(now_ms));
                 let base_offset = queue.push_at(id, batch.view(), append_time_ms).base_offset;
                 offsets.extend(deltas.map(|delta| Some(base_offset + i64::from(delta))));
             } else {

@@ -33,7 +33,7 @@ impl Queue {
     /// Gives each partition of this group a gap, also future ones, and lets its producers continue after their lost batches.
     pub(crate) fn skip_offsets(&mut self, ahead_of: &dyn Fn(i64) -> i64, now_ms: u64) {
         let ids: Vec<_> = self.topics.iter().flat_map(local_partitions).collect();
-        let timestamp_ms = self.day_ms(now_ms).cast_signed();
+        let timestamp_ms = self.wall_time_ms(now_ms).cast_signed();
         for id in ids {
             self.skip_to(id, ahead_of(self.partitions.get(id).end_offset()), timestamp_ms);
         }

@@ -205,7 +205,7 @@ impl Settling<'_> {
             let is_ready = *self.letters_left > 0 && (copy.is_some() || !rules.copies_records);
             if is_ready {
                 *self.letters_left -= 1;
-                let letter = self.letter(offset, span, cause, queue.day_ms(self.now_ms));
+                let letter = self.letter(offset, span, cause, queue.wall_time_ms(self.now_ms));
                 let own_index = self.place.name.index;
                 let posted = queue.post_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if posted.is_ok() {
@@ -222,7 +222,7 @@ impl Settling<'_> {
     }
 
     /// Makes a dead letter without the record's content. The headers and their texts are Kafka's.
-    fn letter(&self, offset: i64, span: Span, cause: &str, day_ms: u64) -> Record {
+    fn letter(&self, offset: i64, span: Span, cause: &str, wall_time_ms: u64) -> Record {
         let headers = [
             ("__dlq.errors.topic", self.place.name.topic.clone()),
             ("__dlq.errors.partition", self.place.name.index.to_string()),
@@ -232,7 +232,7 @@ impl Settling<'_> {
             ("__dlq.errors.message", cause.to_owned()),
         ];
         let headers = headers.into_iter().map(|(name, value)| (name.into(), Some(value.into()))).collect();
-        Record { timestamp_ms: day_ms.cast_signed(), headers, ..Record::default() }
+        Record { timestamp_ms: wall_time_ms.cast_signed(), headers, ..Record::default() }
     }
 }
 

@@ -102,11 +102,11 @@ impl Queue {
             return None;
         }
         let ownership = manifest.ownership();
-        let day_ms = self.day_ms(query.now_ms).cast_signed();
+        let wall_time_ms = self.wall_time_ms(query.now_ms).cast_signed();
         let mut inherited = BTreeSet::new();
         let mut due = Vec::new();
         for (id, _) in manifest.partitions() {
-            let Some(extent) = self.locally_expired(id, day_ms) else { continue };
+            let Some(extent) = self.locally_expired(id, wall_time_ms) else { continue };
             if !ownership.owns(&extent.key) {
                 inherited.insert(&extent.key);
             } else if manifest.uploader(&extent.key) != query.reader {
@@ -138,11 +138,13 @@ impl Queue {
         if !self.manifest.ownership().owns(&verified.key) {
             return false;
         }
-        let day_ms = self.day_ms(now_ms).cast_signed();
+        let wall_time_ms = self.wall_time_ms(now_ms).cast_signed();
         let mut has_released = false;
         for &index in &verified.partitions {
             let id = PartitionId { topic: verified.topic_number, index };
-            let Some(extent) = self.locally_expired(id, day_ms).filter(|it| it.key == verified.key) else { continue };
+            let Some(extent) = self.locally_expired(id, wall_time_ms).filter(|it| it.key == verified.key) else {
+                continue;
+            };
             let offset = extent.end_offset();
             let progress = self.partitions.get(id).progress().with_local_start(offset, extent.end_bytes);
             self.partitions.set_progress(id, progress);
@@ -173,7 +175,7 @@ impl Queue {
     }
 
     /// Returns a partition's first extent that has a local copy, if that is too old or beyond the size limit.
-    fn locally_expired(&self, id: PartitionId, day_ms: i64) -> Option<&Extent> {
+    fn locally_expired(&self, id: PartitionId, wall_time_ms: i64) -> Option<&Extent> {
         let settings = &self.topics.by_number(id.topic)?.settings;
         let bytes_max = settings.local_retention(Setting::LocalRetentionBytes);
         let age_ms_max = settings.local_retention(Setting::LocalRetentionMs);
@@ -181,7 +183,7 @@ impl Queue {
         let extent = self.manifest.first_above(id, partition.progress().local_start)?;
         let later_bytes = partition.total_bytes().saturating_sub(extent.end_bytes);
         let is_expired = bytes_max.is_some_and(|bytes| later_bytes >= bytes.cast_unsigned())
-            || age_ms_max.is_some_and(|ms| day_ms.saturating_sub(extent.time_ms) > ms);
+            || age_ms_max.is_some_and(|ms| wall_time_ms.saturating_sub(extent.time_ms) > ms);
         is_expired.then_some(extent)
     }
 }

@@ -13,7 +13,7 @@
 //! has batches of one topic, and an *extent* is its part for one partition. Retention has removed the records below
 //! `trimmed_end`, and those below `local_start` have no local copy. An object without extents is *retired*, and deleted
 //! after a delay. The [`PrefixOwnership`] says which objects are the group's own. `now_ms` is the time in the log
-//! entry, and `day_ms` the time of day.
+//! entry, and `wall_time_ms` the time of day.
 //!
 //! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
 //! 2. A key is reserved once, and gets one content.
@@ -131,7 +131,7 @@ impl Op {
 impl Queue {
     /// Finds the work for tiered storage, in time linear in the number of topics, tiered partitions and unused objects.
     pub(crate) fn tier_work(&self, now_ms: u64, delete_delay_ms: u64) -> Work {
-        let day_ms = self.day_ms(now_ms).cast_signed();
+        let wall_time_ms = self.wall_time_ms(now_ms).cast_signed();
         let is_garbage = |retired_ms: u64| retired_ms.saturating_add(delete_delay_ms) <= now_ms;
         let garbage = self.manifest.unused().filter(|(_, retired_ms)| retired_ms.is_some_and(is_garbage));
         let ownership = self.manifest.ownership();
@@ -144,7 +144,7 @@ impl Queue {
             ownership: ownership.clone(),
             is_relied_on: last_released.any(|extent| ownership.owns(&extent.key)),
             has_objects: !self.manifest.is_empty(),
-            uploads: self.topics.iter().filter_map(|topic| Upload::if_due(self, topic, day_ms)).collect(),
+            uploads: self.topics.iter().filter_map(|topic| Upload::if_due(self, topic, wall_time_ms)).collect(),
             needs_retire: self.manifest.unused().any(|(_, retired_ms)| retired_ms.is_none()),
             garbage: garbage.take(GARBAGE_MAX).map(|(key, _)| key.clone()).collect(),
         }

@@ -23,7 +23,7 @@ pub struct Upload {
     store: Store,
     topic: Topic,
     tails: Vec<Tail>,
-    day_ms: i64,
+    wall_time_ms: i64,
 }
 
 /// What an object holds.
@@ -58,17 +58,18 @@ struct Tail {
 impl Upload {
     /// Returns the topic's next upload, if it is due. Each object costs a request and rows, so records wait until they
     /// fill one or until their local copy should go.
-    pub(super) fn if_due(queue: &Queue, topic: &Topic, day_ms: i64) -> Option<Self> {
+    pub(super) fn if_due(queue: &Queue, topic: &Topic, wall_time_ms: i64) -> Option<Self> {
         let settings = &topic.settings;
         if !settings.is_tiered() || settings.get(Setting::RemoteCopyDisable) != 0 {
             return None;
         }
-        let mut tails: Vec<_> = (0..topic.partitions).filter_map(|it| Tail::of(queue, topic, it, day_ms)).collect();
+        let mut tails: Vec<_> =
+            (0..topic.partitions).filter_map(|it| Tail::of(queue, topic, it, wall_time_ms)).collect();
         let enough = settings.get(Setting::SegmentBytes).min(OBJECT_BYTES as i64).cast_unsigned();
         let is_due = tails.iter().any(|it| it.is_overdue) || tails.iter().map(|it| it.bytes).sum::<u64>() >= enough;
         // A few long extents are cheaper to keep and to read than many short ones.
         tails.sort_by_key(|tail| Reverse((tail.is_overdue, tail.bytes)));
-        is_due.then(|| Self { store: queue.store.clone(), topic: topic.clone(), tails, day_ms })
+        is_due.then(|| Self { store: queue.store.clone(), topic: topic.clone(), tails, wall_time_ms })
     }
 
     /// Returns the name of the topic.
@@ -115,7 +116,7 @@ impl Upload {
                     return true;
                 }
                 object.extend_from_slice(batch.bytes());
-                extent.time_ms = extent.time_ms.max(batch.time_ms().unwrap_or(self.day_ms));
+                extent.time_ms = extent.time_ms.max(batch.time_ms().unwrap_or(self.wall_time_ms));
 
                 // The batch joins the last block if it fits, and otherwise begins a new one.
                 let open = extent.blocks.pop_if(|block| block.len as usize + batch.len() <= BLOCK_BYTES);
@@ -135,7 +136,7 @@ impl Upload {
 
 impl Tail {
     /// Returns the tail of a partition of this group, if it has records that can be uploaded now.
-    fn of(queue: &Queue, topic: &Topic, index: i32, day_ms: i64) -> Option<Self> {
+    fn of(queue: &Queue, topic: &Topic, index: i32, wall_time_ms: i64) -> Option<Self> {
         // An upload reads the store. Until a checkpoint has written the last compaction, it would find the replaced
         // batches there.
         let id = topic.partition(index).ok().filter(|id| !queue.partitions.has_uncommitted_compaction(*id))?;
@@ -151,7 +152,7 @@ impl Tail {
         let local_ms = settings.local_retention(Setting::LocalRetentionMs).unwrap_or(i64::MAX);
         let wait_ms_max = local_ms.min(settings.get(Setting::SegmentMs));
         // The rows do not have the age of the tail, but it is younger than the last extent.
-        let may_be_old = last.is_none_or(|last| day_ms.saturating_sub(last.time_ms) >= wait_ms_max);
+        let may_be_old = last.is_none_or(|last| wall_time_ms.saturating_sub(last.time_ms) >= wait_ms_max);
         let local_bytes_max = settings.local_retention(Setting::LocalRetentionBytes);
         let is_overdue = may_be_old || local_bytes_max.is_some_and(|max| bytes > max.cast_unsigned());
         (start_offset < stable_end).then_some(Self { id, start_offset, start_bytes, stable_end, bytes, is_overdue })

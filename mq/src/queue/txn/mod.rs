@@ -229,7 +229,7 @@ impl Queue {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
                         let Share { packer, records } = shares.of(topic.placement.group_of(partition));
-                        let record = step.record(self.day_ms(now_ms));
+                        let record = step.record(self.wall_time_ms(now_ms));
                         packer.add_record(topic.number, partition, record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
                         decided.records.push(Published { partition, offset: None });

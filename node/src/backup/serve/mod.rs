@@ -127,7 +127,7 @@ impl Backup {
     ) -> Result<(), Status> {
         let format = self.format;
         let began = Instant::now();
-        let origin = Origin { cluster, taken_ms: self.logins.member_client().clock.now().day_ms() };
+        let origin = Origin { cluster, taken_ms: self.logins.member_client().clock.now().wall_time_ms() };
         let lengths = parts.measure().await?;
         let (sender, chunks) = mpsc::channel(2);
         let (fetched, pieces) = mpsc::channel(2);

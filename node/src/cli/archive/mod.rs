@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use triune_member::recovery;
-use triune_member::recovery::archive::{Archive, Catalog, DayTime, Restorer, Span, Timeline, check_base};
+use triune_member::recovery::archive::{Archive, Catalog, Restorer, Span, Timeline, WallTime, check_base};
 use triune_member::system::founding::RestoreScope;
 
 use super::output::print_line;
@@ -68,7 +68,10 @@ fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
         print_line(&format!("{}{parent}", archive.directory()));
         list_spans(&Catalog::read(archive)?.spans());
         if !newest.is_restorable() {
-            print_line(&format!("  gap      until a new base is complete; the last cut is {}", DayTime(newest.day_ms)));
+            print_line(&format!(
+                "  gap      until a new base is complete; the last cut is {}",
+                WallTime(newest.wall_time_ms)
+            ));
         }
         list_successors(archive, newest.log_ms)?;
     }
@@ -78,17 +81,21 @@ fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
 fn list_spans(spans: &[Span]) {
     let mut end = None;
     for Span { first, last } in spans {
-        let first = DayTime(first.day_ms);
-        if let Some(end) = end.replace(DayTime(last.day_ms)) {
+        let first = WallTime(first.wall_time_ms);
+        if let Some(end) = end.replace(WallTime(last.wall_time_ms)) {
             print_line(&format!("  gap      {end} to {first}"));
         }
-        print_line(&format!("  restore  {first} to {}", DayTime(last.day_ms)));
+        print_line(&format!("  restore  {first} to {}", WallTime(last.wall_time_ms)));
     }
 }
 
 fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     if let Some(end) = archive.end()? {
-        print_line(&format!("  ended    {}, when standby {:016x} was promoted", DayTime(end.cut.day_ms), end.standby));
+        print_line(&format!(
+            "  ended    {}, when standby {:016x} was promoted",
+            WallTime(end.cut.wall_time_ms),
+            end.standby
+        ));
         return Ok(());
     }
     for record in archive.standbys()? {
@@ -109,13 +116,13 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
 /// It stops if the bucket cannot be listed.
 fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> anyhow::Result<()> {
     let timelines = timelines(url)?;
-    let newest_ms = timelines.iter().map(|timeline| timeline.newest.day_ms).max();
+    let newest_ms = timelines.iter().map(|timeline| timeline.newest.wall_time_ms).max();
     let mut failures = Vec::new();
     for Timeline { archive, newest, .. } in &timelines {
         print_line(&archive.directory());
         let mut url = url.clone();
         url.cluster = Some(archive.cluster());
-        let has_successor = Some(newest.day_ms) < newest_ms;
+        let has_successor = Some(newest.wall_time_ms) < newest_ms;
         let verified = Source::open(&url, None, identity).and_then(|source| verify(&source, has_successor, work_dir));
         if let Err(error) = verified {
             failures.push(format!("{}: {error:#}", archive.directory()));
@@ -142,7 +149,11 @@ fn verify(source: &Source, has_successor: bool, work_dir: &Path) -> anyhow::Resu
         let verified = verify_span(source, span, &dir);
         std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         verified?;
-        print_line(&format!("  {} to {} can be restored", DayTime(span.first.day_ms), DayTime(span.last.day_ms)));
+        print_line(&format!(
+            "  {} to {} can be restored",
+            WallTime(span.first.wall_time_ms),
+            WallTime(span.last.wall_time_ms)
+        ));
     }
     Ok(())
 }

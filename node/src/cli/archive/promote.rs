@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use triune_listener::login::random;
 use triune_member::clock::wall_ms;
-use triune_member::recovery::archive::{Archive, CutKey, DayTime, End, Manifest, StandbyRecord};
+use triune_member::recovery::archive::{Archive, CutKey, End, Manifest, StandbyRecord, WallTime};
 
 use super::parse_url;
 use crate::backup::archive::choose;
@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
          clients there",
         end.standby,
         archive.directory(),
-        DayTime(end.cut.day_ms)
+        WallTime(end.cut.wall_time_ms)
     ));
     Ok(ExitCode::SUCCESS)
 }

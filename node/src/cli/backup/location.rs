@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
-use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::archive::WallTime;
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 
 use crate::config::ArchiveUrl;
@@ -23,7 +23,7 @@ pub(in crate::cli) enum Location {
 
 impl Location {
     /// Parses an argument in which `-` means standard input. `at` is the value of `--at`.
-    pub(in crate::cli) fn of_input(argument: &Path, at: Option<DayTime>) -> anyhow::Result<Self> {
+    pub(in crate::cli) fn of_input(argument: &Path, at: Option<WallTime>) -> anyhow::Result<Self> {
         match Self::parse(argument, "standard input")? {
             // In a bucket, a backup can have the key that is also the folder of an archive.
             Self::Bucket { directory, name } if at.is_some() && !name.is_empty() => {

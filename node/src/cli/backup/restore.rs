@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::format::restore::Rewind;
-use triune_member::recovery::archive::DayTime;
+use triune_member::recovery::archive::WallTime;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::founding::{RestoreScope, Share};
 use triune_storage::FileDisk;
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     backup: PathBuf,
     /// In an archive, the last cut up to this time in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
     #[arg(long, value_name = "TIME")]
-    at: Option<DayTime>,
+    at: Option<WallTime>,
     /// The empty data directory of one member of the new cluster
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
@@ -92,7 +92,7 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
     let target = source.target(options.at)?;
-    let time = DayTime(target.key.day_ms);
+    let time = WallTime(target.key.wall_time_ms);
     // The other founders run the same command by themselves, a little earlier or later. With different cuts they could
     // not form a cluster, and `--if-empty` would keep those cuts.
     let is_unattended = options.if_empty && options.initial_cluster.len() > 1;

@@ -298,6 +298,6 @@ impl World {
         for (group, lease) in &node.leases {
             reading.leases[group.0 as usize] = lease.map(|(epoch, until)| Lease { epoch, until });
         }
-        Now(Reading { unix_ms: time.log_ms, day_offset_ms: time.day_offset_ms, ..reading })
+        Now(Reading { unix_ms: time.log_ms, wall_offset_ms: time.wall_offset_ms, ..reading })
     }
 }

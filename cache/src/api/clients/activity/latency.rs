@@ -51,7 +51,7 @@ impl Activity {
             "graph" => {
                 let missing = || [b"ERR No samples available for event '", &*operands.concat(), b"'"].concat();
                 let (event, series) = named.ok_or_else(missing)?;
-                out.verbatim((series.summary(event) + &series.graph(router.time.day_ms() / 1000)).as_bytes());
+                out.verbatim((series.summary(event) + &series.graph(router.time.wall_time_ms() / 1000)).as_bytes());
             }
             "reset" => {
                 let before = spikes.len();
@@ -73,7 +73,7 @@ impl Activity {
     }
 
     pub(super) fn note_if_spike(&mut self, router: &Router, command: &Command, duration: Nanos) {
-        let second = router.time.day_ms() / 1000;
+        let second = router.time.wall_time_ms() / 1000;
         let ms = duration.as_millis();
         let threshold_ms = router.settings.tuning.latency_threshold_ms;
         if threshold_ms == 0 || ms < threshold_ms {

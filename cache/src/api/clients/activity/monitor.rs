@@ -25,7 +25,7 @@ impl Clients {
             return;
         }
 
-        let ms = self.router.time.day_ms();
+        let ms = self.router.time.wall_time_ms();
         let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
         for arg in redacted(command, args) {
             quote(arg, &mut line);

@@ -64,7 +64,7 @@ impl Activity {
         let out = &mut Writer::new(&mut entry, Protocol::Resp2);
         out.array(6);
         out.int(*next_id);
-        out.int((router.time.day_ms() / 1000).cast_signed());
+        out.int((router.time.wall_time_ms() / 1000).cast_signed());
         out.int(us);
         out.array(args.len().min(ARGS_MAX));
         for (at, arg) in redacted(command, args).take(ARGS_MAX).enumerate() {

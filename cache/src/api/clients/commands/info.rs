@@ -213,7 +213,7 @@ impl Clients {
                 ("loading", &0),
                 // Every durable write is saved before its reply.
                 ("rdb_changes_since_last_save", &0),
-                ("rdb_last_save_time", &(self.router.time.day_ms() / 1000)),
+                ("rdb_last_save_time", &(self.router.time.wall_time_ms() / 1000)),
                 ("aof_enabled", &u8::from(conn.class() == Class::Durable)),
             ]),
             "CPU" => {

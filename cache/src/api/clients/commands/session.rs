@@ -35,8 +35,8 @@ impl Clients {
             ("time", _) => {
                 let mut out = conn.reply();
                 out.array(2);
-                out.bulk((self.router.time.day_ms() / 1000).to_string().as_bytes());
-                out.bulk((self.router.time.day_ms() % 1000 * 1000).to_string().as_bytes());
+                out.bulk((self.router.time.wall_time_ms() / 1000).to_string().as_bytes());
+                out.bulk((self.router.time.wall_time_ms() % 1000 * 1000).to_string().as_bytes());
             }
             ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
             // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
@@ -59,7 +59,7 @@ impl Clients {
                 out.int(0);
             }
             // Every durable write is saved before its reply.
-            ("lastsave", _) => conn.reply().int((self.router.time.day_ms() / 1000).cast_signed()),
+            ("lastsave", _) => conn.reply().int((self.router.time.wall_time_ms() / 1000).cast_signed()),
             ("module", _) => conn.reply().array(0),
             ("reset", _) => {
                 self.unsubscribe_all(conn);

@@ -65,7 +65,7 @@ pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
     if last_id.is_none() && change.must_exist {
         return cx.reply(Writer::null);
     }
-    let id = change.id.after(last_id.unwrap_or_default(), cx.db.clocks().day_ms(cx.db.now_ms))?;
+    let id = change.id.after(last_id.unwrap_or_default(), cx.db.clocks().wall_time_ms(cx.db.now_ms))?;
     let mut fields = Vec::new();
     encode_request(change.fields, &mut fields);
     write_id(&mut cx.out, &id);

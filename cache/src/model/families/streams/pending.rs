@@ -90,7 +90,7 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
             b"idle" if has_value => claim.at_ms = (claim.now_ms as i64).checked_sub(value("IDLE option")?),
             b"time" if has_value => {
                 // The client gives a time of day, but a stream stores elapsed time.
-                claim.at_ms = value("TIME option")?.checked_sub(cx.db.clocks().day_offset_ms().unwrap_or(0))
+                claim.at_ms = value("TIME option")?.checked_sub(cx.db.clocks().wall_offset_ms().unwrap_or(0))
             }
             b"retrycount" if has_value => claim.count = Some(value("RETRYCOUNT option")?).filter(|count| *count >= 0),
             b"lastid" if has_value => last_id = id(options.value()?)?,

@@ -14,7 +14,7 @@ use crate::model::value::{Cursor, Delivery, Group, Stream};
 
 /// `STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
-    let offset_ms = cx.db.clocks().day_offset_ms().unwrap_or(0);
+    let offset_ms = cx.db.clocks().wall_offset_ms().unwrap_or(0);
     let ([subcommand, key], options) = leading(args)?;
     let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
     let out = &mut cx.out;

@@ -150,7 +150,7 @@ impl Group {
             moving: Moving::default(),
             outbox: Outbox::default(),
         };
-        group.pass_day_offset();
+        group.pass_wall_offset();
         group.notice(Notice::ClusterVersion(group.applied.version));
         if group.local.is_read_only {
             group.notice(Notice::ReadOnly);

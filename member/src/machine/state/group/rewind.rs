@@ -54,7 +54,7 @@ impl Group {
     /// Takes over the time of the first command after a rewind, and tells the stores.
     pub(super) fn end_rewind(&mut self, pending: PendingRewind, envelope: &Envelope) {
         // The rows of an etcd snapshot have no time, and neither has a blank group.
-        let last = self.applied.day_offset_ms.map(|_| self.applied.time());
+        let last = self.applied.wall_offset_ms.map(|_| self.applied.time());
         self.advance_time(envelope);
         let now = self.applied.time();
         let PendingRewind { is_exact, is_promotion, is_forced } = pending;

@@ -173,7 +173,7 @@ impl Group {
         // its retry is gone now, so request another.
         self.flush.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
-        self.pass_day_offset();
+        self.pass_wall_offset();
         self.notice(Notice::ClusterVersion(self.applied.version));
         self.stores.set_limits(&self.applied.limits.values());
         for input in self.unloaded.take().into_iter().flat_map(|unloaded| unloaded.inputs) {

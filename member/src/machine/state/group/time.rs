@@ -12,15 +12,15 @@ impl Group {
     /// Takes over the time of a command that is about to be applied.
     pub(super) fn advance_time(&mut self, envelope: &Envelope) {
         self.applied.stamp_ms = self.applied.stamp_ms.max(envelope.stamp_ms);
-        if self.applied.day_offset_ms != Some(envelope.day_offset_ms) {
-            self.applied.day_offset_ms = Some(envelope.day_offset_ms);
-            self.pass_day_offset();
+        if self.applied.wall_offset_ms != Some(envelope.wall_offset_ms) {
+            self.applied.wall_offset_ms = Some(envelope.wall_offset_ms);
+            self.pass_wall_offset();
         }
     }
 
     /// Tells the stores the offset. Call it whenever that has changed, or the stores were loaded.
-    pub(super) fn pass_day_offset(&mut self) {
-        if self.applied.day_offset_ms.is_some() {
+    pub(super) fn pass_wall_offset(&mut self) {
+        if self.applied.wall_offset_ms.is_some() {
             self.notice(Notice::DayOffset(self.applied.time()));
         }
     }
@@ -28,7 +28,7 @@ impl Group {
     /// Tells the replicator if the offset has changed, or if this member has become the established leader.
     pub(in super::super) fn report_time(&mut self, turn: &mut Turn<'_>) {
         let time = self.applied.time();
-        let current = (time.day_offset_ms, self.established);
+        let current = (time.wall_offset_ms, self.established);
         if self.time_reported != current {
             self.time_reported = current;
             let logged = ToClock::Logged { group: self.id, time, is_end: self.established };

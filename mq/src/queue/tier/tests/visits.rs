@@ -76,7 +76,7 @@ impl Group {
     }
 
     fn run(&mut self, mut task: SimTask<'_>) {
-        while let Some(request) = task.resume(Some(Time { log_ms: NOW_MS, day_offset_ms: 0 })) {
+        while let Some(request) = task.resume(Some(Time { log_ms: NOW_MS, wall_offset_ms: 0 })) {
             match request {
                 IoRequest::Call(call) => task.complete_call(Ok(self.answer(&call))),
                 IoRequest::Bucket(request) => task.complete_bucket_request(self.use_bucket(request)),

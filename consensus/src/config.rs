@@ -92,7 +92,7 @@ pub enum ConfigError {
     #[error("election timeout must exceed twice the heartbeat")]
     ElectionTooShort,
     /// The timeout cannot be randomized.
-    #[error("the longest election timeout must exceed the shortest")]
+    #[error("the maximum election timeout must exceed the minimum")]
     ElectionRangeEmpty,
     /// A limit of 0 would prevent progress.
     #[error("{field} must be at least 1")]

@@ -74,7 +74,7 @@ known_bugs! {
     }
     ReadIdReused {
         protocol: "raft", source: "etcd#20418", seeds: 3_000,
-        description: "A read-index round reuses the id of an earlier one: a late answer lets a stale read through."
+        description: "A read-index round reuses the id of an earlier one: a late response lets a stale read through."
     }
     ConfigAtApply {
         protocol: "raft", source: "hydro#3192, etcd#12359", seeds: 3_000,
@@ -94,11 +94,11 @@ known_bugs! {
     }
     QuiescentFollowerNeverWakes {
         protocol: "raft", source: "here", seeds: 3_000,
-        description: "Sleeping followers do not wake when their leader's node goes silent, so a dead leader is never replaced."
+        description: "Quiescent followers do not wake when their leader's node goes silent, so a dead leader is never replaced."
     }
     QuiescentLeaderIgnoresPeers {
         protocol: "raft", source: "here", seeds: 3_000,
-        description: "A sleeping leader wakes only for proposals and reads, and ignores a peer that restarted or missed the sleep message."
+        description: "A quiescent leader wakes only for proposals and reads, and ignores a peer that restarted or missed the quiesce message."
     }
     LeaderPulls {
         protocol: "raft", source: "here", seeds: 3_000,
@@ -106,7 +106,7 @@ known_bugs! {
     }
     HoleVotes {
         protocol: "raft", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        description: "A replica with a damaged log votes based on the intact part, so acknowledged entries are lost."
+        description: "A replica with a corrupt log votes based on the intact part, so acknowledged entries are lost."
     }
     CommitSizeElects {
         protocol: "raft", source: "Flexible Paxos, 2016, 3", seeds: 3_000,
@@ -170,7 +170,7 @@ known_bugs! {
     }
     ZabHoleCounts {
         protocol: "zab", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        description: "A damaged history counts in discovery, so acknowledged entries are missing from the next epoch."
+        description: "A corrupt history counts in discovery, so acknowledged entries are missing from the next epoch."
     }
     ZabHintEndsLease {
         protocol: "zab", source: "LeaseGuard, 2025", seeds: 100,
@@ -206,14 +206,14 @@ known_bugs! {
     }
     StaleAccepted {
         protocol: "paxos", source: "Paxos Made Simple 2.2", seeds: 3_000,
-        description: "An answer to an older ballot of the same leader counts for the newer."
+        description: "A response to an older ballot of the same leader counts for the newer."
     }
     StopSignAtAppend {
         protocol: "paxos", source: "Omni-Paxos 6", seeds: 3_000,
         description: "A configuration takes effect when its stop-sign is appended, before the old configuration has decided it."
     }
     GroundNotAccepted {
-        protocol: "paxos", source: "met here", seeds: 3_000,
+        protocol: "paxos", source: "here", seeds: 3_000,
         description: "Deciding a stop-sign does not raise the accepted ballot: if old and new quorums are disjoint, an older log is adopted."
     }
     PaxosApplyBeforeDurable {
@@ -222,7 +222,7 @@ known_bugs! {
     }
     PaxosReadIdReused {
         protocol: "paxos", source: "etcd#20418", seeds: 3_000,
-        description: "A read round reuses the id of an earlier one: a late answer lets a stale read through."
+        description: "A read round reuses the id of an earlier one: a late response lets a stale read through."
     }
     PaxosStaleCompletion {
         protocol: "paxos", source: "openraft#1960", seeds: 3_000,
@@ -234,7 +234,7 @@ known_bugs! {
     }
     PaxosHolePromises {
         protocol: "paxos", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        description: "An acceptor with a damaged log promises based on the intact part, so a new leader misses chosen entries."
+        description: "An acceptor with a corrupt log promises based on the intact part, so a new leader misses chosen entries."
     }
     PaxosHintEndsLease {
         protocol: "paxos", source: "LeaseGuard, 2025", seeds: 100,

@@ -511,7 +511,7 @@ where
         match input {
             MachineInput::Frame { from, session, frame, .. } => {
                 if let Err(error) = self.inner.receive(now, from, session, frame, &mut self.scratch) {
-                    tracing::warn!(?from, %error, "a frame was dropped");
+                    tracing::warn!(?from, %error, "dropped an invalid frame");
                 }
                 self.execute_pending(now, out);
             }

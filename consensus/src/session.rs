@@ -385,7 +385,7 @@ mod tests {
         let mut table = SessionTable::new();
         open(&mut table, 5, 1, 77);
         assert_eq!(table.check(Index(6), tag(5, 1, 1)), Verdict::Fresh);
-        assert_eq!(open(&mut table, 7, 1, 77), SessionId(5), "a copy of the opening in force changes nothing");
+        assert_eq!(open(&mut table, 7, 1, 77), SessionId(5), "a duplicate of the current open command changes nothing");
         open(&mut table, 8, 1, 78);
         assert_eq!(open(&mut table, 9, 1, 77), SessionId(9), "a copy of an older one opens another session");
         assert_eq!(table.check(Index(10), tag(5, 1, 1)), Verdict::UnknownSession);

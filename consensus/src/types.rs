@@ -95,7 +95,7 @@ pub enum RecoverError {
     #[error("invalid quorum settings for these voters: {0}")]
     Quorums(#[from] QuorumError),
     /// The log is corrupt, and the other replicas cannot elect a leader to repair it.
-    #[error("log entries {first:?} to {last:?} are damaged")]
+    #[error("log entries {first:?} to {last:?} are corrupt")]
     Faulty {
         /// The first corrupt index.
         first: Index,

@@ -99,13 +99,13 @@ impl Machine for ScriptedMachine {
             MachineInput::Request(Command::Release(upto)) => {
                 return out.push(MachineEffect::Release { group: GROUP, upto: Index(upto) });
             }
-            MachineInput::Request(Command::Panic) => panic!("told to"),
+            MachineInput::Request(Command::Panic) => panic!("injected panic"),
             MachineInput::Persisted { group, seq } => {
                 assert_eq!(group, GROUP);
                 Output::Durable(seq.0)
             }
             MachineInput::Fetched { entries, .. } => Output::Fetched(entries.map(|entries| texts(&entries))),
-            MachineInput::Frame { frame, .. } if frame == "panic" => panic!("told to by a peer"),
+            MachineInput::Frame { frame, .. } if frame == "panic" => panic!("panic injected by a peer"),
             MachineInput::Frame { frame, .. } => Output::Frame(String::from_utf8(frame.to_vec()).unwrap()),
             MachineInput::Link { lane: Lane::Main, up, .. } => Output::Link(up),
             MachineInput::Timeout => {
@@ -349,7 +349,7 @@ fn a_machine_panic_ends_the_driver_with_its_message() {
     bench.ask(Command::Append("kept"));
     bench.expect(Output::Durable(1));
     bench.ask(Command::Panic);
-    assert!(matches!(bench.exit(), DriverExit::Panicked(message) if message == "told to"));
+    assert!(matches!(bench.exit(), DriverExit::Panicked(message) if message == "injected panic"));
     assert_eq!(bench.log.entries(), vec!["kept"]);
 }
 
@@ -547,7 +547,7 @@ fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     bench.log.await_calls(1);
     bench.ask(Command::Echo(1));
     // The machine takes only the write's completion now, not requests.
-    assert!(bench.received.try_recv().is_err(), "a request was heard while the disk was behind");
+    assert!(bench.received.try_recv().is_err(), "a request was processed while the disk was behind");
     bench.log.set(LogMode::Healthy);
     // Once the disk has caught up, the two may arrive in either order.
     let mut received = [bench.received.recv_timeout(TIMEOUT).unwrap(), bench.received.recv_timeout(TIMEOUT).unwrap()];
@@ -654,7 +654,7 @@ async fn a_machine_that_panics_on_another_task_stops() {
     for text in ["panic", "after"] {
         one.request(Command::Send { to: NodeId(2), text }).unwrap();
     }
-    assert!(matches!(two.exited().await, DriverExit::Panicked(message) if message == "told to by a peer"));
+    assert!(matches!(two.exited().await, DriverExit::Panicked(message) if message == "panic injected by a peer"));
     assert_eq!(heard.recv().await, None);
     one.stop();
     assert!(matches!(one.exited().await, DriverExit::Stopped));

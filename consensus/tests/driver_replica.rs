@@ -292,7 +292,7 @@ async fn a_replica_far_behind_catches_up_by_snapshot() {
     let written = cluster.read(leader).await.len() as u64;
     cluster.boot(absent);
     assert_eq!(cluster.read(absent).await, (1..=written).collect::<Vec<_>>());
-    assert!(cluster.view(absent).await.base.index > lagging, "it cannot have replayed what nobody has any more");
+    assert!(cluster.view(absent).await.base.index > lagging, "it cannot have replayed compacted entries");
     assert!(cluster.saved.contains_key(&absent), "a snapshot is saved before it counts");
     // The installed snapshot survives a restart.
     cluster.halt(absent).await;

@@ -1,6 +1,6 @@
 //! Mutation tests: each known bug is found by the seeded simulation within its budget of seeds, and the seed that finds
 //! it passes without the bug. This test prints the first part of `docs/internals/injected-bugs.md`;
-//! `TRIUNE_MUSEUM_WRITE=1` updates it. `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
+//! `TRIUNE_REWRITE=1` updates it. `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
 
@@ -65,9 +65,9 @@ fn every_known_bug_of_zab_is_found() {
 
 /// The text before the table.
 const INTRODUCTION: &str = "\
-# Planted bugs
+# Injected bugs
 
-Triune does not have these bugs. They are planted on purpose, in builds with the feature `mutants`, to show that the simulation
+Triune does not have these bugs. They are injected on purpose, in builds with the feature `mutants`, to show that the simulation
 finds them. Each comes from a real system, a published protocol or Triune's own history. `consensus/tests/mutants.rs` fails if one
 survives its budget of seeds, or if the seed that finds it also fails without it. The first table is generated from
 `consensus/src/mutants.rs`.
@@ -75,7 +75,7 @@ survives its budget of seeds, or if the seed that finds it also fails without it
 This prints the trace of a seed that finds one:
 `cargo run -p triune-node --features mutants -- sim --protocol raft --mutant commit-older-term --seeds 3000`
 
-| bug | protocol | what goes wrong | met in | seeds |
+| bug | protocol | what goes wrong | source | seeds |
 |--|--|--|--|--|
 ";
 
@@ -93,10 +93,10 @@ fn the_page_of_the_book_lists_every_known_bug() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/injected-bugs.md");
     let written = std::fs::read_to_string(path).unwrap();
     let (generated, by_hand) = written.split_at(written.find("\n## ").unwrap_or(written.len()));
-    if std::env::var_os("TRIUNE_MUSEUM_WRITE").is_some() {
+    if std::env::var_os("TRIUNE_REWRITE").is_some() {
         return std::fs::write(path, page() + by_hand).unwrap();
     }
-    assert!(generated == page(), "docs/internals/injected-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
+    assert!(generated == page(), "docs/internals/injected-bugs.md is out of date: run this test with TRIUNE_REWRITE=1");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn every_bug_has_a_name_of_its_own_and_a_protocol() {
     for mutant in Mutant::ALL {
         assert_eq!(Mutant::named(&mutant.name()), Some(*mutant));
         assert!(["raft", "paxos", "zab"].contains(&mutant.spec().protocol), "{mutant:?}");
-        assert!(mutant.spec().seeds_max > 0, "{mutant:?} is looked for");
+        assert!(mutant.spec().seeds_max > 0, "{mutant:?} has no seed budget");
     }
     assert_eq!(Mutant::CommitOlderTerm.name(), "commit-older-term");
 }

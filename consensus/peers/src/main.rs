@@ -48,7 +48,7 @@ impl Options {
                 "--runs" => options.runs = number(value()?)?.max(1),
                 "--ms" => options.time = Duration::from_millis(number(value()?)?.max(1) as u64),
                 "--json" => options.json = true,
-                _ => return Err(format!("{arg} is not known")),
+                _ => return Err(format!("{arg} is not a known option")),
             }
         }
         Ok(options)
@@ -177,11 +177,7 @@ fn as_json(tables: &[(&str, Vec<Row>)]) -> serde_json::Value {
 
 /// The runtime of every driver: two workers.
 fn two_workers() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("the system gives threads")
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads can be spawned")
 }
 
 /// How long a cell warms up.

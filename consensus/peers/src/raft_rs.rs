@@ -80,7 +80,7 @@ impl Node {
         self.raw.advance_apply();
         if self.applied >= self.compacted + 2 * COMPACT_EVERY {
             self.compacted = self.applied - COMPACT_EVERY;
-            self.raw.mut_store().wl().compact(self.compacted).expect("what is applied may go");
+            self.raw.mut_store().wl().compact(self.compacted).expect("applied entries can be compacted");
         }
     }
 
@@ -126,7 +126,7 @@ fn cores_of(mut nodes: [Node; NODES], proposers: usize, time: Duration) -> Stats
         }
         for _ in 0..free {
             waiting.push_back(Instant::now());
-            nodes[0].raw.propose(Vec::new(), vec![7; PAYLOAD]).expect("the leader takes it");
+            nodes[0].raw.propose(Vec::new(), vec![7; PAYLOAD]).expect("the leader accepts the proposal");
         }
         free = 0;
         settle(&mut nodes, &mut mail, &mut |_| {
@@ -160,7 +160,7 @@ fn settle(nodes: &mut [Node; NODES], mail: &mut VecDeque<Message>, applied: &mut
         }
         for msg in mail.drain(..) {
             let to = msg.to as usize - 1;
-            nodes[to].raw.step(msg).expect("a peer's message is sound");
+            nodes[to].raw.step(msg).expect("a peer's message is valid");
         }
     }
 }
@@ -245,9 +245,9 @@ async fn serve(
         }
         for input in batch.drain(..) {
             match input {
-                Input::Message(msg) => node.raw.step(msg).expect("a peer's message is sound"),
+                Input::Message(msg) => node.raw.step(msg).expect("a peer's message is valid"),
                 Input::Propose(data, answer) => {
-                    node.raw.propose(Vec::new(), data).expect("the leader takes it");
+                    node.raw.propose(Vec::new(), data).expect("the leader accepts the proposal");
                     waiting.push_back((node.raw.raft.raft_log.last_index(), answer));
                 }
             }

@@ -170,7 +170,7 @@ fn lead<P: Protocol>(nodes: &mut [Node<P>; 3], mail: &mut Mail<P::Msg>) -> Nanos
         step(nodes, 0, now, Input::Timeout, mail, &mut |_| {});
         settle(nodes, now, mail, &mut |_| {});
     }
-    panic!("the first node does not come to lead");
+    panic!("the first node was not elected");
 }
 
 fn settle<P: Protocol>(
@@ -327,7 +327,7 @@ where
         };
         let replica = replica.expect("the settings are valid");
         let handle = driver.start_on(runtime.handle(), replica, MemLog::new().open(), transport, sink);
-        handles.push(handle.expect("the system gives threads"));
+        handles.push(handle.expect("threads can be spawned"));
     }
     runtime.block_on(async {
         let at = led.recv().await.expect("a leader is elected");

@@ -30,7 +30,7 @@ pub enum LogError {
     #[error("log failed")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
     /// A stored entry is corrupt. The disk id must be retired.
-    #[error("log damaged")]
+    #[error("log is corrupt")]
     Faulty(#[source] Arc<dyn Error + Send + Sync>),
 }
 

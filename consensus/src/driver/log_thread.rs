@@ -301,7 +301,7 @@ impl Worker {
         let mut durable = BTreeMap::<StreamId, IoSeq>::new();
         for batch in batches {
             let seq = durable.entry(batch.stream).or_default();
-            assert!(*seq < batch.seq, "writes of one group are numbered upwards");
+            assert!(*seq < batch.seq, "a group's write numbers must increase");
             *seq = batch.seq;
         }
 

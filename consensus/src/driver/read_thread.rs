@@ -119,7 +119,7 @@ impl Worker {
         let end = catch_unwind(AssertUnwindSafe(|| self.serve().err().map(ReadEnd::Failed)))
             .unwrap_or_else(|panic| Some(ReadEnd::Panicked(panic_message(panic.as_ref()))));
         if let Some(end) = &end {
-            tracing::error!(?end, "reading the log failed");
+            tracing::error!(?end, "log read failed");
             (self.deliver)(Completion::IoFailed);
         }
         end

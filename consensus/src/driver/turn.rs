@@ -277,8 +277,8 @@ impl<M: Machine> Runner<M> {
             },
         };
         match &end {
-            DriverExit::Stopped | DriverExit::StoppedEarly => tracing::debug!(?end, "driver ended"),
-            DriverExit::Poisoned(_) | DriverExit::Panicked(_) => tracing::error!(?end, "driver ended"),
+            DriverExit::Stopped | DriverExit::StoppedEarly => tracing::debug!(?end, "driver exited"),
+            DriverExit::Poisoned(_) | DriverExit::Panicked(_) => tracing::error!(?end, "driver exited"),
         }
         exit.send_replace(Some(end));
     }

@@ -79,10 +79,7 @@ impl<S: Subject> Observer<S> {
         let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
         // The write that stores a repair target must also truncate the corruption above the applied index.
         let left = image.corrupt.range(image.applied.index.next()..).next();
-        assert!(
-            !repairing || left.is_none(),
-            "G12: {node} writes on and leaves a hole at {left:?}, and what is behind it"
-        );
+        assert!(!repairing || left.is_none(), "G12: {node} keeps writing without truncating the hole at {left:?}");
         self.watch.durable(node, image);
     }
 
@@ -113,9 +110,9 @@ impl<S: Subject> Observer<S> {
         let state = replica.state();
         let before = self.seen.get(&node).map_or_else(State::default, |seen| seen.state);
         assert!(state.epoch >= before.epoch, "G6: {node} went back from {:?} to {:?}", before.epoch, state.epoch);
-        assert!(state.commit >= before.commit, "G6: the commit of {node} went back");
-        assert!(state.applied >= before.applied, "G6: the applied mark of {node} went back");
-        assert!(state.base >= before.base, "G7: the base of {node} went back");
+        assert!(state.commit >= before.commit, "G6: the commit index of {node} decreased");
+        assert!(state.applied >= before.applied, "G6: the applied index of {node} decreased");
+        assert!(state.base >= before.base, "G7: the base of {node} decreased");
         if state.role == Role::Leader {
             self.check_leadership(node, replica, &state, &before);
         }
@@ -190,7 +187,7 @@ impl<S: Subject> Observer<S> {
 
     /// Checks the `index` of a confirmed read. `began_at` is the [`Observer::applied_max`] from when the read began.
     pub fn read(&self, node: NodeId, began_at: Index, index: Index) {
-        assert!(index >= began_at, "G9: a read at {node} is let through at {index:?}, {began_at:?} was applied before");
+        assert!(index >= began_at, "G9: a read at {node} is confirmed at {index:?}, {began_at:?} was applied before");
     }
 
     /// Checks a snapshot that `node` has installed.
@@ -207,7 +204,11 @@ impl<S: Subject> Observer<S> {
     pub fn restarted(&mut self, node: NodeId, replica: &S) {
         let seen = self.seen.entry(node).or_default();
         let state = replica.state();
-        assert!(state.epoch >= seen.epoch_sent_max, "G6: {node} forgot {:?}, in which it spoke", seen.epoch_sent_max);
+        assert!(
+            state.epoch >= seen.epoch_sent_max,
+            "G6: {node} forgot {:?}, in which it sent messages",
+            seen.epoch_sent_max
+        );
         seen.state = state;
     }
 
@@ -298,7 +299,7 @@ fn check_log_matching<S: Subject>(nodes: &[NodeId], cluster: &impl Cluster<S>) {
         let mut before = Some(image.base).filter(|base| *base != Position::ZERO);
         for entry in &image.entries {
             let known = *log.entry(entry.position).or_insert(before);
-            assert_eq!(known, before, "R3: {node} holds {:?} behind another entry", entry.position);
+            assert_eq!(known, before, "R3: {node} holds {:?} after a different entry", entry.position);
             before = Some(entry.position);
         }
     }

@@ -29,7 +29,7 @@ impl Subject for Paxos {
     type Watch = PaxosWatch;
     type Model = PaxosModel;
 
-    const SOMETIMES: &'static [&'static str] = &["quorum systems", "logs damaged", "quorums other than majorities"];
+    const SOMETIMES: &'static [&'static str] = &["quorum systems", "logs corrupted", "quorums other than majorities"];
     const NEEDS_SESSIONS: bool = false;
     const QUIESCES: bool = false;
     const QUORUMS: bool = true;
@@ -98,7 +98,7 @@ impl Watch<Paxos> for PaxosWatch {
             let new = batch.entries.first().map(|entry| entry.position.index);
             // `decided` is read after the step, which may have replaced the truncated entries and then decided the new
             // ones.
-            assert!(first > decided || new == Some(first), "P5: {node} cuts {first:?}, {decided:?} is decided");
+            assert!(first > decided || new == Some(first), "P5: {node} truncates {first:?}, {decided:?} is decided");
         }
     }
 
@@ -144,7 +144,7 @@ impl Watch<Paxos> for PaxosWatch {
         let number = config_of(entry.position.epoch);
         let (stopped, next) = self.stopped;
         if at > stopped && next > 0 {
-            assert_eq!(number, next, "P6: {node} applies {:?} behind the stop-sign at {stopped:?}", entry.position);
+            assert_eq!(number, next, "P6: {node} applies {:?} after the stop-sign at {stopped:?}", entry.position);
         }
         if at > stopped && entry.kind == EntryKind::Config as u8 {
             self.stopped = (at, number + 1);
@@ -190,7 +190,7 @@ fn check_acknowledgement(from: NodeId, to: NodeId, ballot: Epoch, index: Index, 
         assert_eq!(accepted, ballot, "P5: {from} acknowledges {index:?} without having accepted its ballot");
     }
     if let (Some(theirs), Some(ours)) = (theirs, ours) {
-        assert_eq!(ours, theirs, "P5: {from} confirms {index:?} to {to}, whose entry there is another");
+        assert_eq!(ours, theirs, "P5: {from} confirms {index:?} to {to}, which has a different entry there");
     }
 }
 

@@ -177,7 +177,7 @@ impl PaxosModel {
             return Err(format!("Prepare: {first} already used {promised:?}"));
         }
         if config_of(promised) != stop_sign.map_or(0, config_of) + 1 {
-            return Err(format!("Prepare: {promised:?} is not of the configuration in force"));
+            return Err(format!("Prepare: {promised:?} is not of the configuration change committed"));
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl PaxosModel {
             }
             if let Some(first) = cut(batch) {
                 if first <= before.decided {
-                    return Err(format!("it cuts {first:?}, and {:?} is decided", before.decided));
+                    return Err(format!("it truncates {first:?}, and {:?} is decided", before.decided));
                 }
                 let log = self.log_of(end)?;
                 let index = first.prev();
@@ -215,7 +215,7 @@ impl PaxosModel {
             let Position { epoch, index } = entry.position;
             let theirs = self.log_of(entry.position)?;
             if index != end.index.next() || !has_position(theirs, end) {
-                return Err(format!("it appends {:?} behind {end:?}, and {epoch:?} did not", entry.position));
+                return Err(format!("it appends {:?} after {end:?}, and {epoch:?} did not", entry.position));
             }
             end = entry.position;
         }
@@ -289,7 +289,7 @@ impl PaxosModel {
         let history = self.history.get(&accepted).ok_or_else(|| format!("AcceptSync: {accepted:?} has no leader"))?;
         if last.index < history.synced || !has_position(&history.log, last) {
             let History { synced, .. } = history;
-            return Err(format!("AcceptSync: {last:?} does not hold what {accepted:?} took over, up to {synced:?}"));
+            return Err(format!("AcceptSync: {last:?} does not hold what {accepted:?} adopted, up to {synced:?}"));
         }
         Ok(())
     }
@@ -300,7 +300,7 @@ impl PaxosModel {
             let ballot = led.ok_or("Learn: no leader decided so far")?;
             let history = self.history.get(&ballot).ok_or("Decide: it never became leader")?;
             if decided < history.synced {
-                return Err(format!("Decide: {decided:?} lies below what was taken over, {:?}", history.synced));
+                return Err(format!("Decide: {decided:?} lies below what was adopted, {:?}", history.synced));
             }
             let has_stored = |node: NodeId| self.accepted.get(&(node, ballot)).is_some_and(|upto| *upto >= decided);
             if !replica.configuration_before(decided).is_commit_quorum(has_stored) {

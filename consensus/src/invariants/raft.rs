@@ -29,7 +29,7 @@ impl Subject for Raft {
         "joint configurations",
         "leaders that stepped down without quorum",
         "quorum systems",
-        "logs damaged",
+        "logs corrupted",
         "quorums other than majorities",
     ];
     const NEEDS_SESSIONS: bool = false;
@@ -139,7 +139,11 @@ impl Watch<Raft> for RaftWatch {
     }
 
     fn commits(&mut self, _: NodeId, replica: &Raft, after: &State, _: &impl Cluster<Raft>) {
-        assert_eq!(replica.epoch_at(after.commit), Some(after.epoch), "R6: an older term's entry, by counting");
+        assert_eq!(
+            replica.epoch_at(after.commit),
+            Some(after.epoch),
+            "R6: committed an older term's entry by counting replicas"
+        );
     }
 
     fn check_leader(&self, node: NodeId, replica: &Raft, cluster: &impl Cluster<Raft>) {
@@ -183,6 +187,6 @@ fn check_acknowledgement(from: NodeId, to: NodeId, term: Epoch, index: Index, cl
     let theirs = leader.and_then(|raft| raft.epoch_at(index));
     let ours = image.entry(index).map(|entry| entry.position.epoch);
     if let (Some(theirs), Some(ours)) = (theirs, ours) {
-        assert_eq!(ours, theirs, "R9: {from} confirms {index:?} to {to}, whose entry there is another");
+        assert_eq!(ours, theirs, "R9: {from} confirms {index:?} to {to}, which has a different entry there");
     }
 }

@@ -216,7 +216,7 @@ impl RaftModel {
             if let Some(first) = cut {
                 let ours = self.log_of(last)?;
                 if at(ours, first) == at(theirs, first) {
-                    return Err(format!("AppendEntries: it cuts {first:?}, which is the leader's"));
+                    return Err(format!("AppendEntries: it truncates {first:?}, which is the leader's"));
                 }
                 let kept = first.prev();
                 last = Position { epoch: at(ours, kept).unwrap_or_default(), index: kept };
@@ -224,7 +224,7 @@ impl RaftModel {
             for entry in &batch.entries {
                 let Position { epoch, index } = entry.position;
                 if index != last.index.next() || at(theirs, index) != Some(epoch) {
-                    return Err(format!("AppendEntries: {:?} behind {last:?} is not of {term:?}", entry.position));
+                    return Err(format!("AppendEntries: {:?} after {last:?} is not of {term:?}", entry.position));
                 }
                 if last.index > Index::ZERO && at(theirs, last.index) != Some(last.epoch) {
                     return Err(format!("AppendEntries: it holds {last:?} before, and the leader does not"));
@@ -318,6 +318,6 @@ mod tests {
     fn without_a_leader_only_corrupt_entries_may_be_truncated_after_a_snapshot() {
         assert_eq!(truncate_after_a_snapshot(4, 5), Ok(Position::new(1, 4)));
         assert!(truncate_after_a_snapshot(4, 4).is_err(), "entry 4 is intact");
-        assert!(truncate_after_a_snapshot(8, 5).is_err(), "nothing is damaged");
+        assert!(truncate_after_a_snapshot(8, 5).is_err(), "nothing is corrupt");
     }
 }

@@ -29,7 +29,7 @@ impl Subject for Zab {
     // Zab's model works on disks, and its watch calls it.
     type Model = ();
 
-    const SOMETIMES: &'static [&'static str] = &["logs damaged", "quorum systems", "quorums other than majorities"];
+    const SOMETIMES: &'static [&'static str] = &["logs corrupted", "quorum systems", "quorums other than majorities"];
     const NEEDS_SESSIONS: bool = true;
     const QUIESCES: bool = false;
     const QUORUMS: bool = true;
@@ -124,11 +124,7 @@ impl Watch<Zab> for ZabWatch {
             if index > *newest {
                 let leads = state.role == Role::Leader && state.accepted == epoch;
                 let led = self.leads.get(&node) == Some(&epoch);
-                assert!(
-                    leads || led,
-                    "Z6: {node} brings {:?} into the world, and does not lead its epoch",
-                    entry.position
-                );
+                assert!(leads || led, "Z6: {node} creates {:?}, but does not lead its epoch", entry.position);
                 *newest = index;
             }
         }
@@ -139,10 +135,10 @@ impl Watch<Zab> for ZabWatch {
         let Some((accepted, promised, current)) = image.state.as_ref().and_then(hard_state_of) else {
             return;
         };
-        assert!(current <= accepted, "Z2: {node} took the history of an epoch it did not promise");
+        assert!(current <= accepted, "Z2: {node} adopted the history of an epoch it did not promise");
         let before = self.epochs.insert(node, (accepted, current)).unwrap_or_default();
-        assert!(before.0 <= accepted, "Z2: f.p of {node} went back");
-        assert!(before.1 <= current, "Z2: f.a of {node} went back");
+        assert!(before.0 <= accepted, "Z2: f.p of {node} decreased");
+        assert!(before.1 <= current, "Z2: f.a of {node} decreased");
         if let Some(leader) = promised {
             let first = *self.promises.entry((node, accepted)).or_insert(leader);
             assert_eq!(first, leader, "Z2: {node} promised {accepted:?} twice");
@@ -162,14 +158,14 @@ impl Watch<Zab> for ZabWatch {
             ZabMsg::AckLeader { epoch, last, .. } => {
                 let image = cluster.image(from).expect("a sender has a disk");
                 let repairing = image.state.as_ref().map_or(Index::ZERO, repair_target_of);
-                assert_eq!(repairing, Index::ZERO, "G12: {from} says ACK-LD, its disk's history is damaged");
+                assert_eq!(repairing, Index::ZERO, "G12: {from} sends ACK-LD, its disk's history is corrupt");
                 let current = self.epochs.get(&from).map(|(_, current)| *current);
                 // `None`, a disk without a hard state, is less than any `Some` and fails the check.
-                assert!(current >= Some(*epoch), "Z4: {from} says ACK-LD, its disk's f.a is {current:?}");
+                assert!(current >= Some(*epoch), "Z4: {from} sends ACK-LD, its disk's f.a is {current:?}");
                 let stored = image.last().index.max(image.applied.index);
                 assert!(
                     current > Some(*epoch) || stored >= *last,
-                    "Z4: {from} says ACK-LD for {last:?}, its disk ends at {stored:?}"
+                    "Z4: {from} sends ACK-LD for {last:?}, its disk ends at {stored:?}"
                 );
             }
             ZabMsg::Trunc { sync, to: place, epoch, .. } => {
@@ -228,7 +224,7 @@ impl Watch<Zab> for ZabWatch {
         for peer in replica.view().detail.peers.iter().filter(|peer| peer.synced) {
             let Some(image) = cluster.image(peer.node) else { continue };
             let Some((accepted, _, current)) = image.state.as_ref().and_then(hard_state_of) else { continue };
-            assert!(current >= epoch, "Z4: {node} believes that {} took its history, its disk did not", peer.node);
+            assert!(current >= epoch, "Z4: {node} believes that {} adopted its history, its disk did not", peer.node);
             let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
             // A peer that has moved on to a later leader may have truncated the entry. `stored` is `None` if this
             // leader has compacted it away.
@@ -332,6 +328,10 @@ fn check_trunc(node: NodeId, sent_in: Epoch, place: Position, ledger: &Ledger, c
     }
     for entry in image.entries.iter().filter(|entry| entry.position.index > place.index) {
         let Position { epoch, index } = entry.position;
-        assert_ne!(ledger.committed_epoch(index), Some(epoch), "Z8: {node} is to cut {index:?}, which is committed");
+        assert_ne!(
+            ledger.committed_epoch(index),
+            Some(epoch),
+            "Z8: {node} is asked to truncate {index:?}, which is committed"
+        );
     }
 }

@@ -88,7 +88,7 @@ impl Model {
         let repairing = image.state.as_ref().is_some_and(|state| repair_target_of(state) > Index::ZERO);
         let last = if repairing { before.last } else { image.last().max(image.applied) };
         let after = Disk { accepted, current, last };
-        assert!(accepted >= before.accepted, "promise: f.p of {node} goes back");
+        assert!(accepted >= before.accepted, "promise: f.p of {node} decreased");
         if repairing || after.last != before.last || current != before.current {
             self.check_history_change(node, &before, &after, image);
         }
@@ -118,10 +118,10 @@ impl Model {
     /// Checks a change of the history or of f.a.
     fn check_history_change(&self, node: NodeId, before: &Disk, after: &Disk, image: &Image) {
         if after.current != before.current {
-            assert!(after.current > before.current, "take: f.a of {node} goes back");
+            assert!(after.current > before.current, "take: f.a of {node} decreased");
             let history = self.epochs.get(&after.current);
             let history =
-                history.unwrap_or_else(|| panic!("take: {node} takes {:?}, which is not born", after.current));
+                history.unwrap_or_else(|| panic!("take: {node} takes {:?}, which has not begun", after.current));
             let is_complete = after.last.index >= history.initial;
             assert!(is_complete, "take: {node} takes {:?} with a part of its initial history", after.current);
         } else if after.current == after.accepted {

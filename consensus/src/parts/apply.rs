@@ -130,7 +130,7 @@ impl Applying {
 
     fn emit_batch<M>(&mut self, entries: Vec<Entry>, bytes: usize, io: &Io, ungated: bool, out: &mut Effects<M>) {
         let Some(last) = entries.last().map(|entry| entry.position.index) else {
-            unreachable!("an apply of nothing");
+            unreachable!("an apply batch is never empty");
         };
         self.emitted = last;
         self.backlog.push_back((last, bytes));
@@ -198,9 +198,9 @@ impl Applying {
     pub(crate) fn check_invariants(&self, log: &Log, commit: Index) {
         assert!(
             log.base().index <= self.snapshot_needed.unwrap_or(self.applied),
-            "G7: released beyond what is applied"
+            "G7: compacted beyond the applied index"
         );
-        assert!(self.applied <= self.emitted, "G7: applied what was not handed over");
+        assert!(self.applied <= self.emitted, "G7: applied entries that were not emitted");
         assert!(self.emitted <= commit, "G7: applying beyond the commit");
         assert!(commit <= log.last().index, "G7: committed beyond the log");
     }

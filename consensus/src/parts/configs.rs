@@ -67,7 +67,7 @@ impl ConfigStack {
     pub(crate) fn truncate_from(&mut self, index: Index) -> bool {
         let before = self.0.len();
         self.0.retain(|(at, _)| *at < index);
-        assert!(!self.0.is_empty(), "a truncation took the configuration at the base");
+        assert!(!self.0.is_empty(), "a truncation removed the configuration at the base");
         let discarded = self.0.len() != before;
         if discarded {
             tracing::debug!(?index, config = ?self.latest().1, "uncommitted configuration change discarded");
@@ -78,7 +78,7 @@ impl ConfigStack {
     /// [`Self::truncate_from`] for recovery: the stack comes from the disk, so a contradiction is an error.
     pub(crate) fn truncate_corrupt(&mut self, first: Index) -> Result<(), RecoverError> {
         if self.oldest().0 >= first {
-            return Err(RecoverError::Inconsistent("no configuration precedes the damaged entries"));
+            return Err(RecoverError::Inconsistent("no configuration precedes the corrupt entries"));
         }
         self.truncate_from(first);
         Ok(())

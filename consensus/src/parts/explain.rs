@@ -18,7 +18,7 @@ pub(crate) const fn log_problem(lost_entries: bool, repairing: bool) -> Option<&
     if lost_entries {
         Some("this replica's disk lost entries that it had acknowledged")
     } else if repairing {
-        Some("this replica's log is damaged and is being repaired")
+        Some("this replica's log is corrupt and is being repaired")
     } else {
         None
     }
@@ -29,7 +29,7 @@ pub(crate) fn state_problem(receiver: &Receiver, apply: &Applying) -> Option<&'s
     if receiver.is_installing() {
         Some("this replica is installing a snapshot")
     } else if apply.has_lost_state() {
-        Some("this replica has lost its state and waits for a snapshot")
+        Some("this replica lost its state and is waiting for a snapshot")
     } else {
         None
     }

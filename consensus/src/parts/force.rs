@@ -102,7 +102,7 @@ pub(crate) fn force(
         entries: vec![entry],
         state: Some(encode_state(at, configs.to_vec())),
     };
-    assert!(commit < at.index, "the new configuration follows all there is");
+    assert!(commit < at.index, "the new configuration must follow all entries");
     Ok(Forced { batch: Some(batch), at, was, commit })
 }
 

@@ -143,7 +143,7 @@ impl Log {
     pub(crate) fn append(&mut self, entry: Entry) {
         let position = entry.position;
         assert_eq!(position.index, self.last.index.next(), "an append leaves a gap");
-        assert!(position.epoch >= self.last.epoch, "an append goes back in epochs");
+        assert!(position.epoch >= self.last.epoch, "an append has a lower epoch");
         match self.runs.back_mut() {
             Some(run) if run.epoch == position.epoch => run.last = position.index,
             _ => self.runs.push_back(EpochRange { epoch: position.epoch, first: position.index, last: position.index }),
@@ -324,7 +324,7 @@ impl Log {
         for run in &self.runs {
             assert_eq!(run.first, last.index.next(), "runs leave a gap");
             assert!(run.last >= run.first, "a run is empty");
-            assert!(run.epoch >= last.epoch, "epochs go back");
+            assert!(run.epoch >= last.epoch, "epochs decrease");
             last = Position { epoch: run.epoch, index: run.last };
         }
         assert_eq!(last, self.last, "the last run does not end the log");
@@ -447,9 +447,9 @@ mod tests {
         );
         log.truncate_from(Index(9));
         log.append(entry(2, 9));
-        assert!(log.index_bytes_back(3 << 20) <= Index(7), "what was cut may weigh, what is there must");
+        assert!(log.index_bytes_back(3 << 20) <= Index(7), "truncated entries may count, and remaining ones must");
         log.release(Index(6));
-        assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "what is released weighs nothing more");
+        assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "compacted entries no longer count");
         log.check_invariants();
         let recovered =
             Log::recover(Position::ZERO, vec![EpochRange { epoch: Epoch(1), first: Index(1), last: Index(9) }]);

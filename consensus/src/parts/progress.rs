@@ -9,7 +9,7 @@
 //!        ▼                                │
 //!      Probe ───── acknowledged ─────► Replicate
 //!        │                              │   ▲
-//!        │ entries released             │   │ snapshot acknowledged
+//!        │ entries compacted            │   │ snapshot acknowledged
 //!        └────────► Snapshot ◄──────────┘   │
 //!                      └────────────────────┘
 //! ```
@@ -193,7 +193,7 @@ impl Progress {
                 self.inflight_bytes += bytes;
                 self.next = last.next();
             }
-            State::Snapshot => unreachable!("no append leaves beside a snapshot"),
+            State::Snapshot => unreachable!("no append is sent during a snapshot transfer"),
         }
     }
 
@@ -478,10 +478,10 @@ impl Progress {
         assert!(self.matched < self.next, "R9: matched must stay below next");
         assert!(self.matched <= last, "R9: matched beyond the leader's own log");
         assert!(self.next <= last.next(), "next beyond the leader's own log");
-        assert!(self.inflight.len() <= cfg.inflight_msgs_max, "G11: the window in messages");
+        assert!(self.inflight.len() <= cfg.inflight_msgs_max, "G11: too many messages in flight");
         if self.inflight.len() > 1 {
             let (_, newest) = self.inflight.back().copied().unwrap_or_default();
-            assert!(self.inflight_bytes - newest < cfg.inflight_bytes_max, "G11: the window in bytes");
+            assert!(self.inflight_bytes - newest < cfg.inflight_bytes_max, "G11: too many bytes in flight");
         }
     }
 }

@@ -328,7 +328,7 @@ impl Reads {
                 Some((self.begin_round(commit, now, widen_at, cfg), audience))
             }
             ReadRole::Follower(leader) => {
-                debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
+                debug_assert!(self.waiting.remote.is_empty(), "only a leader queues followers' requests");
                 // The index is a placeholder. The leader's reply supplies the read index.
                 let round = self.begin_round(Index::ZERO, now, None, cfg);
                 send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
@@ -461,7 +461,7 @@ impl Reads {
 
     #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self) {
-        assert!(self.len() <= READS_MAX, "G11: reads that wait");
+        assert!(self.len() <= READS_MAX, "G11: too many pending reads");
     }
 }
 

@@ -26,7 +26,7 @@ impl SendContext<'_> {
 
     /// Sends a message once the given write is durable.
     pub(crate) fn send_after<M>(&self, to: NodeId, channel: Channel, msg: M, after: IoSeq, out: &mut Effects<M>) {
-        debug_assert_ne!(to, self.cfg.node, "a replica does not write to itself");
+        debug_assert_ne!(to, self.cfg.node, "a replica does not send to itself");
         out.push(Effect::Send { to, channel, msg, after });
     }
 }

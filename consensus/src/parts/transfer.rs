@@ -39,7 +39,7 @@ pub(crate) enum CampaignKind {
 pub(crate) fn respond_to_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
     let leads = role == Role::Leader;
     if leads {
-        tracing::debug!("stepping down: the embedder has asked for it");
+        tracing::debug!("stepping down: requested by the application");
     }
     let outcome = if leads { Ok(()) } else { Err(AdminError::NotLeader { leader }) };
     out.push(Effect::Admin { id, outcome });

@@ -25,7 +25,7 @@ const CEILING_RANK: u64 = (1 << RANK_BITS) - 1;
 const N_BITS: u32 = 36;
 const CONFIG_SHIFT: u32 = RANK_BITS + N_BITS;
 
-const _: () = assert!(CONFIG_SHIFT < 63, "a ballot leaves the top bit free: the wire refuses it");
+const _: () = assert!(CONFIG_SHIFT < 63, "a ballot leaves the top bit free: the wire rejects it");
 
 /// The configuration number of a ballot. 0 for ballot zero.
 pub(super) const fn config_of(ballot: Epoch) -> u64 {
@@ -85,7 +85,7 @@ mod tests {
         }
         let fresh = pick_ballot(&[1, 2, 4], 2, 4, Epoch::ZERO).unwrap();
         assert!(stale < ground(2) && ground(2) < fresh);
-        assert_eq!(pick_ballot(&[1, 2, 3], 1, 3, fresh), None, "and knows, once it hears of it");
+        assert_eq!(pick_ballot(&[1, 2, 3], 1, 3, fresh), None, "it cannot pick a ballot above a later configuration's");
     }
 
     #[test]

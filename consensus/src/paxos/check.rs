@@ -50,7 +50,7 @@ impl Paxos {
         self.log.check_invariants();
         self.reads.check_invariants();
         self.apply.check_invariants(&self.log, self.decided);
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
+        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step did not flush its batch");
         assert!(self.accepted <= self.promised, "P1: accepted above what was promised");
         assert!(self.log.last().epoch <= self.promised, "P1: an entry of a ballot that was not promised");
         assert!(
@@ -61,18 +61,18 @@ impl Paxos {
         assert_eq!(self.prepare.is_some(), self.role == Role::Candidate, "a candidate's state without the role");
         let (index, _) = self.configs.latest();
         if *index > self.decided && !has_bug!(self.cfg, ProposeBehindStopSign) {
-            assert_eq!(*index, self.log.last().index, "P6: an entry behind an undecided stop-sign");
+            assert_eq!(*index, self.log.last().index, "P6: an entry after an undecided stop-sign");
         }
 
         if self.role == Role::Leader {
             assert_eq!(self.leader, Some(self.cfg.node), "a leader must name itself as leader");
-            assert_eq!(self.accepted, self.promised, "a leader accepted what it took over");
+            assert_eq!(self.accepted, self.promised, "a leader accepted what it adopted");
             assert_eq!(self.promised, self.connectivity.ballot(), "P2: a leader leads with its own ballot");
             assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
         }
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a corrupt log campaigns or leads");
+            assert!(self.log.last().index < repair.upto(), "a complete log is still being repaired");
         }
 
         if self.role == Role::Candidate {

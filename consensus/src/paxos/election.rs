@@ -268,9 +268,9 @@ impl Paxos {
         if !self.may_campaign() {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         } else if self.role == Role::Follower {
-            tracing::debug!(?silent, "no quorum: too few voters answer to start a campaign");
+            tracing::debug!(?silent, "no quorum: too few voters responded to start a campaign");
         } else {
-            tracing::debug!(?silent, "stepping down: no quorum answered within the election timeout");
+            tracing::debug!(?silent, "stepping down: no quorum responded within the election timeout");
         }
     }
 
@@ -416,7 +416,7 @@ impl Paxos {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         let target = match self.role {
             Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
-                Err(AdminError::Invalid("the target waits for a snapshot"))
+                Err(AdminError::Invalid("the target is waiting for a snapshot"))
             }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),

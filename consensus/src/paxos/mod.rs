@@ -502,7 +502,7 @@ impl Paxos {
 
     /// Promises a ballot (phase 1b), and forgets the leader of the previous one.
     fn promise(&mut self, ballot: Epoch) {
-        assert!(ballot >= self.promised, "P1: promises never go back");
+        assert!(ballot >= self.promised, "P1: promises never decrease");
         if ballot > self.promised {
             self.promised = ballot;
             self.leader = None;

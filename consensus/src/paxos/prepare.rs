@@ -361,9 +361,9 @@ impl Paxos {
     ) {
         let promised = self.promised;
         let log_rejection =
-            |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote refused");
+            |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote rejected");
         if self.amnesia || self.receiver.is_installing() {
-            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
+            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote rejected");
             return;
         }
         if ballot < self.promised {
@@ -373,7 +373,7 @@ impl Paxos {
             return;
         }
         if self.repair.is_some() && !has_bug!(self.cfg, PaxosHolePromises) {
-            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
+            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote rejected");
             // If no quorum exists without this replica, decided entries may complete its repair.
             self.request_missing(from, out);
             return;

@@ -105,7 +105,7 @@ proptest! {
         for ((elects, ..), a) in sets.iter().filter(|((elects, ..), _)| *elects) {
             for ((other, commits, reads), b) in &sets {
                 let must = *elects && (*other || *commits || *reads);
-                prop_assert!(!must || !a.is_disjoint(b), "{:?} and {:?} decide apart", a, b);
+                prop_assert!(!must || !a.is_disjoint(b), "{:?} and {:?} do not intersect", a, b);
             }
         }
         for ((_, commits, reads), those) in &sets {
@@ -224,7 +224,7 @@ fn invalid_settings_are_rejected_with_a_reason() {
 fn a_quorum_is_a_sum_of_weights() {
     let config = five(QuorumSystem { weights: [(NodeId(1), 5)].into(), ..QuorumSystem::default() });
     assert!(config.is_commit_quorum(|node| node.0 == 1), "5 of 9");
-    assert!(!config.is_election_quorum(|node| node.0 > 1), "four heads weigh 4 of 9");
+    assert!(!config.is_election_quorum(|node| node.0 > 1), "four voters weigh 4 of 9");
     let held = |node: NodeId| Index(if node.0 == 1 { 3 } else { 8 });
     assert_eq!(config.commit_index(held), Index(3));
 }
@@ -295,5 +295,5 @@ fn a_witness_stays_one_and_a_voter_never_becomes_one() {
     assert_eq!(with(&[]).transition_to(with(&[2])), fixed(2));
     assert_eq!(with(&[2]).transition_to(with(&[])), fixed(2));
     assert_eq!(with(&[6]).transition_to(with(&[])), fixed(6));
-    assert!(with(&[]).transition_to(with(&[6])).is_ok(), "a learner may: what is withheld stands above this entry");
+    assert!(with(&[]).transition_to(with(&[6])).is_ok(), "a learner may: only later entries are withheld");
 }

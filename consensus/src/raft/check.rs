@@ -46,7 +46,7 @@ impl Raft {
     pub(crate) fn check_invariants(&self) {
         self.log.check_invariants();
         self.reads.check_invariants();
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
+        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step did not flush its batch");
         self.apply.check_invariants(&self.log, self.commit);
         assert!(self.log.last().epoch <= self.term, "an entry of a later term");
         assert!(
@@ -60,8 +60,8 @@ impl Raft {
         }
 
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a corrupt log campaigns or leads");
+            assert!(self.log.last().index < repair.upto(), "a complete log is still being repaired");
         }
         if matches!(self.role, Role::Candidate | Role::PreCandidate) {
             assert_eq!(self.leader, None, "a candidate knows no leader");
@@ -110,7 +110,7 @@ impl Raft {
     pub(crate) fn summary(&self) -> String {
         let vote = self.vote.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
         let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let quiescent = if self.quiescent { " asleep" } else { "" };
+        let quiescent = if self.quiescent { " quiescent" } else { "" };
         format!(
             "{:?} {:?} vote={vote} leader={leader} last={:?} commit={} applied={}{quiescent}",
             self.visible_role(),
@@ -123,10 +123,10 @@ impl Raft {
 
     fn check_quiescence(&self) {
         if self.quiescent {
-            assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate does not sleep");
-            assert!(self.reads.is_empty(), "a sleeping replica has waiting requests");
-            assert!(self.leader.is_some(), "a sleeping replica must know its leader");
-            assert!(self.lease_end().is_none(), "a sleeping leader has no lease");
+            assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate is never quiescent");
+            assert!(self.reads.is_empty(), "a quiescent replica has waiting requests");
+            assert!(self.leader.is_some(), "a quiescent replica must know its leader");
+            assert!(self.lease_end().is_none(), "a quiescent leader has no lease");
         }
     }
 }

@@ -153,7 +153,7 @@ impl Raft {
     pub(super) fn become_candidate(&mut self, kind: CampaignKind, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         let transfer = kind == CampaignKind::Transfer;
-        debug_assert!(transfer || !self.is_sticky(), "a candidate promised a leader its silence");
+        debug_assert!(transfer || !self.is_sticky(), "a candidate is still bound by its promise to a leader");
         self.quiescent = false;
         self.role = Role::Candidate;
         self.leader = None;
@@ -214,7 +214,7 @@ impl Raft {
             Role::PreCandidate if self.won() => self.become_candidate(CampaignKind::Election, out),
             Role::Candidate if self.won() => self.become_leader(out),
             Role::PreCandidate | Role::Candidate if self.lost() => {
-                tracing::debug!(role = ?self.role, rejected = ?self.rejecters(), "no quorum: too many voters refused");
+                tracing::debug!(role = ?self.role, rejected = ?self.rejecters(), "no quorum: rejected by too many voters");
                 self.become_follower(self.term, None, out);
             }
             _ => {}
@@ -244,7 +244,7 @@ impl Raft {
 
     /// Becomes a follower in `term`, which is at least the current one. `leader` is its leader, if known.
     pub(super) fn become_follower(&mut self, term: Epoch, leader: Option<NodeId>, out: &mut Effects<RaftMsg>) {
-        assert!(term >= self.term, "terms never go back");
+        assert!(term >= self.term, "terms never decrease");
         if term > self.term && self.role != Role::Follower {
             tracing::debug!(role = ?self.role, ?term, ?leader, "stepping down: a newer term has begun");
         }
@@ -293,7 +293,7 @@ impl Raft {
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => true,
             // Adopting the term would depose a leader that is still heard from (thesis 4.2.3).
             RaftMsg::Vote { transfer: false, .. } if self.is_sticky() => {
-                tracing::debug!(candidate = %from, ?term, reason = explain::LEADER_ACTIVE, "vote refused");
+                tracing::debug!(candidate = %from, ?term, reason = explain::LEADER_ACTIVE, "vote rejected");
                 false
             }
             RaftMsg::Append { .. } | RaftMsg::Heartbeat { .. } | RaftMsg::Offer { .. } | RaftMsg::Chunk { .. } => {
@@ -331,7 +331,7 @@ impl Raft {
             tracing::debug!(
                 candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
                 reason = self.rejection_reason(term <= self.term, self.is_sticky(), last),
-                "pre-vote refused"
+                "pre-vote rejected"
             );
         }
         let term = if granted { term } else { self.term };
@@ -381,7 +381,7 @@ impl Raft {
             tracing::debug!(
                 candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
                 reason = self.rejection_reason(term < self.term, promised, last),
-                "vote refused"
+                "vote rejected"
             );
         }
 

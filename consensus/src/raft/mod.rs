@@ -409,7 +409,7 @@ impl Raft {
         } else {
             tracing::debug!(
                 silent = ?explain::voters(self.config(), |node| !heard(node)),
-                "stepping down: no quorum answered within the election timeout"
+                "stepping down: no quorum responded within the election timeout"
             );
             self.become_follower(self.term, None, out);
         }
@@ -522,7 +522,7 @@ impl Raft {
     }
 
     fn send(&self, to: NodeId, channel: Channel, msg: RaftMsg, after: IoSeq, out: &mut Effects<RaftMsg>) {
-        debug_assert_ne!(to, self.cfg.node, "a replica does not write to itself");
+        debug_assert_ne!(to, self.cfg.node, "a replica does not send to itself");
         out.push(Effect::Send { to, channel, msg, after });
     }
 

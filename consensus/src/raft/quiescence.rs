@@ -96,7 +96,7 @@ impl Raft {
 
     /// Wakes a quiescent replica if the input involves its peers.
     pub(super) fn wake_on_input(&mut self, input: &Input<RaftMsg>) {
-        debug_assert!(self.quiescent, "woke a replica that was not asleep");
+        debug_assert!(self.quiescent, "woke a replica that was not quiescent");
         let leads = self.lead.is_some();
         let monitored = |node: &NodeId| match &self.lead {
             Some(lead) => lead.peers.contains_key(node),

@@ -16,7 +16,7 @@ impl Raft {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<RaftMsg>) {
         let target = match self.role {
             Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
-                Err(AdminError::Invalid("the target waits for a snapshot"))
+                Err(AdminError::Invalid("the target is waiting for a snapshot"))
             }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),

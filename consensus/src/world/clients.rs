@@ -72,7 +72,7 @@ impl<S: Subject> Simulation<S> {
     /// A continuous lease hides the brief ones for the rest of the epoch, so it is rare.
     fn request_lease(&mut self, node: NodeId) {
         let need = if self.rng.below(8) == 0 { LeaseNeed::Continuous } else { LeaseNeed::Brief };
-        self.counters.hit("leases asked for");
+        self.counters.hit("leases requested");
         self.step(node, Input::Lease(need));
     }
 

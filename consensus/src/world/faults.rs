@@ -76,7 +76,7 @@ impl<S: Subject> Simulation<S> {
         let has_lease = leader.node.up().lease().is_some_and(|end| leader.clock.now_at(self.now) < end);
         let from = leader.node.id();
         if has_lease {
-            self.counters.hit("crashes feigned under a lease");
+            self.counters.hit("crashes faked under a lease");
         }
         for to in self.members.ids().into_iter().filter(|id| *id != from) {
             self.net.clog(from, to, until);
@@ -107,7 +107,7 @@ impl<S: Subject> Simulation<S> {
             let upto = self.rng.range(first, last.min(first + 5));
             member.node.image.corrupt_entries(Index(first), Index(upto));
             if member.node.recover_replica(member.clock.now_at(self.now)).is_ok() {
-                self.counters.hit("logs damaged");
+                self.counters.hit("logs corrupted");
             } else {
                 // The replica refuses to start, because no quorum of the configuration that it knows could repair it.
                 // Undo the corruption.
@@ -184,7 +184,10 @@ impl<S: Subject> Simulation<S> {
         self.vary_settings(&mut cfg);
         let member = self.members.at_mut(id);
         member.node.cfg = cfg;
-        member.node.restart(member.clock.now_at(self.now), self.boots).expect("what it wrote it can read");
+        member
+            .node
+            .restart(member.clock.now_at(self.now), self.boots)
+            .expect("a replica can recover from its own writes");
         self.observer.restarted(id, member.node.up());
         if let Err(reason) = self.model.restarted(id, member.node.up(), &member.node.image) {
             panic!("refinement: {id}: {reason}");

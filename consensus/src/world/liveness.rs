@@ -66,7 +66,7 @@ impl<S: Subject> Simulation<S> {
         }
 
         if !down.is_empty() {
-            self.counters.hit("quorums left alone");
+            self.counters.hit("runs with only a quorum");
         }
 
         let acked = self.counters.of("writes acknowledged") + WRITES_MIN;
@@ -82,7 +82,11 @@ impl<S: Subject> Simulation<S> {
 
         let end = self.now.after(Nanos::from_secs(60));
         self.run_until(|sim| sim.now >= end || sim.has_converged(acked));
-        if self.has_converged(acked) { Ok(()) } else { Err(format!("liveness: not whole in 60 s\n{}", self.states())) }
+        if self.has_converged(acked) {
+            Ok(())
+        } else {
+            Err(format!("liveness: no convergence in 60 s\n{}", self.states()))
+        }
     }
 
     /// Whether any log holds an uncommitted configuration.
@@ -107,7 +111,7 @@ impl<S: Subject> Simulation<S> {
         let (_, config) = self.members.at(leader).node.up().configuration();
         let others: Vec<NodeId> = config.members().into_iter().filter(|node| *node != leader).collect();
         if let Some(other) = self.rng.pick(&others).copied() {
-            self.counters.hit("members restarted among sleepers");
+            self.counters.hit("members restarted in a quiescent group");
             self.crash(other, Crash::Kill);
             self.start(other);
         }
@@ -119,12 +123,16 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
 
-        self.counters.hit("leaders that died asleep");
+        self.counters.hit("leaders that crashed while quiescent");
         self.crash(leader, Crash::Kill);
         let elected = |sim: &Self| sim.leader().is_some_and(|member| epoch_of(member) > epoch);
         let end = self.now.after(Nanos::from_secs(15));
         self.run_until(|sim| sim.now >= end || elected(sim));
-        if elected(self) { Ok(()) } else { Err(format!("no election after a sleeping leader died\n{}", self.states())) }
+        if elected(self) {
+            Ok(())
+        } else {
+            Err(format!("no election after a quiescent leader died\n{}", self.states()))
+        }
     }
 
     /// Waits until the whole group is quiescent, and returns its leader.

@@ -58,8 +58,8 @@ use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId}
 const SOMETIMES: [&str; 24] = [
     "true crash hints",
     "false crash hints",
-    "crashes feigned under a lease",
-    "leases asked for",
+    "crashes faked under a lease",
+    "leases requested",
     "settings differ",
     "leader changes",
     "truncations",
@@ -78,17 +78,17 @@ const SOMETIMES: [&str; 24] = [
     "reads served by followers",
     "transfers",
     "networks with sessions",
-    "frames refused by a full queue",
-    "quorums left alone",
+    "frames rejected by a full queue",
+    "runs with only a quorum",
 ];
 
 /// Further events that must occur in protocols whose idle groups quiesce.
 const SOMETIMES_QUIESCENT: [&str; 9] = [
-    "members restarted among sleepers",
-    "leaders that died asleep",
+    "members restarted in a quiescent group",
+    "leaders that crashed while quiescent",
     "woken by a change of members",
-    "leaders that slept",
-    "followers that slept",
+    "leaders that quiesced",
+    "followers that quiesced",
     "woken by silence",
     "woken by a return",
     "woken by a proposal",
@@ -211,11 +211,11 @@ struct Members<S: Subject>(BTreeMap<NodeId, Member<S>>);
 
 impl<S: Subject> Members<S> {
     fn at(&self, id: NodeId) -> &Member<S> {
-        self.0.get(&id).expect("a member of this world")
+        self.0.get(&id).expect("a member of this simulation")
     }
 
     fn at_mut(&mut self, id: NodeId) -> &mut Member<S> {
-        self.0.get_mut(&id).expect("a member of this world")
+        self.0.get_mut(&id).expect("a member of this simulation")
     }
 
     fn ids(&self) -> Vec<NodeId> {
@@ -413,12 +413,12 @@ impl<S: Subject> Simulation<S> {
             let next_fault = self.chaos.next_at();
             match self.queue.peek_at() {
                 Some(at) if next_fault.is_none_or(|fault_at| at < fault_at) => {
-                    let (at, event) = self.queue.pop().expect("it was seen");
+                    let (at, event) = self.queue.pop().expect("the queue was just peeked");
                     self.now = self.now.max(at);
                     self.on_event(event);
                 }
                 _ => {
-                    self.now = self.now.max(next_fault.expect("clients never end: either queue has something"));
+                    self.now = self.now.max(next_fault.expect("an event or a fault is always scheduled"));
                     while let Some(fault) = self.chaos.next(self.now) {
                         self.on_fault(fault);
                     }

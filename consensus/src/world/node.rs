@@ -290,7 +290,10 @@ impl<S: Subject> Node<S> {
         let (of, bytes) = self.incoming.take().expect("what is installed was received");
         assert_eq!(of, *meta, "another snapshot is installed than was received");
         assert_eq!(bytes.len() as u64, meta.bytes, "half a snapshot is installed");
-        assert!(meta.mark.position.index > self.machine.mark.position.index, "an install goes back");
+        assert!(
+            meta.mark.position.index > self.machine.mark.position.index,
+            "installed a snapshot below the applied index"
+        );
         self.machine = Registers::decode(meta.mark.clone(), bytes.into());
         self.durable_machine = self.machine.clone();
         self.image.applied = self.machine.mark.position;

@@ -31,7 +31,7 @@ impl<S: Subject> Simulation<S> {
             Some(leader) if leader != id => Monitored::Leader(leader),
             _ => Monitored::Peers(replica.configuration().1.members().into_iter().filter(|node| *node != id).collect()),
         };
-        self.counters.hit(if state.role == Role::Leader { "leaders that slept" } else { "followers that slept" });
+        self.counters.hit(if state.role == Role::Leader { "leaders that quiesced" } else { "followers that quiesced" });
         let mut effects = Vec::new();
         member.beat.on_quiesce(member.clock.now_at(self.now), GroupId(0), monitored, &mut effects);
         self.execute_heartbeat_effects(id, effects);

@@ -83,7 +83,7 @@ impl<S: Subject> Simulation<S> {
             // As in the driver, a rejected frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Rejected::Full(_)) = sent {
-                self.counters.hit("frames refused by a full queue");
+                self.counters.hit("frames rejected by a full queue");
             }
         }
 
@@ -189,10 +189,10 @@ impl<S: Subject> Simulation<S> {
             }
             Notification::Admin(AdminId(request), Err(AdminError::NoQuorum)) => {
                 self.pending_changes.remove(&request);
-                self.counters.hit("removals refused for want of a quorum");
+                self.counters.hit("removals rejected for lack of a quorum");
             }
             // Simulated disks never lose durable writes, so this report is false.
-            Notification::LogLost => panic!("{id:?} believes that its disk forgot"),
+            Notification::LogLost => panic!("{id:?} wrongly reports lost entries"),
             Notification::Role(_)
             | Notification::Admin(..)
             | Notification::Installed(_)
@@ -254,8 +254,8 @@ impl<S: Subject> Simulation<S> {
 fn encode_and_decode<M: Wire>(msg: &M) -> M {
     let mut frame = BytesMut::with_capacity(msg.encoded_len());
     msg.encode(&mut frame);
-    let read = M::decode(frame.freeze()).expect("what a replica writes, a replica reads");
-    assert_eq!(read, *msg, "a message is another when it is read");
+    let read = M::decode(frame.freeze()).expect("an encoded message decodes");
+    assert_eq!(read, *msg, "a message changed in encoding");
     read
 }
 

@@ -110,7 +110,7 @@ pub(super) fn trace_outputs<M: fmt::Debug>(
         Notification::Reply(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Read(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Admin(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
-        Notification::LogLost => own("forgot", String::new()),
+        Notification::LogLost => own("log-lost", String::new()),
     });
     let sends = out.sends.iter().map(move |(to, channel, msg)| TraceEvent {
         at,
@@ -125,10 +125,10 @@ pub(super) fn trace_outputs<M: fmt::Debug>(
 fn written(batch: &StreamBatch) -> String {
     let mut text = format!("{:?}:", batch.seq);
     if let Some(base) = batch.reset {
-        text += &format!(" log begins behind {base:?}");
+        text += &format!(" log starts after {base:?}");
     }
     if let Some(index) = batch.truncate_from {
-        text += &format!(" log cut from {index:?}");
+        text += &format!(" log truncated from {index:?}");
     }
     if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
         text += &format!(" entries {:?} to {:?}", first.position, last.position);

@@ -49,27 +49,34 @@ impl Zab {
         self.log.check_invariants();
         self.reads.check_invariants();
         self.apply.check_invariants(&self.log, self.commit);
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
+        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step did not flush its batch");
         assert!(self.current <= self.accepted, "Z2: f.a beyond f.p");
         assert!(self.log.last().epoch <= self.accepted, "an entry of a later epoch");
         assert!(
             self.configs.latest().0 <= self.log.last().index,
             "a configuration refers to an index beyond the end of the log"
         );
-        assert_eq!(self.lead.is_some(), matches!(self.role, Role::Candidate | Role::Leader), "a leader's state");
-        assert_eq!(self.look.is_some(), self.role == Role::PreCandidate, "a looker's state");
-        assert!(self.follow.is_none() || self.role == Role::Follower, "a follower's state");
-        assert!(self.upload.is_none() || self.follow.is_some(), "a follower's state");
+        assert_eq!(
+            self.lead.is_some(),
+            matches!(self.role, Role::Candidate | Role::Leader),
+            "the leader state does not match the role"
+        );
+        assert_eq!(self.look.is_some(), self.role == Role::PreCandidate, "the pre-vote state does not match the role");
+        assert!(
+            self.follow.is_none() || self.role == Role::Follower,
+            "follower state on a replica that does not follow"
+        );
+        assert!(self.upload.is_none() || self.follow.is_some(), "follower state on a replica that does not follow");
         if let Some(follow) = self.follow.as_ref() {
             assert!(follow.stage == Stage::Asked || follow.epoch == self.accepted, "Z2: follows an epoch not promised");
             assert!(follow.stage < Stage::Synced || self.current == follow.epoch, "Z4: ACK-LD before f.a");
         }
 
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a history that is whole is still being repaired");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a corrupt log campaigns or leads");
+            assert!(self.log.last().index < repair.upto(), "a complete history is still being repaired");
             let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
-            assert!(!taken, "G12: ACK-LD of a damaged history");
+            assert!(!taken, "G12: ACK-LD of a corrupt history");
         }
         if let Some(lead) = self.lead.as_ref() {
             assert_eq!(lead.epoch, self.accepted, "Z2: leads an epoch not promised");
@@ -79,7 +86,7 @@ impl Zab {
             assert_eq!(led, self.current == lead.epoch, "Z4: a leader's own epoch");
             assert!(lead.initial <= self.log.last().index, "an initial history beyond the log");
             let counted = self.log.last().index.0 - lead.initial.0;
-            assert!(!led || counted <= self.cfg.zxid_counter_max, "Z9: the counter passed its end");
+            assert!(!led || counted <= self.cfg.zxid_counter_max, "Z9: the counter overflowed");
             for peer in lead.peers.values() {
                 peer.progress.check_invariants(&self.cfg, self.log.last().index);
             }

@@ -150,7 +150,7 @@ impl Zab {
             Phase::Discovery => self.choose_history(out),
             // The best history is corrupt. The next candidate proceeds without it.
             Phase::Pulling(Pulling { source, .. }) if source == from && repairing => {
-                tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
+                tracing::debug!(peer = %from, "campaign abandoned: the newest history is corrupt");
                 self.become_leaderless(out);
             }
             Phase::Pulling(_) => {}
@@ -326,9 +326,9 @@ impl Zab {
     pub(super) fn on_new_epoch(&mut self, from: NodeId, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         let accepted = self.accepted;
         let log_rejection =
-            |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote refused");
+            |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote rejected");
         if self.amnesia || self.receiver.is_installing() {
-            tracing::debug!(candidate = %from, ?epoch, reason = self.log_problem(), "vote refused");
+            tracing::debug!(candidate = %from, ?epoch, reason = self.log_problem(), "vote rejected");
             return;
         }
         if epoch < self.accepted {
@@ -391,7 +391,7 @@ impl Zab {
 
     /// Promises `epoch` to `leader` (f.p := epoch). The promise becomes durable with this step's write.
     pub(super) fn accept_epoch(&mut self, epoch: Epoch, leader: NodeId) {
-        assert!(epoch > self.accepted, "Z2: epochs never go back");
+        assert!(epoch > self.accepted, "Z2: epochs never decrease");
         self.accepted = epoch;
         self.promised = Some(leader);
         if !has_bug!(self.cfg, ZabEpochReused) || leader != self.cfg.node {

@@ -142,7 +142,7 @@ impl Zab {
 
     /// Begins a pre-vote round.
     pub(super) fn start_looking(&mut self, kind: CampaignKind, out: &mut Effects<ZabMsg>) {
-        assert!(!self.is_elected(), "a leader looks for none");
+        assert!(!self.is_elected(), "a leader does not campaign");
         let transfer = kind == CampaignKind::Transfer;
         self.clear_leader_state(out);
         tracing::debug!(epoch = ?self.accepted, last = ?self.log.last(), transfer, "campaigning: requesting pre-votes");
@@ -163,7 +163,7 @@ impl Zab {
     /// Responds to a pre-vote with CEPOCH, unless this replica supports a leader or campaigns itself.
     pub(super) fn on_look(&mut self, from: NodeId, round: RoundId, transfer: bool, out: &mut Effects<ZabMsg>) {
         if self.is_elected() && !transfer {
-            tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote refused");
+            tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote rejected");
             // The ping shows the sender that there is a leader to follow.
             self.ping_one(from, out);
             return;
@@ -177,7 +177,7 @@ impl Zab {
                 (_, true) => Some("this replica is a candidate itself"),
                 _ => self.log_problem(),
             };
-            tracing::debug!(candidate = %from, reason = reason(), "pre-vote refused");
+            tracing::debug!(candidate = %from, reason = reason(), "pre-vote rejected");
             return;
         }
 
@@ -251,7 +251,7 @@ impl Zab {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<ZabMsg>) {
         let target = match self.role {
             Role::Leader if to.is_some_and(|node| self.has_peer_lost_state(node)) => {
-                Err(AdminError::Invalid("the target waits for a snapshot"))
+                Err(AdminError::Invalid("the target is waiting for a snapshot"))
             }
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader() }),

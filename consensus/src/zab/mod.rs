@@ -400,13 +400,13 @@ impl Zab {
                 self.transfer_if_removed(out);
             }
             Phase::Pulling(Pulling { source, .. }) if !heard(source) => {
-                tracing::debug!(peer = %source, "campaign abandoned: the peer with the newest history does not answer");
+                tracing::debug!(peer = %source, "campaign abandoned: the peer with the newest history is not responding");
                 self.become_leaderless(out);
             }
             _ => {
                 tracing::debug!(
                     silent = ?explain::voters(self.config(), |node| !heard(node)),
-                    "stepping down: no quorum answered within the election timeout"
+                    "stepping down: no quorum responded within the election timeout"
                 );
                 self.become_leaderless(out);
             }
@@ -581,7 +581,7 @@ impl Zab {
     }
 
     fn send(&self, to: NodeId, channel: Channel, msg: ZabMsg, after: IoSeq, out: &mut Effects<ZabMsg>) {
-        debug_assert_ne!(to, self.cfg.node, "a replica does not write to itself");
+        debug_assert_ne!(to, self.cfg.node, "a replica does not send to itself");
         out.push(Effect::Send { to, channel, msg, after });
     }
 

@@ -131,7 +131,7 @@ impl Zab {
     /// After a configuration commits or a leader starts: notifies removed peers, responds to the request, and transfers
     /// leadership if removed itself.
     pub(super) fn on_configs_committed(&mut self, out: &mut Effects<ZabMsg>) {
-        tracing::debug!(config = ?self.config(), "configuration in force");
+        tracing::debug!(config = ?self.config(), "configuration change committed");
         if self.lead.is_some() {
             self.delay_own_removal();
         }

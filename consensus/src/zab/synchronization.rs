@@ -216,7 +216,7 @@ impl Zab {
     /// Step l.2.2: begins the broadcast phase, after a quorum has adopted the initial history.
     pub(super) fn become_leader(&mut self, out: &mut Effects<ZabMsg>) {
         assert_eq!(self.role, Role::Candidate, "only a prospective leader becomes leader");
-        assert_eq!(self.current, self.accepted, "Z4: a leader took its own history first");
+        assert_eq!(self.current, self.accepted, "Z4: a leader adopted its own history first");
         let index = self.committable();
         self.commit_to(index, out);
         self.role = Role::Leader;
@@ -347,7 +347,7 @@ impl Zab {
             return;
         }
 
-        assert_eq!(self.accepted, epoch, "f.2.1: only the leader whose epoch is promised is taken");
+        assert_eq!(self.accepted, epoch, "f.2.1: only the leader of the promised epoch is followed");
         self.drop_upload(out);
         self.current = epoch;
         self.batch.hard_state_changed = true;

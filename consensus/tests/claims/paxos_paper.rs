@@ -440,7 +440,7 @@ fn proposals_wait_behind_a_stop_sign() {
     assert_eq!(pump.view(leader).last.index, before.next(), "the stop-sign ends the log");
     assert_eq!(outcome(&pump, held), None);
     pump.settle();
-    let Some(ProposeOutcome::Accepted(position)) = outcome(&pump, held) else { panic!("it was not taken") };
+    let Some(ProposeOutcome::Accepted(position)) = outcome(&pump, held) else { panic!("it was not accepted") };
     assert!(position.epoch.0 >> 44 == (old.0 >> 44) + 1, "in a ballot of the next configuration");
     assert_eq!(values(&pump, leader), [1, 2]);
 }

@@ -77,7 +77,7 @@ fn a_hole_is_filled_by_the_leader() {
         let mut pump = written(|_| {});
         corrupt_entries(&mut pump, B, first, last);
         pump.restart(B);
-        assert_eq!(repairing(&pump, B), Some(Index(10)), "whatever is left behind it");
+        assert_eq!(repairing(&pump, B), Some(Index(10)), "the repair covers everything after the hole");
         assert_repaired(&mut pump, B);
     }
 }
@@ -98,7 +98,7 @@ fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let image = &pump.nodes[&B].image;
     assert!(image.last().index < Index(10) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(B);
-    assert_eq!(repairing(&pump, B), Some(Index(10)), "the mark is there though the hole is not");
+    assert_eq!(repairing(&pump, B), Some(Index(10)), "the repair target outlives the hole");
     assert_repaired(&mut pump, B);
 }
 

@@ -113,7 +113,7 @@ fn a_leader_elected_again_has_no_transfer_open() {
     assert_eq!(pump.role(leader), Role::Leader);
     let before = pump.view(leader).last.index;
     pump.put(leader, 0, 1);
-    assert_eq!(pump.view(leader).last.index, before.next(), "the proposal was taken");
+    assert_eq!(pump.view(leader).last.index, before.next(), "the proposal was accepted");
 }
 
 /// 4.2.1: a new server is brought up to date though no client writes.
@@ -576,7 +576,7 @@ fn a_transfer_to_a_dead_target_ends_at_its_deadline() {
     let id = pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(2)) });
     let last = pump.view(leader).last;
     pump.put(leader, 0, 1);
-    assert_eq!(pump.view(leader).last, last, "taken during the transfer");
+    assert_eq!(pump.view(leader).last, last, "accepted during the transfer");
     pump.pass(Nanos::from_millis(2_000));
     assert!(pump.notifications.contains(&(leader, Notification::Admin(id, Err(AdminError::TimedOut)))));
     pump.put(leader, 0, 2);
@@ -793,7 +793,7 @@ fn a_read_waits_for_a_quorum_of_heartbeats() {
     pump.settle();
     assert_eq!(read_outcome(&pump, lost), None, "the read was not confirmed");
     pump.pass(Nanos::from_secs(3));
-    assert_eq!(read_outcome(&pump, lost), Some(false), "given up");
+    assert_eq!(read_outcome(&pump, lost), Some(false), "timed out");
 }
 
 /// 6.4, step 3: a response to an earlier round confirms no later read.
@@ -967,7 +967,7 @@ fn a_restarted_last_voter_keeps_its_promise_to_the_leader_being_removed() {
     pump.pass(Nanos(lease.since(pump.now).0 - 1));
     let read = pump.read(leader);
     assert_eq!(read_outcome(&pump, read), Some(true), "the lease holds");
-    assert_eq!(pump.role(heir), Role::Follower, "so nobody else leads");
+    assert_eq!(pump.role(heir), Role::Follower, "so no other replica leads");
     pump.pass(restarted_at.after(Nanos::from_secs(1)).since(pump.now));
     assert_eq!(pump.role(heir), Role::Leader);
 }

@@ -178,7 +178,7 @@ fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
     pump.step(NodeId(1), Input::Timeout);
     while pump.finish_io(NodeId(1)) {}
     let campaign = RaftMsg::PreVote { term: Epoch(5), last: Position::new(4, 4) };
-    assert!(sent(&mut pump).contains(&campaign), "at once, in a new term");
+    assert!(sent(&mut pump).contains(&campaign), "immediately, in a new term");
 }
 
 /// A candidate sends its request and its entries on different channels, so either may arrive first.

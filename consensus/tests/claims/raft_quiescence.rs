@@ -1,4 +1,4 @@
-//! Idle groups quiescent (`raft/quiescence.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas
+//! Quiescence of idle groups (`raft/quiescence.rs`, `heartbeat.rs`): one claim per test, in virtual time, three replicas
 //! wired by a loop.
 #![cfg(all(feature = "raft", feature = "check"))]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
@@ -33,7 +33,7 @@ enum Frame {
     Beat,
 }
 
-/// Replicas with their beats; a frame takes a millisecond, a write none.
+/// Replicas with their heartbeat batchers; a frame takes a millisecond, a write none.
 struct Cluster {
     now: Nanos,
     nodes: BTreeMap<NodeId, Node>,
@@ -381,7 +381,7 @@ fn a_stale_quiesce_message_is_undone_by_the_next_heartbeat() {
     c.run_for(ms(50));
     let msg = RaftMsg::Quiesce { term: state.term, last: state.last };
     c.step(follower, Input::Message { from: leader, link: LinkSession(1), msg });
-    assert!(!c.nodes[&follower].up().is_quiescent(), "its log goes on");
+    assert!(!c.nodes[&follower].up().is_quiescent(), "its log is longer");
     let state = c.nodes[&leader].up().state();
     let msg = RaftMsg::Quiesce { term: state.term, last: state.last };
     c.step(follower, Input::Message { from: leader, link: LinkSession(1), msg });

@@ -141,7 +141,7 @@ fn a_leader_cut_off_from_a_zone_steps_down_and_one_that_is_not_leads() {
             return;
         }
     }
-    panic!("nobody that reaches both zones leads");
+    panic!("no replica that reaches both zones leads");
 }
 
 /// Pâris 1986: a witness counts for quorums and rejects candidates that lack its entries. It never leads.
@@ -228,7 +228,7 @@ fn witnesses_alone_commit_nothing() {
     assert_eq!(change(&mut pump, leader, ConfigChange::AddLearner(NodeId(4))), Some(Ok(())));
     pump.pass(Nanos::from_millis(500));
     let rejected = change(&mut pump, leader, ConfigChange::Remove(leader));
-    assert_eq!(rejected, Some(Err(AdminError::Quorums(QuorumError::NoPayload))), "nobody could lead");
+    assert_eq!(rejected, Some(Err(AdminError::Quorums(QuorumError::NoPayload))), "no replica could lead");
     assert_eq!(change(&mut pump, leader, ConfigChange::Promote(NodeId(4))), Some(Ok(())));
     pump.isolate(NodeId(4));
     pump.pass(Nanos::from_millis(1_500));

@@ -56,7 +56,7 @@ fn a_hole_is_filled_by_the_leader() {
         let mut pump = written(10, |_| {});
         corrupt_entries(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
-        assert_eq!(repairing(&pump, 2), Some(Index(11)), "whatever is left behind it");
+        assert_eq!(repairing(&pump, 2), Some(Index(11)), "the repair covers everything after the hole");
         assert_repaired(&mut pump, 2);
     }
 }
@@ -80,7 +80,7 @@ fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let image = &pump.nodes[&NodeId(2)].image;
     assert!(image.last().index < Index(21) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(NodeId(2));
-    assert_eq!(repairing(&pump, 2), Some(Index(21)), "the mark is there though the hole is not");
+    assert_eq!(repairing(&pump, 2), Some(Index(21)), "the repair target outlives the hole");
     assert_repaired(&mut pump, 2);
 }
 

@@ -269,7 +269,7 @@ fn the_pull_is_retried_and_proceeds_in_batches() {
         }
     }
     assert_eq!(pump.role(C), Role::Leader);
-    assert!(lost > 0, "a piece was lost and asked for again");
+    assert!(lost > 0, "a batch was lost and requested again");
     assert_eq!(applied_values(&pump, C), [1, 2, 3, 4, 5]);
 }
 
@@ -774,7 +774,7 @@ fn a_prospective_leader_asks_a_quorum_of_every_configuration_that_may_be_in_forc
     pump.crash(D, 0);
     pump.slow.clear();
     pump.pass(Nanos(T.0 * 3));
-    assert_eq!(pump.leader(), None, "B and C are two of three, but two of four, and the change may be in force");
+    assert_eq!(pump.leader(), None, "B and C are two of three, but two of four, and the change may be in effect");
     pump.restart(D);
     pump.pass(Nanos(T.0 * 2));
     let leader = pump.leader().unwrap();
@@ -857,7 +857,7 @@ fn a_read_waits_for_a_round_of_pings_and_a_followers_read_for_its_leaders() {
             .notifications
             .iter()
             .any(|(_, notification)| matches!(notification, Notification::Read(r, Ok(_)) if *r == read)),
-        "nobody answers"
+        "no follower responds"
     );
 }
 
@@ -873,7 +873,7 @@ fn a_lease_lasts_as_long_as_a_quorum_withholds_its_votes() {
         pump.notifications
             .iter()
             .any(|(_, notification)| matches!(notification, Notification::Read(r, Ok(_)) if *r == read)),
-        "at once"
+        "immediately"
     );
     pump.isolate(A);
     // The promise not to vote holds until it expires, even across a restart.

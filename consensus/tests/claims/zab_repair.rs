@@ -57,7 +57,7 @@ fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
         let mut pump = written(10, |_| {});
         corrupt_entries(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
-        assert_eq!(repairing(&pump, 2), Some(Index(10)), "whatever is left behind it");
+        assert_eq!(repairing(&pump, 2), Some(Index(10)), "the repair covers everything after the hole");
         assert_repaired(&mut pump, 2);
         assert_eq!(pump.view(NodeId(1)).epoch, Epoch(1), "the repair needed no election");
     }
@@ -86,7 +86,7 @@ fn a_repair_arrives_in_batches_and_resumes_after_a_crash() {
     let image = &pump.nodes[&NodeId(2)].image;
     assert!(image.last().index < Index(20) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(NodeId(2));
-    assert_eq!(repairing(&pump, 2), Some(Index(20)), "the mark is there though the hole is not");
+    assert_eq!(repairing(&pump, 2), Some(Index(20)), "the repair target outlives the hole");
     assert_repaired(&mut pump, 2);
 }
 

@@ -139,7 +139,7 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
             Self::Break(to, from) => write!(f, "the link {from:?} → {to:?} breaks"),
             Self::Deliver { flying, late, rejected } => {
                 let late = if *late { " (late)" } else { "" };
-                let rejected = if *rejected > 0 { format!(" (behind {rejected} refused)") } else { String::new() };
+                let rejected = if *rejected > 0 { format!(" (behind {rejected} rejected)") } else { String::new() };
                 write!(f, "{:?} → {:?}{late}{rejected}: {:?}", flying.from, flying.to, flying.msg)
             }
         }
@@ -380,12 +380,12 @@ impl<S: Explored> Cluster<S> {
             }
             Effect::Admin { id, outcome } => {
                 let promotes = matches!(self.frame.scope.changes[id.0 as usize], ConfigChange::Promote(_));
-                seen.add("changes carried out", u64::from(outcome.is_ok()));
+                seen.add("changes completed", u64::from(outcome.is_ok()));
                 seen.add("promotions", u64::from(outcome.is_ok() && promotes));
             }
             Effect::Reply { .. } | Effect::Role(_) => {}
             Effect::LogLost => panic!("G3: {node:?} wrongly reports a lost disk"),
-            Effect::Snapshot(_) | Effect::Release { .. } | _ => unreachable!("nothing is compacted in this world"),
+            Effect::Snapshot(_) | Effect::Release { .. } | _ => unreachable!("nothing is compacted in this simulation"),
         }
     }
 
@@ -614,7 +614,7 @@ impl<S: Explored> Cluster<S> {
             if hangs == Some(writes) || !self.members.at(node).is_hung() {
                 break;
             }
-            assert!(writes < S::WRITES_MAX, "more writes in a row than a disk is searched to hang between");
+            assert!(writes < S::WRITES_MAX, "more consecutive writes than a disk is searched to hang between");
             self.complete(node, seen);
         }
         if !self.frame.scope.pre_votes && self.members.at(node).replica.state().role != Role::Leader {
@@ -664,7 +664,7 @@ impl<S: Explored> Cluster<S> {
 
     fn deliver(&mut self, flying: &Rc<InFlight<S::Msg>>, late: bool, rejected: u8, seen: &mut Counters) {
         self.left.drops -= rejected;
-        seen.add("messages refused", rejected.into());
+        seen.add("messages rejected", rejected.into());
         let (from, to) = (flying.from, flying.to);
         if S::NEEDS_SESSIONS || !self.frame.scope.copies {
             Rc::make_mut(&mut self.net).take(flying, rejected);

@@ -118,7 +118,7 @@ fn pulls_and_a_crash() -> Scope {
 }
 
 /// Events that must occur in a membership scope.
-const CHANGED: [&str; 4] = ["elections won", "commits", "changes carried out", "crashes that lost writes"];
+const CHANGED: [&str; 4] = ["elections won", "commits", "changes completed", "crashes that lost writes"];
 
 /// Starting with a leader: a number of these changes, and one crash. The leader changes when it removes itself, or by
 /// election timeouts. A link carries one message, once.
@@ -181,7 +181,7 @@ fn one_leader_change_two_commands_one_crash() {
 }
 
 #[test]
-#[ignore = "by hand: hours"]
+#[ignore = "manual: hours"]
 fn by_hand_two_leader_changes_three_commands_one_crash() {
     proved("scope L", led::<Raft>(&scope_l::<Raft>()), &CHANGED_LEADERS);
 }
@@ -195,7 +195,7 @@ fn a_candidate_with_an_older_log_takes_the_newer() {
 }
 
 #[test]
-#[ignore = "by hand: not measured yet"]
+#[ignore = "manual: not measured yet"]
 fn by_hand_a_candidate_with_an_older_log_takes_the_newer_one_crash() {
     let sometimes = ["elections won", "commits", "logs pulled", "truncations", "crashes that lost writes"];
     proved("pulls and a crash", led::<Raft>(&pulls_and_a_crash()), &sometimes);
@@ -282,20 +282,20 @@ mod multi_paxos {
     }
 
     #[test]
-    #[ignore = "by hand: minutes"]
+    #[ignore = "manual: minutes"]
     fn by_hand_two_elections_with_every_order_of_messages() {
         proved("elections", [Cluster::<Paxos>::new(elections())], &["elections won"]);
     }
 
     #[test]
-    #[ignore = "by hand: hours"]
+    #[ignore = "manual: hours"]
     fn by_hand_any_two_changes_of_the_membership_one_crash() {
         let scope = membership(2, env("TRIUNE_SCOPE_ELECTIONS", 0) as u8, 1..=4);
         proved("membership, two changes", led::<Paxos>(&scope), &CHANGED);
     }
 
     #[test]
-    #[ignore = "by hand: hours"]
+    #[ignore = "manual: hours"]
     fn by_hand_two_leader_changes_three_commands_one_crash() {
         proved("scope L", led::<Paxos>(&scope_l::<Paxos>()), &CHANGED_LEADERS);
     }
@@ -314,7 +314,7 @@ mod zab_scopes {
     }
 
     /// A removed leader waits for confirmation in ping replies, which this scope does not have.
-    const CHANGED_WITHOUT_ELECTION: [&str; 3] = ["commits", "changes carried out", "crashes that lost writes"];
+    const CHANGED_WITHOUT_ELECTION: [&str; 3] = ["commits", "changes completed", "crashes that lost writes"];
 
     /// A learner learns of its leader by a ping, so it is brought in, and can be promoted, only where the leader's
     /// timer fires.
@@ -330,20 +330,20 @@ mod zab_scopes {
     }
 
     #[test]
-    #[ignore = "by hand: minutes"]
+    #[ignore = "manual: minutes"]
     fn by_hand_one_leader_change_two_commands_one_crash() {
-        proved("scope S, nothing refused", led::<Zab>(&less(2, 0)), &CHANGED_LEADERS);
+        proved("scope S, nothing rejected", led::<Zab>(&less(2, 0)), &CHANGED_LEADERS);
     }
 
     #[test]
     #[ignore = "minutes, in the sim profile"]
     fn one_leader_change_one_command_one_crash_one_message_rejected() {
-        let sometimes = ["messages refused"].into_iter().chain(CHANGED_LEADERS);
+        let sometimes = ["messages rejected"].into_iter().chain(CHANGED_LEADERS);
         proved("scope S, one command", led::<Zab>(&less(1, 1)), &sometimes.collect::<Vec<_>>());
     }
 
     #[test]
-    #[ignore = "by hand: many minutes"]
+    #[ignore = "manual: many minutes"]
     fn by_hand_one_leader_change_two_commands_one_crash_one_message_rejected() {
         proved("scope S", led::<Zab>(&scope_s::<Zab>()), &CHANGED_LEADERS);
     }
@@ -375,7 +375,7 @@ mod zab_scopes {
     }
 
     #[test]
-    #[ignore = "by hand: many minutes, not yet run to the end"]
+    #[ignore = "manual: many minutes, not yet run to the end"]
     fn by_hand_any_sequence_of_changes_with_the_learner_brought_in() {
         let scope = with_a_ping(membership(env("TRIUNE_SCOPE_CHANGES", 2) as u8, 0, [1]));
         let sometimes = ["promotions"].into_iter().chain(CHANGED);
@@ -383,7 +383,7 @@ mod zab_scopes {
     }
 
     #[test]
-    #[ignore = "by hand: hours"]
+    #[ignore = "manual: hours"]
     fn by_hand_two_leader_changes_three_commands_one_crash() {
         proved("scope L", led::<Zab>(&scope_l::<Zab>()), &CHANGED_LEADERS);
     }

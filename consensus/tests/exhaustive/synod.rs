@@ -129,7 +129,7 @@ impl World {
                 SynodEffect::Persist { .. } => {}
                 SynodEffect::Send { to, msg, .. } => next.say(at, to, msg),
                 // Votes stay in flight: `chosen` counts them there, for a learner that receives all.
-                SynodEffect::Chosen(value) => panic!("{value} was learned from votes nobody delivered"),
+                SynodEffect::Chosen(value) => panic!("{value} was learned from undelivered votes"),
             }
         }
         next

@@ -20,7 +20,7 @@ fn every_protocol_explains_its_elections_and_behaves_the_same_while_it_does() {
         "heard from a leader",
         "no quorum: the campaign timed out",
     ]);
-    check::<Paxos>(&["already promised a higher ballot", "no quorum: too few voters answer"]);
+    check::<Paxos>(&["already promised a higher ballot", "no quorum: too few voters responded"]);
     check::<Zab>(&["heard from a leader", "is a candidate itself", "no quorum: the campaign timed out"]);
 }
 
@@ -29,9 +29,9 @@ fn check<S: Subject>(own: &[&str]) {
     let common = [
         "campaigning: requesting",
         "vote granted",
-        "vote refused",
+        "vote rejected",
         "not campaigning",
-        "stepping down: no quorum answered within the election timeout silent=[n",
+        "stepping down: no quorum responded within the election timeout silent=[n",
         "configuration change appended",
     ];
     let mut missing = [&common, own].concat();
@@ -42,7 +42,7 @@ fn check<S: Subject>(own: &[&str]) {
         let logged = tracing::subscriber::with_default(subscriber, || trace::<S>(seed));
         assert!(logged == trace::<S>(seed), "seed {seed}: logging changed the trace");
         let log = fs::read_to_string(dir.join("log")).unwrap();
-        for line in log.lines().filter(|line| line.contains("vote refused") || line.contains("not campaigning")) {
+        for line in log.lines().filter(|line| line.contains("vote rejected") || line.contains("not campaigning")) {
             assert!(line.contains("reason=\""), "seed {seed}: {line}");
         }
         missing.retain(|text| !log.contains(text));

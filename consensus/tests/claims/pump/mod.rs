@@ -106,7 +106,7 @@ impl<S: Subject> Pump<S> {
                 return;
             }
         }
-        panic!("the cluster does not come to rest");
+        panic!("the cluster does not become idle");
     }
 
     /// Delivers the selected in-flight messages once. The others stay in flight.
@@ -132,7 +132,7 @@ impl<S: Subject> Pump<S> {
                 }
             }
         }
-        panic!("the cluster does not come to rest");
+        panic!("the cluster does not become idle");
     }
 
     /// Finishes all writes of a member and all responses of its state machine.
